@@ -102,6 +102,7 @@ class Proxy:
         self._rng = rng
         self._ways: dict[tuple[int, int], Way] = {}
         self._connections: set[_Connection] = set()
+        self._serving: set[asyncio.Task[None]] = set()
         self._servers: list[asyncio.Server] = []
         self.resets = 0
         self.strangers = 0
@@ -114,7 +115,7 @@ class Proxy:
         """Listen for those who dial node `target`, and return the port: for other nodes, or for clients, which need not
         be told apart. `address` is where the node itself listens."""
 
-        async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             if for_clients:
                 source: int | None = CLIENTS
             elif _given_up(writer):
@@ -123,7 +124,10 @@ class Proxy:
                 return
             else:
                 source = self._who(writer.get_extra_info("sockname")[1], writer.get_extra_info("peername")[1])
-            await self._serve(source, target, address, reader, writer)
+            task = asyncio.create_task(self._serve(source, target, address, reader, writer))
+            self._serving.add(task)
+            task.add_done_callback(self._serving.discard)
+            task.add_done_callback(lambda _: writer.close())  # it may be cancelled before it has put anybody through
 
         # Not given a port: it stays bound for the whole run, so it need not be found again.
         server = await asyncio.start_server(accepted, "127.0.0.1", 0)
@@ -173,9 +177,9 @@ class Proxy:
     async def __aexit__(self, *_: object) -> None:
         for server in self._servers:
             server.close()
-        for connection in list(self._connections):
-            connection.reset()
-        await asyncio.gather(*(connection.ended.wait() for connection in list(self._connections)))
+        for task in self._serving:
+            task.cancel()
+        await asyncio.gather(*self._serving, return_exceptions=True)
 
 
 class _Connection:
@@ -193,7 +197,6 @@ class _Connection:
         self._near = near
         self._far = far
         self._tasks: list[asyncio.Task[None]] = []
-        self.ended = asyncio.Event()
 
     async def run(self, there: Way, back: Way, rng: random.Random) -> None:
         """Pass everything on until both sides have ended, or one is broken."""
@@ -201,19 +204,19 @@ class _Connection:
             asyncio.create_task(_pump(self._near[0], self._far[1], there, rng)),
             asyncio.create_task(_pump(self._far[0], self._near[1], back, rng)),
         ]
+        broken = True
         try:
             done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_EXCEPTION)
             broken = any(task.cancelled() or task.exception() is not None for task in done)
         finally:
             for task in self._tasks:
                 task.cancel()
+            for writer in (self._near[1], self._far[1]):
+                if broken:
+                    _abort(writer)
+                else:
+                    writer.close()
             await asyncio.gather(*self._tasks, return_exceptions=True)
-            self.ended.set()
-        for writer in (self._near[1], self._far[1]):
-            if broken:
-                _abort(writer)
-            else:
-                writer.close()
 
     def reset(self) -> None:
         """Break it, so that both sides hear of a reset."""

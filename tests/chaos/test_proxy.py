@@ -243,3 +243,18 @@ def test_nobody_is_looked_up_who_has_hung_up_before_it_was_his_turn() -> None:
                 assert asked == [patient.getsockname()[1]]
 
     asyncio.run(run())
+
+
+def test_a_connection_that_is_not_put_through_yet_ends_with_the_proxy() -> None:
+    async def run() -> None:
+        async with Proxy(lambda own, remote: DIALLER, random.Random(1)) as proxy:
+            way = proxy.way(DIALLER, TARGET)
+            way.hold()
+            reader, writer = await asyncio.open_connection("127.0.0.1", await proxy.listen(TARGET, ("127.0.0.1", 1)))
+            await eventually(lambda: way.chunks_waiting == 1)
+        assert way.chunks_waiting == 0
+        async with asyncio.timeout(WAIT_SECONDS):
+            assert await reader.read() == b""
+        writer.close()
+
+    asyncio.run(run())
