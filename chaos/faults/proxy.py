@@ -119,7 +119,7 @@ class Proxy:
             if for_clients:
                 source: int | None = CLIENTS
             elif _given_up(writer):
-                # Nodes dial again after a second: were each looked up, one long pause would leave ever more waiting.
+                # Nodes dial again and again: were each looked up, one long pause would leave ever more waiting.
                 _abort(writer)
                 return
             else:

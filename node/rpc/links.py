@@ -12,7 +12,7 @@ import grpc
 
 from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.rpc.convert import frame_of
-from quorumlog.node.rpc.options import CHANNEL_OPTIONS
+from quorumlog.node.rpc.options import CHANNEL_OPTIONS, HELLO_SECONDS
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
 
@@ -28,7 +28,6 @@ hundreds: a peer that is frozen must not cost their sum."""
 FRAME_PACKETS_MAX: Final = 64
 RECONNECT_SECONDS_MIN: Final = 0.05
 RECONNECT_SECONDS_MAX: Final = 1.0
-HELLO_SECONDS: Final = 5.0
 
 
 class _Lane:

@@ -7,6 +7,9 @@ from typing import Final
 MESSAGE_SIZE_BYTES_MAX: Final = 32 << 20
 """Of one gRPC message: a batch of the largest size that a topic can allow, and a packet of entries, fit with room."""
 
+HELLO_SECONDS: Final = 5
+"""How long a peer may take to answer who dials it."""
+
 _COMMON: Final = (
     ("grpc.max_receive_message_length", MESSAGE_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_SIZE_BYTES_MAX),
@@ -17,8 +20,8 @@ CHANNEL_OPTIONS: Final = (
     *_COMMON,
     # A link has its own pace of reconnecting; gRPC's would grow to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 50),
-    # Bounds one attempt as a whole, handshake included: a peer under load needs its time.
-    ("grpc.min_reconnect_backoff_ms", 1_000),
+    # Bounds one attempt as a whole, handshake included: a peer that always needs longer is never reached.
+    ("grpc.min_reconnect_backoff_ms", HELLO_SECONDS * 1000),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 5_000),  # `keepalive_timeout_ms` changes nothing here: a minute it would be
