@@ -7,14 +7,15 @@ from collections.abc import Iterator
 from quorumlog.chaos.checkers.anomaly import Anomaly, anomaly
 from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.checkers.sweep import sweep
-from quorumlog.chaos.history.events import InitProducer, Meta
+from quorumlog.chaos.history.events import Catalogue, InitProducer, Meta
 
 CREATE, DELETE = "create_topic", "delete_topic"
 
 
 def decisions(evidence: Evidence) -> Iterator[Anomaly]:
     """K33: a producer id and epoch are given out twice, or the epoch of an id goes back in real time; or what callers
-    were told of making and deleting a topic fits no order of these operations that keeps to real time.
+    were told of making and deleting a topic fits no order of these operations that keeps to real time, and ends
+    with what the newest catalogue says after the run.
 
     Topics are judged one by one by search (Wing and Gong; Lowe's memory of what was tried), of which the longest part
     is as wide as the operations that were under way at once.
@@ -24,11 +25,18 @@ def decisions(evidence: Evidence) -> Iterator[Anomaly]:
     for meta in evidence.history.metas:
         if meta.command in (CREATE, DELETE) and not meta.failed:
             topics.setdefault(str(meta.arguments["topic"]), []).append(meta)
+    newest = max(evidence.history.catalogues, key=lambda one: one.version, default=None)
     for topic, metas in sorted(topics.items()):
-        stuck = unexplained(metas)
+        stuck = unexplained(metas if newest is None else [*metas, _looked_up(topic, newest)])
         if stuck:
             told = ", ".join(f"{one.command} {one.result or 'done'}" for one in stuck)
             yield anomaly(evidence, "K33", topic, f"no order of events explains: {told}", *stuck)
+
+
+def _looked_up(topic: str, catalogue: Catalogue) -> Meta:
+    """What a catalogue says of a topic, as an operation that changes nothing."""
+    head = (catalogue.process, catalogue.number, catalogue.invoked, catalogue.completed, catalogue.outcome)
+    return Meta(*head, "in the end", topic, {}, "exists" if topic in catalogue.told["topics"] else "missing")
 
 
 def _producers(evidence: Evidence) -> Iterator[Anomaly]:

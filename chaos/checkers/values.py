@@ -32,8 +32,8 @@ def duplicates(evidence: Evidence) -> Iterator[Anomaly]:
 
 def inconsistent_offsets(evidence: Evidence) -> Iterator[Anomaly]:
     """K3: two values at one offset, as clients read them; or one that a client has read and another one in every
-    final read that reaches there; or two that were acknowledged at one offset and never found. Replicas that differ
-    among each other are K16. O(N).
+    final read that reaches there; or one that was acknowledged and never found, and another one that was acknowledged
+    at its offset, or found there where K1 cannot tell. Replicas that differ among each other are K16. O(N).
     """
     for log in evidence.all_logs():
         for first, second in log.contradictions:
@@ -55,6 +55,9 @@ def inconsistent_offsets(evidence: Evidence) -> Iterator[Anomaly]:
             if other != value:
                 text = f"{other} and {value} were both acknowledged at offset {offset}"
                 yield anomaly(evidence, "K3", log.tp, text, evidence.writers[other], produce)
+            elif offset in log.values and not (evidence.lives(log.tp) and log.ought_to_be_kept(offset)):
+                text = f"{value} was acknowledged at offset {offset}, which was read as {log.values[offset]}"
+                yield anomaly(evidence, "K3", log.tp, text, produce, log.found[log.values[offset]].operation)
 
 
 def _read_and_kept(evidence: Evidence, log: Log) -> Iterator[Anomaly]:

@@ -231,3 +231,19 @@ def k33_forget_a_deletion(tape: Tape) -> bool:
 def k33_forget_a_creation(tape: Tape) -> bool:
     """A topic cannot be deleted because it is not there, although it was made."""
     return _misjudge(tape, "create_topic", "delete_topic", "missing")
+
+
+def k33_lose_a_topic_in_the_end(tape: Tape) -> bool:
+    """No node knows of a topic that was made, and neither written to nor deleted."""
+    told = {"cmd": "create_topic", "args": {"topic": "lost"}, "id": "lost"}
+    tape.add("meta", tape.began, "second", told, {"result": "created"})
+    return True
+
+
+def k33_have_a_deleted_topic_in_the_end(tape: Tape) -> bool:
+    """All nodes know of a topic that was deleted."""
+    told = {"cmd": "delete_topic", "args": {"topic": "back"}, "id": "back"}
+    tape.add("meta", tape.began, "second", told, {"result": "deleted"})
+    for op in tape.of("catalogue"):
+        op.begin["told"]["topics"]["back"] = {}
+    return True

@@ -95,6 +95,19 @@ def k3_contradict(tape: Tape) -> bool:
     return False
 
 
+def k3_overwrite_what_is_deleted_later(tape: Tape) -> bool:
+    """A record was acknowledged at an offset at which another one is read, and no final read can miss it."""
+    kept = {op.begin["tp"] for op in tape.ops if op.function == "final_read"}
+    for fetch in tape.of("fetch"):
+        assert fetch.end is not None
+        if fetch.begin["tp"] not in kept and fetch.end["recs"]:
+            lost = writer(tape, tape.ghost(fetch.begin["tp"], tape.began, "ok"))
+            assert lost.end is not None
+            lost.end |= {"t": tape.last, "base_offset": fetch.end["recs"][0][0]}
+            return True
+    return False
+
+
 def k4_append_what_was_refused(tape: Tape) -> bool:
     """A record whose writer was told that it was not appended is in the log."""
     for tp in tape.tps():
@@ -523,7 +536,7 @@ def k16_differ_below_the_first_one(tape: Tape) -> bool:
 
 def k16_know_other_topics(tape: Tape) -> bool:
     """Nodes differ in the topics that there are."""
-    tape.of("catalogue")[0].begin["told"] = {"topics": []}
+    tape.of("catalogue")[0].begin["told"]["topics"]["other"] = {}
     return True
 
 

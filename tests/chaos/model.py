@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 import json
 import random
+import re
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -365,8 +366,8 @@ def trims(world: World) -> Play:
             partition.deposed = None
 
 
-def final_reads(world: World) -> None:
-    """All replicas are read, each row with a digest of it."""
+def final_reads(world: World, unwritten: Sequence[str] = ()) -> None:
+    """All replicas are read, each row with a digest of it. `unwritten` are topics that there are besides."""
     me = Process(world, "final")
     for partition in world.partitions.values():
         for node in NODES:
@@ -386,5 +387,6 @@ def final_reads(world: World) -> None:
             me.tell(
                 "final_read", node=node, tp=partition.name, recs=records, start=partition.start, hw=end, commit=commit
             )
+    written = [re.split("[@/]", one.name)[0] for one in world.partitions.values() if not one.gone]
     for node in NODES:
-        me.tell("catalogue", node=node, version=7, told={"topics": [{"name": "t"}]})
+        me.tell("catalogue", node=node, version=7, told={"topics": {name: {} for name in (*written, *unwritten)}})

@@ -287,5 +287,5 @@ def lawful(seed: int, length: int = LONG) -> World:
     world.play()
     world.spawn(last_member(world, group))
     world.play()
-    final_reads(world)
+    final_reads(world, ["contested"] if topic.there else [])
     return world
