@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.history.events import NEVER, History, Nemesis
-from quorumlog.chaos.stalls import longest_stall
+from quorumlog.chaos.stalls import FELT_SECONDS, SECOND, felt_until, longest_stall
 
 PER_SECOND_MIN: Final = 50.0
 ENOUGH_PER_SECOND: Final = 200.0
@@ -19,9 +19,10 @@ ENOUGH_PER_SECOND: Final = 200.0
 IN_WINDOW_MIN: Final = 100
 APPENDS_SHARE_MIN: Final = 0.1
 """Of what has to succeed, so much has to be written: a cluster that only reads serves nobody."""
+READ_SHARE_MIN: Final = 0.1
+"""Records that clients have to read for each one that is acknowledged: most rules speak of what was read."""
 WINDOW_SECONDS_MIN: Final = 1.0
-SECOND: Final = 1_000_000_000
-RECOVERY_SECONDS: Final = (10, 30)
+RECOVERY_SECONDS: Final = (FELT_SECONDS, 30)
 """For how long at least, and at most, it is looked for successes after a time without a majority."""
 STALL_SECONDS_MAX: Final = 20
 """An election takes less than one second; on a machine that has far too much to do it is tried again and again."""
@@ -54,6 +55,7 @@ def gates(evidence: Evidence) -> list[Gate]:
     """Return every condition with what was measured, also those that hold."""
     return [
         *_throughput(evidence),
+        _reads(evidence.history),
         *_windows(evidence),
         *_stalls(evidence),
         *_bites(evidence),
@@ -76,6 +78,11 @@ def _throughput(evidence: Evidence) -> Iterator[Gate]:
         per_second = len(times) / seconds if seconds else 0.0
         text = f"{len(times)} {what} succeeded in {seconds:.1f} s, {per_second:.1f} per second"
         yield Gate(f"throughput{suffix}", round(per_second, 1), PER_SECOND_MIN * share, text)
+
+
+def _reads(history: History) -> Gate:
+    read, acked = history.records_read, history.records_acked
+    return Gate("reads", read, round(acked * READ_SHARE_MIN), f"{read} records were read, {acked} acknowledged")
 
 
 def _needed(history: History) -> Iterator[tuple[str, str, list[int], float]]:
@@ -142,7 +149,7 @@ def _outage_end(history: History, fault: Nemesis, ends: Mapping[int, int]) -> in
         together = [
             other
             for other in history.faults
-            if other.invoked <= end and fault.invoked <= ends[id(other)] + _lingers(other)
+            if other.invoked <= end and fault.invoked <= ends[id(other)] + _lingers(other, history)
         ]
         targets = {str(hit) for one in together for hit in one.targets}
         if not isinstance(nodes, int) or somebody_is_served(nodes, history.run.get("workloads") or (), targets):
@@ -155,10 +162,10 @@ def _end(fault: Nemesis, times: list[int]) -> int:
     return fault.completed if fault.completed != NEVER else max([fault.invoked, *times[-1:]])
 
 
-def _lingers(fault: Nemesis) -> int:
+def _lingers(fault: Nemesis, history: History) -> int:
     """A process that was hit takes its time to come back; a link is there at once."""
     hit = any(str(target).startswith(("node ", "client ")) for target in fault.targets)
-    return RECOVERY_SECONDS[0] * SECOND if hit else 0
+    return felt_until(fault, history.faults) - fault.completed if hit else 0
 
 
 def somebody_is_served(nodes: int, workloads: Collection[str], targets: Collection[str]) -> bool:
@@ -178,10 +185,11 @@ def _majority_left(nodes: int, targets: Collection[str]) -> bool:
 
 
 def _bites(evidence: Evidence) -> Iterator[Gate]:
-    """Every fault that was planned began as often as planned, and of each something was seen."""
+    """There was a fault, every one that was planned began as often as planned, and of each something was seen."""
     planned = Counter(str(one.get("fault")) for one in evidence.history.planned)
     begun = Counter(fault.kind for fault in evidence.history.faults)
     bit = Counter(fault.kind for fault in evidence.history.faults if fault.bit and not fault.failed)
+    yield Gate("faults", begun.total(), 1, f"{begun.total()} faults began")
     for kind in sorted(planned | begun):
         required = max(planned[kind], begun[kind])
         text = f"{kind} was planned {planned[kind]} times, began {begun[kind]} times and bit {bit[kind]} times"

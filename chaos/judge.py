@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import json
+import logging
 from collections import Counter
 from pathlib import Path
 from typing import Final
@@ -21,12 +22,14 @@ from quorumlog.chaos.history.reading import read
 from quorumlog.chaos.report.page import write as report
 from quorumlog.chaos.verdict import Finding, Totals, Verdict
 
+log = logging.getLogger(__name__)
+
 TOLD_MAX: Final = 20
 """Of each code; one cause may have thousands of effects."""
 
 
 def judge(folder: Path) -> Verdict:
-    """Judge a run and write verdict.json and report.html into its folder.
+    """Judge a run and write verdict.json and report.html into its folder, where that can be written to.
 
     Raises:
         HistoryInvalid: the folder is no run, or its history cannot be read.
@@ -36,12 +39,19 @@ def judge(folder: Path) -> Verdict:
     try:
         history = read(folder)
         verdict = judge_history(history)
-        report(folder, history, verdict)
+        _write(folder, history, verdict)
     finally:
         if collecting:
             gc.enable()
-    (folder / "verdict.json").write_text(json.dumps(verdict.to_json(), indent=2) + "\n")
     return verdict
+
+
+def _write(folder: Path, history: History, verdict: Verdict) -> None:
+    try:
+        (folder / "verdict.json").write_text(json.dumps(verdict.to_json(), indent=2) + "\n")
+        report(folder, history, verdict)
+    except OSError as error:
+        log.warning("the run has no new report: %s; judge a copy of its folder to get one", error)
 
 
 def judge_history(history: History) -> Verdict:
@@ -68,7 +78,7 @@ def judge_history(history: History) -> Verdict:
 
 def _totals(history: History) -> Totals:
     return Totals(
-        acks=sum(len(one.values) for one in history.produces if one.ok),
-        reads=sum(len(fetch.records) for fetch in history.fetches) + sum(len(poll.records) for poll in history.polls),
+        acks=history.records_acked,
+        reads=history.records_read,
         faults=dict(Counter(fault.kind for fault in history.faults)),
     )

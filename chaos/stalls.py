@@ -12,15 +12,17 @@ from itertools import combinations, pairwise, permutations
 from typing import Final, NamedTuple
 
 from quorumlog.chaos.checkers.evidence import Evidence
+from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.history.events import NEVER, Nemesis, Produce
 from quorumlog.chaos.workloads.program import OPERATION_SECONDS
 
 SECOND: Final = 1_000_000_000
-RECOVERY_SECONDS: Final = 10
+FELT_SECONDS: Final = 10
 """For how long a fault is felt when it is over: processes start, and clients come back to them."""
 RETRY_SECONDS: Final = 2
 """Whoever tries again does so by then."""
 NODE_OR_LINK: Final = re.compile(r"node \d+|\d+>\d+")
+LOSSY: Final = frozenset(kind for kind, fault in FAULTS.items() if not fault.spares_disks)
 ONE_FOR_ALL: Final = "disk_full"
 """While the disk of one node is full no partition with a replica there takes anything."""
 ONE_AFTER_THE_OTHER: Final = "rolling"
@@ -77,7 +79,7 @@ def _waits(produces: Sequence[Produce]) -> Iterator[tuple[int, int]]:
 
 def _served(begin: int, end: int, faults: Sequence[Nemesis], nodes: int, replicas: int) -> Iterator[tuple[int, int]]:
     """The parts of a time in which every partition had to be served."""
-    felt = [(one, _felt_until(one, faults)) for one in faults]
+    felt = [(one, felt_until(one, faults)) for one in faults]
     moments = {moment for one, until in felt for moment in (one.invoked, until) if begin < moment < end}
     since: int | None = None
     for one, two in pairwise(sorted({begin, end} | moments)):
@@ -89,16 +91,16 @@ def _served(begin: int, end: int, faults: Sequence[Nemesis], nodes: int, replica
             since = None
 
 
-def _felt_until(fault: Nemesis, faults: Sequence[Nemesis]) -> int:
-    """When everybody is back whom a fault has hit. A node that has lost something takes it from the others, so it needs
-    a time in which nothing else is wrong.
+def felt_until(fault: Nemesis, faults: Sequence[Nemesis]) -> int:
+    """When everybody is back whom a fault has hit. A node that may have lost something takes it from the others, so
+    it needs a time in which nothing else is wrong.
     """
     until = fault.completed
-    if "harm" in fault.bit:
+    if fault.kind in LOSSY:
         for other in sorted(faults, key=lambda other: other.invoked):
-            if other.invoked < until + RECOVERY_SECONDS * SECOND:
+            if other.invoked < until + FELT_SECONDS * SECOND:
                 until = max(until, other.completed)
-    return min(until + RECOVERY_SECONDS * SECOND, NEVER)
+    return min(until + FELT_SECONDS * SECOND, NEVER)
 
 
 def _everybody_is_served(faults: Collection[Nemesis], nodes: int, replicas: int) -> bool:

@@ -240,3 +240,13 @@ class History:
     def appends(self) -> list[int]:
         """When batches and records were acknowledged, in order."""
         return sorted(produce.completed for produce in self.produces if produce.ok)
+
+    @property
+    def records_acked(self) -> int:
+        """How many records were acknowledged."""
+        return sum(len(produce.values) for produce in self.produces if produce.ok)
+
+    @property
+    def records_read(self) -> int:
+        """How many records clients were given, each as often as it was."""
+        return sum(len(fetch.records) for fetch in self.fetches) + sum(len(poll.records) for poll in self.polls)

@@ -50,12 +50,10 @@ def read(folder: Path) -> History:
     Raises:
         HistoryInvalid: the folder is no run; the message names what is missing, or the line that is wrong.
     """
-    run = _json(folder / "run.json")
-    if not isinstance(run, dict):
-        raise HistoryInvalid(f"{folder / 'run.json'} is no object", hint=_HINT)
+    run = read_facts(folder / "run.json")
     schedule = folder / "schedule.json"
     planned = _json(schedule) if schedule.exists() else []
-    if not isinstance(planned, list):
+    if not isinstance(planned, list) or not all(isinstance(one, dict) for one in planned):
         raise HistoryInvalid(f"{schedule} is no list of faults", hint=_HINT)
     paths = sorted((folder / "history").glob("*.jsonl"))
     if not paths:
@@ -74,6 +72,29 @@ def read(folder: Path) -> History:
 
 
 _HINT = "give the folder of a run, as `quorumlog chaos run` prints it"
+_FACTS = {"nodes": int, "seed": int, "network": str, "workloads": list, "exits": list}
+_OF_AN_EXIT = {"node", "pid", "status", "at_seconds", "expected"}
+_NO_EVENT = (KeyError, TypeError, ValueError, IndexError)
+
+
+def read_facts(path: Path) -> dict[str, Any]:
+    """Read the run.json of a run. Raises HistoryInvalid."""
+    run = _json(path)
+    if not isinstance(run, dict):
+        raise HistoryInvalid(f"{path} is no object", hint=_HINT)
+    for name, kind in _FACTS.items():
+        if name in run and not isinstance(run[name], kind):
+            raise HistoryInvalid(f"{path}: {name} = {run[name]!r} is not possible", hint=_HINT)
+    if not all(isinstance(one, dict) and one.keys() >= _OF_AN_EXIT for one in run.get("exits", ())):
+        raise HistoryInvalid(f"{path}: exits must each have {', '.join(sorted(_OF_AN_EXIT))}", hint=_HINT)
+    return run
+
+
+def _no_event(where: str, error: Exception) -> HistoryInvalid:
+    return HistoryInvalid(
+        f"{where} is no event: {type(error).__name__}: {error}",
+        hint="quorumlog.chaos.history says what events look like",
+    )
 
 
 def _json(path: Path) -> Any:
@@ -134,11 +155,8 @@ class _Collector:
         for number, line in _lines(path):
             try:
                 self.take(line)
-            except (KeyError, TypeError, ValueError, IndexError) as error:
-                raise HistoryInvalid(
-                    f"{path}, line {number}, is no event: {type(error).__name__}: {error}",
-                    hint="quorumlog.chaos.history says what events look like",
-                ) from error
+            except _NO_EVENT as error:
+                raise _no_event(f"{path}, line {number},", error) from error
 
     def take(self, line: Line) -> None:
         """Take in one line."""
@@ -163,8 +181,11 @@ class _Collector:
 
     def finish(self) -> History:
         """Nothing more comes: what is open stays unknown."""
-        for line in self._open.values():
-            self._make(line, line, Outcome.INFO)
+        for (process, number), line in self._open.items():
+            try:
+                self._make(line, line, Outcome.INFO)
+            except _NO_EVENT as error:
+                raise _no_event(f"operation {number} of {process}", error) from error
         self._open.clear()
         history = self._history
         _sort(history.produces)

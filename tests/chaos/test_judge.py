@@ -69,9 +69,11 @@ def test_legal_histories_have_what_is_hard_to_judge() -> None:
 
 
 def complete() -> World:
-    """A legal run in which every final read succeeded."""
+    """A legal run in which every final read succeeded, and a fault bit long before."""
     worlds = (lawful(seed) for seed in range(20))
-    return next(world for world in worlds if all(read.ok for read in world.history().final_reads))
+    world = next(world for world in worlds if all(read.ok for read in world.history().final_reads))
+    nemesis(world, -60_000, -59_999, [], {"resets": 1}, number=0, kind="reset")
+    return world
 
 
 @pytest.fixture
@@ -126,6 +128,34 @@ def test_a_folder_that_is_no_run(tmp_path: Path, capsys: pytest.CaptureFixture[s
     assert "run.json" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("name", "content", "said"),
+    [
+        ("schedule.json", "[1]", "schedule.json is no list of faults"),
+        ("run.json", '{"exits": [{}]}', "run.json: exits"),
+        (
+            "history/x.jsonl",
+            '{"t": 1, "p": "x", "s": 1, "e": "invoke", "f": "sneeze"}\n',
+            "operation 1 of x is no event",
+        ),
+    ],
+)
+def test_what_is_wrong_in_a_folder_is_named(
+    world: World, tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, content: str, said: str
+) -> None:
+    (world.save(tmp_path) / name).write_text(content)
+    assert main(["chaos", "judge", str(tmp_path)]) == 2
+    assert said in capsys.readouterr().err
+
+
+def test_a_folder_that_takes_no_report_is_judged(
+    world: World, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (world.save(tmp_path) / "report.html").mkdir()
+    assert judge(tmp_path).finding is Finding.PASSED
+    assert "report.html" in caplog.text
+
+
 def closed(world: World, planned: list[dict[str, Any]] | None = None, **run: Any) -> dict[str, Gate]:
     history = gather(world.run | run, planned or [], [dict(line) for line in world.lines])
     return {gate.name: gate for gate in gates(Evidence(history)) if not gate.open}
@@ -175,6 +205,27 @@ def test_reads_alone_are_not_enough(world: World) -> None:
     assert closed(world)["throughput of appends"].measured == 0.0
     nemesis(world, 0, 1200, ["node 1"], {"exit_code": -9})
     assert closed(world).keys() == {"throughput of appends", "window kill nemesis #1 of appends"}
+
+
+def test_writes_alone_are_not_enough(world: World) -> None:
+    world.lines = [line for line in world.lines if line["f"] not in ("fetch", "poll")]
+    assert closed(world).keys() == {"reads"}
+
+
+def test_a_run_without_a_fault_proves_nothing(world: World) -> None:
+    world.lines = [line for line in world.lines if line["f"] != "nemesis"]
+    assert closed(world).keys() == {"faults"}
+
+
+@pytest.mark.parametrize(("kind", "is_closed"), [("wipe", False), ("read_error", False), ("kill", True)])
+def test_a_node_that_is_cut_off_from_what_it_has_lost_makes_no_majority(
+    world: World, kind: str, is_closed: bool
+) -> None:
+    world.lines = [{**line, "t": line["t"] + 41_000 * MS} for line in world.lines]
+    nemesis(world, 0, 500, ["node 3"], {"seen": 1}, kind=kind)
+    nemesis(world, 1000, 20_000, ["2>1"], {"chunks_held": 1}, number=2, kind="one_way")
+    nemesis(world, 21_000, 40_000, ["1>2"], {"chunks_held": 1}, number=3, kind="one_way")
+    assert ("one_way nemesis #3" in windows(world)) is is_closed
 
 
 def test_too_little_succeeded_while_a_fault_lasted(world: World) -> None:

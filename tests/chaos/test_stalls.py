@@ -61,8 +61,7 @@ def judged(
         head = {"p": "nemesis", "s": number, "f": "nemesis"}
         told = {"kind": kind, "targets": targets, "params": {}, "seed": 1}
         lines.append(head | {"t": begin * SECOND, "e": "invoke"} | told)
-        bit = {"harm" if kind == "wipe" else "seen": True}
-        lines.append(head | {"t": end * SECOND, "e": "ok", "bit": bit})
+        lines.append(head | {"t": end * SECOND, "e": "ok", "bit": {"seen": True}})
     run = {"nodes": nodes, "replicas": min(nodes, 3), "began_ns": 0, "rate": rate}
     (gate,) = (gate for gate in gates(Evidence(gather(run, [], lines))) if gate.name == "stalls")
     return gate
