@@ -12,8 +12,10 @@ import sys
 import tempfile
 from collections.abc import Awaitable
 from pathlib import Path
+from typing import Any
 
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
+from quorumlog.chaos.history.reading import read_facts
 from quorumlog.chaos.judge import judge
 from quorumlog.chaos.runner import Orders, Run
 from quorumlog.chaos.schedule import check_kinds, faults_in
@@ -36,18 +38,22 @@ def chaos(parser: argparse.ArgumentParser) -> None:
     """Break a cluster of one's own on purpose, and judge what its clients were told."""
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     run = verbs.add_parser("run", help="start a cluster, break it, heal it, and judge the run", epilog=EXIT_CODES)
-    run.add_argument("--nodes", type=int, default=3, help="how many (default 3)")
+    run.add_argument("--nodes", type=int, help="how many (default 3)")
     run.add_argument("--seconds", type=duration, default=60.0, help="how long faults come and go (default 60)")
     run.add_argument("--seed", type=whole, help="of the schedule (default: drawn, and printed)")
     run.add_argument("--faults", type=_names, default=("kill",), metavar="A,B", help=", ".join(FAULTS) + ", or all")
-    run.add_argument("--workloads", type=_names, default=("log",), metavar="A,B", help=", ".join(WORKLOADS))
+    run.add_argument("--workloads", type=_names, metavar="A,B", help=", ".join(WORKLOADS) + " (default log)")
     run.add_argument(
         "--network",
         choices=tuple(NETWORKS),
-        default="proxy",
         help="what is between the nodes: a proxy, or a network namespace for each, which needs root (default proxy)",
     )
-    run.add_argument("--schedule", type=Path, metavar="FILE", help="replay the schedule.json of another run")
+    run.add_argument(
+        "--schedule",
+        type=Path,
+        metavar="FILE",
+        help="replay the schedule.json of another run; the run.json beside it gives nodes, seed, workloads and network",
+    )
     run.add_argument("--directory", type=Path, help="a new folder for the run (default: a temporary one, printed)")
     add_output(run)
     run.set_defaults(run=run_chaos)
@@ -61,18 +67,8 @@ def run_chaos(arguments: argparse.Namespace) -> int:
     """Run and judge; returns the exit code."""
     if importlib.util.find_spec("rocksdict") is None:  # judging needs no server, running does
         raise UsageError("chaos run needs: pip install 'quorumlog[chaos]'", "")
-    if not 1 <= arguments.nodes <= NODES_MAX:
-        raise InvalidRequest(
-            f"--nodes {arguments.nodes} is not between 1 and {NODES_MAX}", hint="3 lose one node at a time, 5 two"
-        )
-    workloads = check_workloads(arguments.workloads)
-    network = arguments.network
-    every = arguments.faults == ("all",)
-    faults = _all_faults(network, arguments.nodes) if every else check_kinds(arguments.faults)
-    seed = secrets.randbits(32) if arguments.seed is None else arguments.seed
-    # Nodes read it in their own folders.
-    directory = (arguments.directory or Path(tempfile.mkdtemp(prefix="quorumlog-chaos-"))).absolute()
-    orders = Orders(directory, arguments.nodes, arguments.seconds, seed, faults, workloads, arguments.schedule, network)
+    orders = orders_of(arguments)
+    directory = orders.directory
     try:
         asyncio.run(interruptible(Run(orders, _say).run()))
     except (KeyboardInterrupt, asyncio.CancelledError):
@@ -81,7 +77,25 @@ def run_chaos(arguments: argparse.Namespace) -> int:
     verdict = judge(directory)
     if verdict.finding is Finding.PASSED:
         shutil.rmtree(directory / "data")  # what the nodes stored; all else stays
-    return _tell(verdict, directory, seed, arguments.output)
+    return _tell(verdict, directory, orders.seed, arguments.output)
+
+
+def orders_of(arguments: argparse.Namespace) -> Orders:
+    """What was asked for; what was not, a replay takes from the run that it repeats. Raises InvalidRequest."""
+    told: dict[str, Any] = {"nodes": 3, "seed": secrets.randbits(32), "workloads": ("log",), "network": "proxy"}
+    if arguments.schedule is not None and (facts := arguments.schedule.parent / "run.json").exists():
+        told |= read_facts(facts)
+    told |= {name: value for name, value in vars(arguments).items() if value is not None}
+    nodes, network = told["nodes"], told["network"]
+    if not 1 <= nodes <= NODES_MAX:
+        raise InvalidRequest(
+            f"--nodes {nodes} is not between 1 and {NODES_MAX}", hint="3 lose one node at a time, 5 two"
+        )
+    workloads = check_workloads(told["workloads"])
+    faults = _all_faults(network, nodes) if arguments.faults == ("all",) else check_kinds(arguments.faults)
+    # Nodes read it in their own folders.
+    directory = (arguments.directory or Path(tempfile.mkdtemp(prefix="quorumlog-chaos-"))).absolute()
+    return Orders(directory, nodes, arguments.seconds, told["seed"], faults, workloads, arguments.schedule, network)
 
 
 def _all_faults(network: str, nodes: int) -> tuple[str, ...]:
@@ -122,4 +136,4 @@ def _say(line: str) -> None:
 
 
 def _names(text: str) -> tuple[str, ...]:
-    return tuple(name.strip() for name in text.split(",") if name.strip())
+    return tuple(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))

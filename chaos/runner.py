@@ -94,9 +94,7 @@ class Run:
             QuorumlogError: the cluster could not be brought up.
         """
         directory = self._orders.directory
-        if directory.exists() and any(directory.iterdir()):
-            raise InvalidRequest(f"{directory} is not empty", hint="give a new folder with --directory")
-        directory.mkdir(parents=True, exist_ok=True)
+        _make_new(directory)
         needs_preload = any(FAULTS[planned.fault].needs_preload for planned in self.plan)
         library = compile_library(directory) if needs_preload else None
         schedule.save(self.plan, directory / "schedule.json")
@@ -302,6 +300,16 @@ class Run:
             "retention": {one.topic: {"bytes": one.kept_bytes} for one in self._workloads if one.kept_bytes},
         }
         (self._orders.directory / "run.json").write_text(json.dumps(facts, indent=2) + "\n")
+
+
+def _make_new(directory: Path) -> None:
+    hint = "give a new folder with --directory"
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidRequest(f"cannot use {directory}: {error.strerror}", hint=hint) from error
+    if any(directory.iterdir()):
+        raise InvalidRequest(f"{directory} is not empty", hint=hint)
 
 
 async def _watch(clients: Sequence[ClientProgram]) -> None:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import math
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Layout
+from quorumlog.chaos.faults.proxy import CLIENTS
 from quorumlog.chaos.sight import REPLICAS_MAX
+from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.errors import InvalidRequest
 
 WARM_UP_SECONDS = 3.0
@@ -23,6 +26,8 @@ QUIET = 0.25
 AT_ONCE_MAX = 3
 SHARE = (0.3, 0.8)
 """For how much of its period a fault lasts."""
+EXAMPLES = 50
+"""Parameters that are drawn for each workload, to see whether those of a file are like any of them."""
 
 
 class ScheduleInvalid(InvalidRequest):
@@ -164,7 +169,10 @@ def load(path: Path, nodes: int) -> list[Planned]:
     if not isinstance(entries, list) or not entries:
         raise ScheduleInvalid(f"{path} is not a list of faults", hint="give the schedule.json of a run")
     plan = [_planned(entry, f"{path}, entry {number}") for number, entry in enumerate(entries, 1)]
-    highest = max((_highest(one.parameters) for one in plan), default=0)
+    aimed = {node for one in plan for node in _aimed_at(one.parameters)}
+    if min(aimed, default=1) < 1:
+        raise ScheduleInvalid(f"{path} is aimed at node {min(aimed)}", hint="nodes are numbered from 1 on")
+    highest = max(aimed, default=0)
     if highest > with_room((one.fault for one in plan), nodes):
         raise ScheduleInvalid(
             f"{path} is aimed at node {highest} of {nodes}", hint=f"run it with --nodes {highest}, or as many as it had"
@@ -178,11 +186,14 @@ def load(path: Path, nodes: int) -> list[Planned]:
     return plan
 
 
-def _highest(parameters: dict[str, Any]) -> int:
-    """The highest node that a fault is aimed at by its number."""
-    ways = (node for way in parameters.get("ways", ()) for node in way)
-    named = [parameters.get("node", 0), *parameters.get("nodes", ()), *parameters.get("order", ()), *ways]
-    return max(map(int, named))
+def _aimed_at(parameters: dict[str, Any]) -> Iterator[int]:
+    """The nodes that a fault names by their numbers."""
+    if "node" in parameters:
+        yield parameters["node"]
+    yield from (*parameters.get("nodes", ()), *parameters.get("order", ()))
+    yield from (node for way in parameters.get("ways", ()) for node in way if node != CLIENTS)
+    for _, target in parameters.get("moves", ()):
+        yield from target if isinstance(target, list) else [target]
 
 
 def _planned(entry: object, where: str) -> Planned:
@@ -190,7 +201,36 @@ def _planned(entry: object, where: str) -> Planned:
     if not isinstance(entry, dict) or set(entry) != set(wanted):
         raise ScheduleInvalid(f"{where} is no fault", hint="each has exactly " + ", ".join(wanted))
     for name, types in wanted.items():
-        if not isinstance(entry[name], types) or isinstance(entry[name], bool):
+        if type(entry[name]) not in types or (float in types and not 0 <= entry[name] < math.inf):
             raise ScheduleInvalid(f"{where}: {name} = {entry[name]!r} is not possible", hint="see a schedule.json")
-    check_kinds([entry["fault"]])
+    (kind,) = check_kinds([entry["fault"]])
+    if not any(_is_like(entry["parameters"], example) for example in _examples(kind)):
+        raise ScheduleInvalid(
+            f"{where}: {json.dumps(entry['parameters'])} are no parameters of {kind}",
+            hint=f"these are: {json.dumps(next(_examples(kind)))}",
+        )
     return Planned(float(entry["at_seconds"]), entry["fault"], entry["parameters"], float(entry["seconds"]))
+
+
+def _examples(kind: str) -> Iterator[dict[str, Any]]:
+    """Parameters in every form that a fault draws: so what it takes is not written down a second time."""
+    rng = random.Random(0)
+    for _ in range(EXAMPLES):
+        for one in WORKLOADS.values():
+            yield FAULTS[kind].draw(rng, Layout(5, REPLICAS_MAX, (1,), one.topic, one.partitions, (one.name,)))
+
+
+def _is_like(given: object, example: object, *, is_pair: bool = False) -> bool:
+    """Whether they differ in their numbers alone, and in the length of lists whose places have no meaning."""
+    match given, example:
+        case dict(given), dict(example):
+            return given.keys() == example.keys() and all(_is_like(given[name], example[name]) for name in given)
+        case list(given), [first, second] if is_pair or type(first) is not type(second):
+            return len(given) == 2 and _is_like(given[0], first) and _is_like(given[1], second)
+        case list(given), [first, *_]:
+            return bool(given) and all(_is_like(one, first, is_pair=True) for one in given)
+        case _, str() | bool():
+            return given == example
+        case int(number) | float(number), float():
+            return math.isfinite(number)
+    return type(given) is type(example)

@@ -126,6 +126,16 @@ def entry(**changes: Any) -> dict[str, Any]:
         (json.dumps([entry(), entry(seconds="2")]), "entry 2: seconds = '2'"),
         (json.dumps([entry(fault="sneeze")]), "no fault is called 'sneeze'"),
         (json.dumps([entry(fault="kill", parameters={"node": 4})]), "is aimed at node 4 of 3"),
+        (json.dumps([entry(fault="kill", parameters={"node": 0})]), "is aimed at node 0"),
+        (json.dumps([entry(fault="kill", parameters={"node": "1"})]), "are no parameters of kill"),
+        (json.dumps([entry(parameters={})]), "entry 1: {} are no parameters of wipe"),
+        (json.dumps([entry(fault="ring", parameters={"ways": [1, 2], "afterwards": "reset"})]), "parameters of ring"),
+        (json.dumps([entry(fault="ring", parameters={"ways": [[1, 2]], "afterwards": "rest"})]), "parameters of ring"),
+        (
+            json.dumps([entry(fault="reassign", parameters={"topic": "orders", "moves": [[0, [1, 2, 5]]]})]),
+            "node 5 of 3",
+        ),
+        (json.dumps([entry(seconds=float("inf"))]), "seconds = inf"),
         (json.dumps([entry(), entry(parameters={"node": 2, "seed": 1})]), "the disks of 2 of 3 nodes"),
     ],
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 from dataclasses import replace
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from quorumlog.chaos import cli
 from quorumlog.chaos.clients import ClientFailed, ClientProgram
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
 from quorumlog.chaos.faults.preload import CompilerMissing
@@ -28,6 +30,24 @@ def test_a_folder_that_is_in_use_is_refused_before_anything_is_started(tmp_path:
     with pytest.raises(InvalidRequest, match=r"is not empty \(give a new folder with --directory\)"):
         asyncio.run(Run(orders(tmp_path), print).run())
     assert [path.name for path in tmp_path.iterdir()] == ["run.json"]
+
+
+def test_a_file_is_no_folder_for_a_run(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(InvalidRequest, match=r"cannot use .*file.*give a new folder with --directory"):
+        asyncio.run(Run(orders(tmp_path / "file"), print).run())
+
+
+def test_a_replay_is_of_the_same_cluster_and_clients_unless_others_are_asked_for(tmp_path: Path) -> None:
+    facts = {"nodes": 4, "seed": 7, "network": "namespaces", "workloads": ["log", "groups"]}
+    (tmp_path / "run.json").write_text(json.dumps(facts))
+    parser = argparse.ArgumentParser()
+    cli.chaos(parser)
+    words = ["run", "--directory", str(tmp_path / "again"), "--schedule", str(tmp_path / "schedule.json")]
+    same = cli.orders_of(parser.parse_args(words))
+    assert (same.nodes, same.seed, same.network, same.workloads) == (4, 7, "namespaces", ("log", "groups"))
+    other = cli.orders_of(parser.parse_args([*words, "--seed", "0", "--workloads", "many,many"]))
+    assert other == replace(same, seed=0, workloads=("many",))
 
 
 def test_without_a_compiler_a_fault_that_needs_one_is_refused_before_anything_is_started(

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import random
 import shutil
 from pathlib import Path
 
 import pytest
 
+from quorumlog.chaos import schedule
 from tests.mutants.catalogue import GENERAL, OTHERS, SIMULATED, Mutant, all_mutants
+from tests.mutants.convicting import CHARGES
 from tests.mutants.detecting import ROOT
 from tests.mutants.patch import DoesNotApply, apply, hunks_of
 
@@ -54,3 +57,11 @@ def test_a_patch_that_has_no_one_place_does_not_apply(content: str, tmp_path: Pa
     with pytest.raises(DoesNotApply):
         apply(PATCH, tmp_path)
     assert (tmp_path / "one.py").read_text() == content
+
+
+@pytest.mark.parametrize("bug_class", CHARGES)
+def test_what_is_to_convict_a_mutant_is_a_schedule(bug_class: str, tmp_path: Path) -> None:
+    charge = CHARGES[bug_class]
+    plan = list(charge.story(random.Random(1)))
+    schedule.save(plan, tmp_path / "plan.json")
+    assert schedule.load(tmp_path / "plan.json", charge.nodes) == plan
