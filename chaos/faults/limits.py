@@ -26,17 +26,32 @@ class Limit(OneNode):
 
     patience_seconds = 20.0
     limit: int
+    excuses = False
+    """True: whatever the process says after that, and however it ends, is no bug."""
     _pid: int | None = None
 
     async def start(self) -> None:
         """Lower it, and look for what comes of it."""
         node = await self.find()
+        self._take(node)
+        self.meanwhile(self._follow(node))
+
+    def _take(self, node: Node) -> None:
         self._pid = node.pid
         if self._pid is not None:
             self.lower(self._pid)
-            if node.begins:
-                node.excuse()  # an interpreter that may open no module says so in its own way
-            self.meanwhile(self._look(node, self._pid))
+            if self.excuses or node.begins:  # an interpreter that may open no module says so in its own way
+                node.excuse()
+
+    async def _follow(self, node: Node) -> None:
+        """Go on with the next process of the node where another fault ends this one first."""
+        while True:
+            if self._pid is not None:
+                await self._look(node, self._pid)
+            if self.bit:
+                return
+            await asyncio.sleep(LOOK_SECONDS)
+            self._take(node)
 
     def lower(self, pid: int) -> int:
         """Lower the limit of a process, and return it; 0 if that has just ended."""
@@ -51,13 +66,14 @@ class Limit(OneNode):
         while node.pid == pid:
             # What it has given back meanwhile it shall not have again.
             limit = self.lower(pid)
-            if limit and await self.lacks(node):
+            if limit and await self.lacks(node) and node.pid == pid:
                 self.bit = {"pid": pid, "limit": limit}
                 return
             await asyncio.sleep(LOOK_SECONDS)
         # The supervisor may have started another one already.
         ended = next((one for one in node.exits if one.pid == pid), None) or await node.until_ended()
-        self.bit = {"pid": pid, "exit_code": ended.status}
+        if ended.status not in (0, -signal.SIGKILL, -signal.SIGTERM):
+            self.bit = {"pid": pid, "exit_code": ended.status}
 
     @abstractmethod
     def used(self, pid: int) -> int:
@@ -100,17 +116,12 @@ class Memory(Limit):
 
     kind = "memory"
     limit = resource.RLIMIT_AS
+    excuses = True
 
     def used(self, pid: int) -> int:
         """Its address space in bytes."""
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[0])
         return pages * resource.getpagesize()
-
-    async def start(self) -> None:
-        """Whatever it says after that, and however it ends, is no bug."""
-        await super().start()
-        if self.node is not None and self._pid is not None:
-            self.node.excuse()
 
     async def lacks(self, node: Node) -> bool:
         """Whether it has said so, in its own way."""

@@ -241,6 +241,21 @@ def test_a_node_that_ends_without_memory_is_not_blamed(tmp_path: Path) -> None:
     on_stage(tmp_path, play)
 
 
+def test_a_limit_has_not_bitten_a_node_that_another_fault_kills_and_goes_on_to_the_next(tmp_path: Path) -> None:
+    async def play(scene: Scene) -> None:
+        fault = made(scene, "descriptors", node=2)
+        node = scene.supervisor.node(2)
+        pid = await until_up(node)
+        await fault.start()
+        node.end()
+        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+            await asyncio.sleep(0.01)
+        await fault.stop()
+        assert fault.bit["pid"] != pid
+
+    on_stage(tmp_path, play)
+
+
 def test_a_client_that_is_killed_starts_at_once_in_another_life(tmp_path: Path) -> None:
     async def play(scene: Scene) -> None:
         client = scene.clients["log"]
