@@ -10,6 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from quorumlog.chaos.children import spawn
 from quorumlog.clock import monotonic
 from quorumlog.errors import Fatal
 
@@ -49,14 +50,7 @@ class ClientProgram:
         self._lives += 1
         self._life = self._lives
         self._log.parent.mkdir(parents=True, exist_ok=True)
-        with self._log.open("ab") as log:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", *self._command, "--life", str(self._life)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                process_group=0,
-            )
+        self._process = spawn([sys.executable, "-m", *self._command, "--life", str(self._life)], self._log)
 
     def twin(self) -> ClientProgram:
         """Return another one, not yet started, that takes itself for the one that runs."""

@@ -14,6 +14,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Self
 
+from quorumlog.chaos.children import spawn
 from quorumlog.chaos.faults.preload import Preload
 from quorumlog.clock import monotonic
 from quorumlog.errors import Fatal
@@ -167,16 +168,10 @@ class Node:
         self.starts += 1
         self._told_to_end.clear()
         self._started_at = monotonic()
-        with self.log.open("ab") as log:
-            # A process group of its own: Ctrl-C is for this program, which then stops everybody in order.
-            self._process = subprocess.Popen(
-                [*self._within, sys.executable, *self._program, "--config", str(self._config)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=None if self.preload is None else os.environ | self.preload.environment,
-                process_group=0,
-            )
+        command = [*self._within, sys.executable, *self._program, "--config", str(self._config)]
+        self._process = spawn(
+            command, self.log, None if self.preload is None else os.environ | self.preload.environment
+        )
 
     def signal(self, number: signal.Signals) -> bool:
         """Send a signal; False when nothing runs."""

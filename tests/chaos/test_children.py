@@ -1,0 +1,29 @@
+"""What a run starts does not outlive it."""
+
+import os
+import select
+import subprocess
+import sys
+from pathlib import Path
+
+RUN = """
+import pathlib, signal, sys, time
+from quorumlog.chaos.children import spawn
+log = pathlib.Path(sys.argv[1])
+child = spawn([sys.executable, "-c", "import time; print('up', flush=True); time.sleep(60)"], log)
+while sys.argv[2] == "up" and not log.read_text():
+    time.sleep(0.01)
+print(child.pid, flush=True)
+signal.pause()
+"""
+
+
+def test_a_child_ends_with_a_run_that_is_killed(tmp_path: Path) -> None:
+    for moment in ("starting", "up"):
+        with subprocess.Popen([sys.executable, "-c", RUN, tmp_path / moment, moment], stdout=subprocess.PIPE) as run:
+            assert run.stdout is not None
+            child = os.pidfd_open(int(run.stdout.readline()))
+            run.kill()
+        ended, _, _ = select.select([child], [], [], 20)
+        os.close(child)
+        assert ended, f"it was {moment}, and lives on"
