@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from quorumlog.chaos.faults.diallers import dialler
+from quorumlog.chaos.faults.diallers import Diallers
 from quorumlog.chaos.faults.fault import Network, Scene
 from quorumlog.chaos.faults.namespaces import Namespaces
 from quorumlog.chaos.faults.preload import Preload
@@ -87,10 +87,11 @@ async def serving_cluster(
 @contextlib.asynccontextmanager
 async def _proxied(count: int, nodes: list[Node], rng: random.Random) -> AsyncIterator[tuple[Network, list[Place]]]:
     """All on the loopback interface, with a proxy in front of each."""
+    diallers = Diallers()
 
     def who(own_port: int, remote_port: int) -> int | None:
         numbers = {pid: node.number for node in nodes if (pid := node.pid) is not None}
-        pid = dialler(own_port, remote_port, numbers)
+        pid = diallers.find(own_port, remote_port, numbers)
         return None if pid is None else numbers[pid]
 
     # Not from the seed: which ports are free is not up to it.

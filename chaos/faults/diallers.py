@@ -4,29 +4,41 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 
-def dialler(own_port: int, remote_port: int, pids: Iterable[int]) -> int | None:
-    """Return which of `pids` dialled `own_port` from `remote_port` of the loopback interface; None when none did."""
-    inode = _inode(f":{remote_port:04X}", f":{own_port:04X}")
-    if inode is None:
-        return None
-    link = f"socket:[{inode}]"
-    return next((pid for pid in pids if _holds(pid, link)), None)
+def read_connections() -> str:
+    """The kernel's tables of connections; gRPC dials IPv4 from sockets of IPv6."""
+    return "".join(table.read_text() for table in Path("/proc/net").glob("tcp*"))
 
 
-def _inode(local: str, remote: str) -> str | None:
-    # A line has both addresses, then the state, the queues, a timer, the retransmissions, uid, timeout and inode.
-    wanted = re.compile(rf"{local} \w+{remote} (?:\S+ +){{6}}(\d+)")
-    # gRPC dials IPv4 from sockets of IPv6.
-    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        # As one text: with thousands of connections a line at a time takes so long that nodes give up dialling.
-        found = wanted.search(Path(table).read_text())
-        if found is not None:
-            return found[1]
-    return None
+class Diallers:
+    """Looks connections up, in the tables as they were read last wherever these have the answer.
+
+    Reading them takes 10 ms however few there are, and nothing passes the proxy meanwhile. Were it done for each
+    connection, nodes that all start at once would dial faster than they are put through, give up, and dial again.
+
+    Args:
+        read: returns the tables.
+    """
+
+    def __init__(self, read: Callable[[], str] = read_connections) -> None:
+        self._read = read
+        self._connections = ""
+
+    def find(self, own_port: int, remote_port: int, pids: Collection[int]) -> int | None:
+        """Return which of `pids` dialled `own_port` from `remote_port` of the loopback interface; None if none did."""
+        # A line has both addresses, then the state, the queues, a timer, the retransmissions, uid, timeout and inode.
+        line = re.compile(rf":{remote_port:04X} \w+:{own_port:04X} (?:\S+ +){{6}}(\d+)")
+        if (pid := self._holder(line, pids)) is not None:
+            return pid
+        self._connections = self._read()
+        return self._holder(line, pids)
+
+    def _holder(self, line: re.Pattern[str], pids: Collection[int]) -> int | None:
+        inodes = line.findall(self._connections)
+        return next((pid for inode in inodes for pid in pids if _holds(pid, f"socket:[{inode}]")), None)
 
 
 def _holds(pid: int, link: str) -> bool:

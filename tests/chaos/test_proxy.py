@@ -7,10 +7,12 @@ import os
 import random
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
-from quorumlog.chaos.faults.diallers import dialler
+from quorumlog.chaos.faults.diallers import Diallers, read_connections
 from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.clock import monotonic
 
@@ -221,8 +223,19 @@ def test_a_dialler_is_found_by_its_process(family: socket.AddressFamily) -> None
         own = server.getsockname()[1]
         caller.connect(("127.0.0.1" if family is socket.AF_INET else "::ffff:127.0.0.1", own))
         remote = caller.getsockname()[1]
-        assert dialler(own, remote, [1 << 30, os.getpid()]) == os.getpid()
-        assert dialler(own, remote, [1 << 30]) is None
+        assert Diallers().find(own, remote, [1 << 30, os.getpid()]) == os.getpid()
+        assert Diallers().find(own, remote, [1 << 30]) is None
+
+
+def test_one_look_at_the_kernel_serves_all_who_have_dialled_by_then() -> None:
+    read = Mock(wraps=read_connections)
+    diallers = Diallers(read)
+    with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as stack:
+        for _ in range(2):
+            callers = [stack.enter_context(socket.create_connection(server.getsockname())) for _ in range(20)]
+            for caller in callers:
+                assert diallers.find(server.getsockname()[1], caller.getsockname()[1], [os.getpid()]) == os.getpid()
+    assert read.call_count < 10, "two, and a few where other programs change the tables while they are read"
 
 
 def test_nobody_is_looked_up_who_has_hung_up_before_it_was_his_turn() -> None:
