@@ -620,11 +620,14 @@ static int64_t monotonic(void)
 static bool may_sync(void)
 {
     const struct timespec moment = {0, 5 * MILLISECOND};
-    int64_t began = monotonic();
-    if (__atomic_load_n(&control->sync_delay_ns, __ATOMIC_RELAXED) > 0)
-        __atomic_add_fetch(&control->syncs_delayed, 1, __ATOMIC_RELAXED);
-    while (monotonic() - began < __atomic_load_n(&control->sync_delay_ns, __ATOMIC_RELAXED))
+    int64_t began = monotonic(), delay_ns, counted_ns = 0;
+    while (monotonic() - began < (delay_ns = __atomic_load_n(&control->sync_delay_ns, __ATOMIC_RELAXED))) {
+        /* Once for each order: who gives one waits for this count, and no other sync comes while this one hangs. */
+        if (delay_ns != counted_ns)
+            __atomic_add_fetch(&control->syncs_delayed, 1, __ATOMIC_RELAXED);
+        counted_ns = delay_ns;
         nanosleep(&moment, NULL);
+    }
     return !fails(&control->sync_errors, &control->syncs_failed);
 }
 

@@ -17,7 +17,7 @@ import pytest
 
 from quorumlog.chaos.clients import ClientProgram
 from quorumlog.chaos.faults.catalogue import FAULTS
-from quorumlog.chaos.faults.fault import Fault, Layout, Scene
+from quorumlog.chaos.faults.fault import Fault, Layout, Scene, wait
 from quorumlog.chaos.faults.limits import Limit
 from quorumlog.chaos.faults.preload import NO_ORDERS, Preload
 from quorumlog.chaos.faults.processes import process_state
@@ -726,6 +726,24 @@ def test_a_power_cut_that_took_nothing_did_not_bite(
         await fault.start()
         await fault.stop()
         assert not fault.bit
+
+    on_stage(tmp_path, play, library)
+
+
+def test_the_power_goes_without_waiting_for_another_sync_where_one_hangs_already(
+    tmp_path: Path, library: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorumlog.chaos.faults.power.BUSY_SECONDS", 1000)
+
+    async def play(scene: Scene) -> None:
+        slow = FAULTS["slow_sync"](scene, {"node": 2, "delay_seconds": 1000})
+        await slow.start()
+        await wait(WAIT_SECONDS, lambda: slow.has_bitten)
+        cut = made(scene, "power_cut", node=2)
+        await asyncio.wait_for(cut.start(), WAIT_SECONDS)
+        assert cut.bit["lost"]
+        await cut.stop()
+        await slow.stop()
 
     on_stage(tmp_path, play, library)
 
