@@ -150,7 +150,10 @@ class GroupsPath:
     def tick(self) -> None:
         """Pings, timeouts, targets that are due."""
         now = self._clock.now()
-        for coordinator in self._coordinators.values():
+        for group_id, coordinator in self._coordinators.items():
+            if not self._hosts[group_id].leads:
+                # A replica tells of its role in its next turn, and there is none while the database pushes back.
+                coordinator.on_leadership(False, now)
             coordinator.on_tick(now)
 
     def on_catalogue_changed(self) -> None:

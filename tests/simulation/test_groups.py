@@ -261,3 +261,17 @@ def test_a_member_whose_topic_was_deleted_goes_on_with_the_other_one() -> None:
     send(world, SimProducer(world), RECORDS)
     all_delivered(world, deliveries, RECORDS)
     assert not member.errors
+
+
+def test_a_coordinator_that_is_deposed_while_its_database_pushes_back_lets_its_members_go() -> None:
+    world = scene()
+    (first,), deliveries = group(world, 1)
+    world.run(1.0)
+    node = coordinator(world)
+    node.storage.refusing = True
+    assert node.broker is not None
+    node.broker.fold_all()  # something to write
+    world.run(2.0)
+    second = SimMember(world, 1, GROUP, ["t"], deliveries)
+    world.run_until(lambda: bool(second.member.owned), 20.0, "the new member gets nothing")
+    assert not first.member.owned & second.member.owned
