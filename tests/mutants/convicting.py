@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import permutations
 from pathlib import Path
 from typing import Any, Final
 
@@ -72,12 +73,13 @@ def unsynced_acks(rng: random.Random) -> Iterator[Planned]:
 
 
 def retries_after_kills(rng: random.Random) -> Iterator[Planned]:
-    """A leader is killed whose followers have what it had not acknowledged yet. One round shows the bug in one of four
-    cases: a client has to come back before the next leader has committed that.
+    """A leader is killed whose followers have what it had not acknowledged yet, and clients come back before the next
+    one has committed that. Slow links give them the time; slow disks would hold the election up until they are fast.
     """
-    for begin in range(3, 75, 8):
-        yield _fault(begin, "slow_sync", 6.0, all_nodes=True, delay_seconds=1.0)
-        yield _fault(begin + 2.5, "kill", 2.0, leader_of=["orders", rng.randrange(4)])
+    ways = [list(way) for way in permutations((1, 2, 3), 2)]
+    for begin in range(3, 40, 8):
+        yield _fault(begin, "delay", 4.5, ways=ways, delay_seconds=0.2, jitter_seconds=0.0)
+        yield _fault(begin + 1.2, "kill", 3.0, leader_of=["orders", rng.randrange(4)])
 
 
 def cut_journals(rng: random.Random) -> Iterator[Planned]:
@@ -98,7 +100,7 @@ def members_on_the_move(rng: random.Random) -> Iterator[Planned]:
 CHARGES: Final = {
     "R1": Charge("R1_answers_before_sync", ("K1", "K3", "K13", "K16"), forgotten_votes, 40.0),
     "R2": Charge("R2_leader_counts_itself_early", ("K1", "K12"), unsynced_acks, 26.0, nodes=1),
-    "L1": Charge("L1_tail_not_folded", ("K2", "K17"), retries_after_kills, 82.0),
+    "L1": Charge("L1_tail_not_folded", ("K2", "K17"), retries_after_kills, 44.0),
     # With its own watermark alone ignored a node loses no record here: its peers turn it away.
     "D2": Charge("D2_both_watermarks_ignored", ("K1", "K12"), cut_journals, 65.0),
     "L10": Charge("L10_zombie_commits", ("K28", "K29"), members_on_the_move, 30.0, workloads="groups"),
