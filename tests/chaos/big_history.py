@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.chaos.model import LONG, World
+from tests.chaos.model import LONG, Process, World
 from tests.chaos.model_groups import lawful
 
 
@@ -27,6 +27,7 @@ def main(folder: Path, records: int) -> int:
     seed = next(seed for seed in range(100) if World(seed).retention is None)
     per_length = records_in(lawful(seed, 4 * LONG)) / (4 * LONG)
     world = lawful(seed, int(records / per_length))
+    Process(world, "nemesis").tell("nemesis", kind="reset", bit={"resets": 1})  # no run passes without a fault
     world.save(folder)
     began = time.monotonic()
     ended = subprocess.run([sys.executable, "-m", "quorumlog", "chaos", "judge", str(folder)], check=False)
