@@ -94,7 +94,7 @@ def cut_journals(rng: random.Random) -> Iterator[Planned]:
 
 def members_on_the_move(rng: random.Random) -> Iterator[Planned]:
     """Members come and go by themselves, and commit what they have given back; a coordinator is lost in between."""
-    yield _fault(12.0, "kill", 2.0, node=rng.randint(1, 3))
+    yield _fault(12.0, "kill", 5.0, node=rng.randint(1, 3))
 
 
 CHARGES: Final = {
