@@ -137,6 +137,10 @@ class DevCluster:
         self._started_again[node_id] = process
         self.nodes[node_id] = replace(node, pid=process.pid)
 
+    def has_ended_again(self, node_id: int) -> bool:
+        """Whether a node has ended since `start_again`."""
+        return self._started_again[node_id].poll() is not None
+
     def stop(self) -> None:
         """Stop the nodes in order and remove the folder, unless `keep_folder`."""
         process = self._process

@@ -54,7 +54,7 @@ class NodeConfig:
     group_retention_seconds: float = 604_800.0
     moving_groups_max: int = 8
     snapshot_bytes_per_second: float = 50e6
-    scrub_bytes_per_second: float = 8 << 20
+    scrub_bytes_per_second: float = 32 << 20
     scrub_period_seconds: float = 86_400.0
     disk_free_bytes_min: int = DISK_FREE_BYTES_MIN
     stop_timeout_seconds: float = 10.0

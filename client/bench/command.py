@@ -49,7 +49,10 @@ def bench(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--megabytes", type=positive, default=1000, help="of records, for healing (default 1000)")
     parser.add_argument(
-        "--harm", choices=("wipe", "truncate"), default="wipe", help="what healing does to a node's disk (default wipe)"
+        "--harm",
+        choices=("wipe", "truncate", "flip"),
+        default="wipe",
+        help="what healing does to a node's disk (default wipe)",
     )
     parser.add_argument("--seed", type=whole, help="of the payloads (default: drawn, and printed)")
     add_output(parser)

@@ -1,5 +1,6 @@
 """How long a node that has lost something from its disk takes to have everything again."""
 
+import asyncio
 import os
 import secrets
 import shutil
@@ -8,7 +9,7 @@ from pathlib import Path
 
 from quorumlog import aio
 from quorumlog.bench.measure import Settings, cycle_lists, payload_lists
-from quorumlog.bench.watching import until_whole
+from quorumlog.bench.watching import LOOK_SECONDS, until_whole
 from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.output import Progress
 from quorumlog.clock import monotonic
@@ -53,7 +54,8 @@ class Healed:
 async def healing(cluster: DevCluster, settings: Settings, megabytes: int, harm: str, progress: Progress) -> Healed:
     """Fill a topic, take something from the disk of one node, start it again and wait until it is whole.
 
-    `harm` is "wipe" (everything is gone) or "truncate" (every table and journal ends in its middle).
+    `harm` is "wipe" (everything is gone), "truncate" (every table and journal ends in its middle) or "flip" (a bit in
+    the middle of every table of a megabyte or more, which the node has to find by reading its logs through).
 
     Raises:
         TimedOut: it is not whole again in time.
@@ -77,11 +79,29 @@ async def healing(cluster: DevCluster, settings: Settings, megabytes: int, harm:
         began = monotonic()
         cluster.start_again(victim)
         within = max(1.0, size_bytes / MEGABYTE / 1000) * SECONDS_PER_GIGABYTE_MAX
-        await until_whole(client, topic, 0, len(cluster.nodes), within)
+        supervising = asyncio.create_task(_supervise(cluster, victim))
+        try:
+            await until_whole(client, topic, 0, len(cluster.nodes), within, scrubbed=harm == "flip")
+        finally:
+            supervising.cancel()
         return Healed(harm, size_bytes, monotonic() - began, settings)
 
 
+async def _supervise(cluster: DevCluster, node_id: int) -> None:
+    """A node whose compaction meets a damaged table ends, and leaves the table behind at its next start."""
+    while True:
+        await asyncio.sleep(LOOK_SECONDS)
+        if cluster.has_ended_again(node_id):
+            cluster.start_again(node_id)
+
+
 def _harm(folder: Path, harm: str) -> None:
+    if harm == "flip":
+        for path in folder.rglob("*.sst"):
+            if len(table := bytearray(path.read_bytes())) >= MEGABYTE:
+                table[len(table) // 2] ^= 1
+                path.write_bytes(table)
+        return
     if harm == "truncate":
         for path in folder.rglob("*"):
             if path.suffix in TABLE_SUFFIXES and path.name not in KEPT:

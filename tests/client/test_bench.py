@@ -168,11 +168,12 @@ def test_the_next_leader_is_known_once_the_cluster_is_whole() -> None:
         status(replica(), replica(leads=True), replica(), state="unreachable"),
         status(replica(), replica(leads=True), replica(leader=None)),
         status(replica(), replica(leads=True), replica(counting=False)),
+        status(replica(), replica(leads=True), replica(damaged_entries=1)),
         status(replica(), replica(leads=True, peers=(PeerDescription(1, 8, "replicate", True),)), replica()),
         status(replica(), replica(leads=True, peers=(PeerDescription(1, 9, "probe", False),)), replica()),
         status(replica(), replica(), replica()),
     ],
-    ids=["node missing", "node away", "no leader known", "repair", "behind", "not connected", "nobody leads"],
+    ids=["node missing", "node away", "no leader known", "repair", "damage", "behind", "not connected", "nobody leads"],
 )
 def test_nobody_is_killed_before_that(seen: ClusterStatus) -> None:
     assert leader_if_whole(seen, "t", 0, 3) is None

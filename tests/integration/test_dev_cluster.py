@@ -103,3 +103,13 @@ def test_a_bench_of_failovers_loses_nothing_and_leaves_nothing_behind(fault: str
     assert figures["acknowledged"] > 2
     assert processes_of(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_bench_of_flipped_bits_ends_whole_and_leaves_nothing_behind(tmp_path: Path) -> None:
+    words = ["bench", "healing", "--harm", "flip", "--megabytes", "40", "--output", "json"]
+    done = subprocess.run(
+        [sys.executable, "-m", "quorumlog", *words], capture_output=True, timeout=4 * SECONDS, check=True
+    )
+    assert json.loads(done.stdout)["harm"] == "flip"
+    assert processes_of(tmp_path) == []
+    assert list(tmp_path.iterdir()) == []

@@ -44,7 +44,7 @@ def test_whole_seconds_are_seconds(tmp_path: Path) -> None:
 
 def test_scrubbing_has_a_rate_a_period_and_an_end(tmp_path: Path) -> None:
     config = load(tmp_path, GOOD)
-    assert (config.scrub_bytes_per_second, config.scrub_period_seconds) == (8 << 20, 86_400.0)
+    assert (config.scrub_bytes_per_second, config.scrub_period_seconds) == (32 << 20, 86_400.0)
     config = load(tmp_path, GOOD + "scrub_bytes_per_second = 1_000_000\nscrub_period_seconds = 3600")
     assert (config.scrub_bytes_per_second, config.scrub_period_seconds) == (1e6, 3600.0)
     assert load(tmp_path, GOOD + "scrub_bytes_per_second = 0").scrub_bytes_per_second == 0
