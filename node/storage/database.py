@@ -76,7 +76,7 @@ class Database(Protocol):
     def salvaging(self) -> AbstractContextManager[Storage]:
         """What can be read of the closed database, which may not open.
 
-        Raises StorageCorrupt or StorageFailed when that is nothing.
+        Raises StorageCorrupt when that is nothing, StorageFailed.
         """
 
     def make_copy(self) -> Storage:
