@@ -408,6 +408,24 @@ def test_a_group_that_was_given_up_stays_so_while_another_one_ends_the_salvage()
     check_copy(opened.storage, CUT)
 
 
+def test_what_has_ended_the_salvage_of_one_database_says_nothing_against_the_next() -> None:
+    machine = DamagedMachine(set(), Deadly)
+    machine.database.refusing = frozenset(RecoveryMode)
+    source = machine.database.storage
+    assert isinstance(source, Deadly)
+    source.deadly = log_key(LARGE, LAST)
+    for _ in range(ATTEMPTS_MAX):
+        with pytest.raises(SimulatedCrash):
+            machine.open()
+        machine.kill()
+    machine.database.move("away, by an operator")
+    opened = machine.open()
+    fill(opened.storage, opened.repair_id)
+    opened.close()
+    machine.database.refusing = frozenset(RecoveryMode)
+    check_copy(machine.open().storage, LARGE)
+
+
 def test_a_node_starts_in_the_end_though_its_damaged_database_ends_whoever_copies_it() -> None:
     machine = DamagedMachine(set(), Deadly)
     source = machine.database.storage
