@@ -656,6 +656,21 @@ def test_a_database_is_not_given_up_for_what_the_machine_lacks_just_now(folder: 
     opened.close()
 
 
+def test_a_database_is_salvaged_where_hard_links_are_refused(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise PermissionError("Operation not permitted")
+
+    monkeypatch.setattr(os, "link", refuse)
+    manifest(folder).unlink()
+    before = {table.name: table.read_bytes() for table in tables(folder)}
+    opened = open_folder(folder)
+    for group_id in GROUPS:
+        check_copy(opened.storage, group_id)
+    opened.close()
+    (kept,) = (folder / "quarantine").glob("*-database")
+    assert {table.name: table.read_bytes() for table in tables(kept)} == before
+
+
 def test_a_missing_table_loses_what_was_in_it_and_brings_nothing_false_back(folder: Path) -> None:
     for number in range(len(tables(folder))):
         harmed = folder.with_name(f"without-{number}")
