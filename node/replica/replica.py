@@ -439,7 +439,7 @@ class Replica:
         if self._unkept_fold is not None:
             self.folds.begin_with(batch, self._unkept_fold)  # a new replica is to be given the whole log
             self._unkept_fold = None
-        if self.folds.due:
+        if self.folds.due and self.stopped is None:
             self.fold(batch)
         backlog = self.raft.applied < self.raft.commit_index
         if self.stopped is not None or not (self.raft.has_ready() or backlog or self._installed):

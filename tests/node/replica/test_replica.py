@@ -316,6 +316,17 @@ def test_a_snapshot_of_a_later_release_stops_its_group_and_no_other(rig: Rig) ->
     assert answers.results
 
 
+def test_no_fold_is_made_of_a_snapshot_that_has_stopped_its_group(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(folds_module, "FOLD_SIZE_BYTES_MIN", 0)
+    replica = rig.add(7, voters=(1, 2, 3), machine=CommandMachine(GroupsState()))
+    replica.install(snapshot_at(5, b"\xff\xff"), NodeId(2), Term(1))
+    rig.settle()
+    deposed_by(rig, 7, 1)  # any message gives it another turn
+    rig.settle()
+    assert replica.stopped is not None
+    assert not replica.folds.indexes
+
+
 def test_a_fold_of_a_later_release_stops_its_group_at_a_start_and_no_other(rig: Rig) -> None:
     replica = rig.add(7, machine=CommandMachine(GroupsState()))
     replica.raft.campaign()
