@@ -80,6 +80,7 @@ class Liveness:
             self._lives[group, member_id] = _Life(timeout_seconds, now, now + timeout_seconds / self._pings_per_timeout)
         else:
             life.timeout_seconds = timeout_seconds
+            life.next_ping_at = min(life.next_ping_at, now + timeout_seconds / self._pings_per_timeout)
             life.heard_at = now
 
     def attach(self, session: Session) -> Session | None:

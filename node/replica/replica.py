@@ -262,7 +262,8 @@ class Replica:
     def fold_now(self, batch: WriteBatch) -> None:
         """Write a fold at the applied index, so that the next start has nothing to replay."""
         self.fold(batch)
-        self._store_hint(batch)
+        # Not the core's commit index: between turns that may speak of entries in whose place the log has others yet.
+        self._store_hint(batch, self.applied)
 
     def snapshot(self) -> tuple[LogIndex, bytes] | None:
         """What to send to a peer that entries cannot help: (index, stored GroupSnapshot). None before the first fold
@@ -438,7 +439,7 @@ class Replica:
         if self._unkept_fold is not None:
             self.folds.begin_with(batch, self._unkept_fold)  # a new replica is to be given the whole log
             self._unkept_fold = None
-        if self.folds.due:
+        if self.folds.due and self.stopped is None:
             self.fold(batch)
         backlog = self.raft.applied < self.raft.commit_index
         if self.stopped is not None or not (self.raft.has_ready() or backlog or self._installed):
@@ -459,7 +460,7 @@ class Replica:
                 return None
         if ready.entries:
             self.log.append(batch, ready.entries)
-            self._store_hint(batch)
+            self._store_hint(batch, ready.commit_index)
         if ready.configurations is not None:
             rows = [(row.index, configurations.to_stored(row.configuration)) for row in ready.configurations]
             configurations.write(batch, self.group_id, rows)
@@ -468,10 +469,10 @@ class Replica:
             self._hooks.on_repaired(self, batch)
         return ready
 
-    def _store_hint(self, batch: WriteBatch) -> None:
+    def _store_hint(self, batch: WriteBatch, committed: LogIndex) -> None:
         """Remember how far is committed; unsynced and never relied on, it only shortens the wait after a restart."""
-        if self.raft.commit_index > self._hint_stored:
-            self._hint_stored = self.raft.commit_index
+        if committed > self._hint_stored:
+            self._hint_stored = committed
             batch.put(Family.META, meta_key(self.group_id, MetaRow.COMMIT_HINT), self._hint_stored.to_bytes(8, "big"))
 
     def written(self, ready: Ready, next_batch: WriteBatch) -> bool:

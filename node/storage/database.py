@@ -76,7 +76,7 @@ class Database(Protocol):
     def salvaging(self) -> AbstractContextManager[Storage]:
         """What can be read of the closed database, which may not open.
 
-        Raises StorageCorrupt or StorageFailed when that is nothing.
+        Raises StorageCorrupt when that is nothing, StorageFailed.
         """
 
     def make_copy(self) -> Storage:
@@ -236,7 +236,10 @@ def _link_files(source: Path, target: Path) -> None:
         target.mkdir()
         for file in source.iterdir():
             if file.suffix in (".sst", ".log"):
-                os.link(file, target / file.name)
+                try:
+                    os.link(file, target / file.name)
+                except OSError:  # not every file system has hard links, and no later start would fare better
+                    (target / file.name).symlink_to(file.absolute())
     except OSError as error:
         raise StorageFailed(f"linking {source} to {target} failed: {error.strerror or error}") from error
 

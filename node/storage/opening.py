@@ -37,7 +37,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from quorumlog.node.errors import StorageCorrupt
-from quorumlog.node.storage.attempts import counted
+from quorumlog.node.storage.attempts import COPYING_NAME, counted
 from quorumlog.node.storage.database import Database
 from quorumlog.node.storage.files import FileSystem
 from quorumlog.node.storage.identity import (
@@ -358,6 +358,7 @@ class _Opening(Judging):
         assert self._storage is not None, "opening ends with a database"
         assert self._votes is not None, "opening ends with a votes file"
         assert self._watermark is not None, "opening ends with a watermark"
+        self._files.remove(COPYING_NAME)  # left where the database that it speaks of was moved away
         self._storage.begin_compaction()
         findings = tuple(self._findings)
         return Opened(

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 
 from quorumlog.node.errors import StorageCorrupt, StorageFailed
-from quorumlog.node.storage.database import Database
+from quorumlog.node.storage.database import DATABASE_NAME, Database
 from quorumlog.node.storage.interface import RecoveryMode, Storage
 from quorumlog.node.storage.salvage import Saved, copy_database
 from quorumlog.node.storage.watermark import Watermark
@@ -62,14 +62,19 @@ def salvage(database: Database, target: Storage, known: Iterable[int], on_group:
     """Copy what can be read of the closed `database` into the new `target`; returns in words what that was. `known` are
     the ids of all groups that it may hold; `on_group` hears of each group before it is read.
 
-    Raises StorageFailed where `target` fails.
+    Raises StorageFailed where the machine fails, which says nothing against what is in `database`.
     """
     if not database.has_room_for_copy():
         return "nothing was salvaged from it: the disk has no room for a second copy"
     with ExitStack() as stack:
         try:
             source = stack.enter_context(database.salvaging())
-        except (StorageCorrupt, StorageFailed) as error:
+        except StorageCorrupt as error:
             return f"nothing was salvaged from it: {error}"
+        except StorageFailed as error:
+            raise StorageFailed(
+                f"{error}. The next start tries again to salvage the damaged database; where other nodes have all that "
+                f"is in it, move the folder {DATABASE_NAME} away to go on without"
+            ) from error
         saved = copy_database(source, target, as_whole=False, known=known, on_group=on_group)
         return f"salvaged from it: {saved.in_words()}"

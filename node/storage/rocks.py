@@ -362,14 +362,15 @@ def live_wal(path: Path) -> tuple[int, int | None]:
 
 
 def repair_files(path: Path) -> None:
-    """Let RocksDB put together what it can of a database that does not open, in place; blocks. Raises StorageFailed.
+    """Let RocksDB put together what it can of a database that does not open, in place; blocks.
 
-    What comes out may hold older versions of keys.
+    What comes out may hold older versions of keys. Raises StorageCorrupt, or StorageFailed where the file system fails.
     """
     try:
         Rdict.repair(str(path), database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time()))
     except Exception as error:
-        raise StorageFailed(f"the database in {path} cannot be repaired: {error}") from error
+        kind = StorageFailed if str(error).startswith("IO error") and not _tells_damage(str(error)) else StorageCorrupt
+        raise kind(f"the database in {path} cannot be repaired: {error}") from error
 
 
 def _property(family: Rdict, name: str) -> int:

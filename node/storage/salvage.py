@@ -4,7 +4,8 @@ What makes it safe. The identity of an entry is its group, index and term, and e
 Which term belongs to which index the term table says, and the row of the log's end carries the checksum of that table.
 So whatever older or deleted versions a broken database brings back: an entry is taken only if the log, as it once
 was, had exactly this one there. What is missing stays a damaged entry of the new log, to be fetched from a peer, and is
-noted with it (`missing`). Who votes follows from the entries as well: rows may come back from different times.
+noted with it (`missing`). Who votes follows from the entries as well: rows may come back from different times. A fold
+is known by index and term like an entry: one of a history that `cluster recover` gave up may come back.
 
 Two callers with different rights. A database that opens and is whole, but holds a damaged table, is copied `as whole`:
 nothing that was promised is forgotten, replicas that were whole are. From one that does not open, no replica comes out
@@ -83,7 +84,7 @@ def copy_database(
         target: gets everything.
         as_whole: `source` is whole, apart from what cannot be read.
         known: ids of all groups that `source` may hold, where META cannot be read through. Others are left behind.
-        on_group: hears of each group before it is read.
+        on_group: hears of each group before it is read; raises StorageCorrupt for one that is not to be.
 
     Raises StorageCorrupt when `as_whole` and rows of META cannot be read: what they promised is forgotten;
     StorageFailed.
@@ -115,8 +116,8 @@ class _Copy:
             self._copy_row(NODE_WIDE, row)
         logs: dict[int, StoredLog] = {}
         for group_id in self._groups():
-            self._on_group(group_id)
             try:
+                self._on_group(group_id)
                 self._copy_row(group_id, MetaRow.HARD_STATE)
                 if self._copy_row(group_id, MetaRow.REPLICA):
                     logs[group_id] = self._copy_group(group_id)
@@ -149,7 +150,7 @@ class _Copy:
         if not self._as_whole and (log.epochs_rebuilt or log_ends.read_last(self._source, group_id) is None):
             raise LogLost(group_id, "its term table is not the one that its end was written with")
         first, last = log.prefix.next_index, log.end.next_index - 1
-        fold = self._copy_folds(group_id, first - 1, last)  # whether the log can do without, its replica decides
+        fold = self._copy_folds(group_id, log)  # whether the log can do without, its replica decides
         self._copy_row(group_id, MetaRow.COMMIT_HINT)
         if self._as_whole:
             self._copy_row(group_id, MetaRow.CONFIGURATIONS)
@@ -169,14 +170,13 @@ class _Copy:
             self._put(Family.META, meta_key(group_id, row), value)
         return value is not None
 
-    def _copy_first_configuration(self, group_id: int, index: int, fold: bytes | None) -> None:
+    def _copy_first_configuration(self, group_id: int, index: int, fold: internal_pb2.GroupSnapshot | None) -> None:
         """Say who voted at `index`, before the log; the entries tell the rest. The row that has all of it may be older
         than the log. A fold is committed, so a later one serves as well where that of `index` is lost.
         """
         rows = [row for row in configurations.read(self._source, group_id) if row[0] <= index][-1:]
-        with suppress(DecodeError):
-            if fold is not None:
-                rows = [(index, internal_pb2.GroupSnapshot.FromString(fold).configuration)]
+        if fold is not None:
+            rows = [(index, fold.configuration)]
         if rows:
             configurations.write(self._batch, group_id, rows)
 
@@ -187,20 +187,23 @@ class _Copy:
         configuration = internal_pb2.GroupConfiguration(voters=born.voters, learners=born.learners)
         configurations.write(self._batch, group_id, [(0, configuration)])
 
-    def _copy_folds(self, group_id: int, first: int, last: int) -> bytes | None:
-        """Copy the folds at `first` to `last`, both inclusive, newest first as far as they can be read. Returns the
-        oldest of these.
-        """
-        start, end = state_key(group_id, first), state_key(group_id, last + 1)
-        value = None
+    def _copy_folds(self, group_id: int, log: StoredLog) -> internal_pb2.GroupSnapshot | None:
+        """Copy the folds of this log, newest first as far as they can be read. Returns the oldest of these."""
+        before = log.prefix.next_index - 1
+        start, end = state_key(group_id, before), state_key(group_id, log.end.next_index)
+        oldest = None
         while True:
             found = []
             with suppress(StorageCorrupt):
                 found = self._source.scan(Family.STATE, start, end, reverse=True, limit=1)
             if not found:
-                return value
+                return oldest
             end, value = found[0]
-            self._put(Family.STATE, end, value)
+            with suppress(DecodeError):
+                fold = internal_pb2.GroupSnapshot.FromString(value)
+                if fold.term == (log.prefix_term if fold.index == before else log.epochs.term_at(fold.index)):
+                    self._put(Family.STATE, end, value)
+                    oldest = fold
 
     def _finish_log(self, group_id: int, log: StoredLog) -> None:
         """Count what has arrived, make milestones along it, and write where the log begins and ends."""

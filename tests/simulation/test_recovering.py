@@ -195,6 +195,31 @@ def test_whoever_has_what_was_given_up_takes_over_what_the_group_went_on_with(lo
     acked(world, produce(leader(world, topic="later"), batch([b"later"]), topic="later"))
 
 
+def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
+    """The table that is lost had said that it is deleted."""
+    world, _ = with_topic()
+    survivor = survivor_that_lacks(world, 3)
+    one = others(world, survivor)[0]
+    one.start()
+    group_id = replica_of(one).group_id
+    one.stop()  # with a state of the old history
+    old = {key: one.storage.peek(Family.STATE, key) for key in one.storage.keys(Family.STATE)}
+    for _ in range(20):
+        acked(world, produce(survivor, batch([b"new", b"er"])))
+    for node in others(world, survivor):
+        node.start()
+    world.run(20.0)
+    one.crash()
+    lose_folds(one, group_id)
+    for key, value in old.items():
+        one.storage.damage(Family.STATE, key, value)
+    one.database.refusing = frozenset(RecoveryMode)
+    one.start()
+    world.run(20.0)
+    assert values_on(world, one) == [b"new", b"er"] * 20
+    assert len({broker.catalogue.digest() for broker in world.brokers().values()}) == 1
+
+
 @pytest.mark.parametrize("made", [0, 40])
 def test_whoever_has_what_was_given_up_takes_over_a_log_that_was_cut_since(made: int) -> None:
     """It has an entry where that log begins now, or has none there."""

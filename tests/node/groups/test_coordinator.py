@@ -228,6 +228,15 @@ def test_a_session_timeout_of_its_own_is_kept(world: World) -> None:
     assert last_error(brisk).code == pb.UNKNOWN_MEMBER
 
 
+def test_a_member_that_comes_back_with_a_shorter_timeout_is_pinged_in_time(world: World) -> None:
+    member = FakeMember(world).join(timeout_seconds=60)
+    world.pass_time(ROUND)
+    member.break_stream()
+    member.join(timeout_seconds=2)
+    world.pass_time(5)
+    assert not member.errors
+
+
 def test_a_session_without_a_join_is_closed(world: World) -> None:
     silent = FakeMember(world)
     silent.open()

@@ -13,11 +13,13 @@ from quorumlog.node.replica.folds import FOLDS_MAX
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.producers import Verdict
 from quorumlog.node.replica.replica import LOST, RECOVERED_TERMS, Committed
-from quorumlog.node.storage.interface import Family
+from quorumlog.node.storage.entry import encode_entry
+from quorumlog.node.storage.interface import Family, WriteBatch
 from quorumlog.node.storage.keys import INDEX_MAX, log_key, state_key
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import header_for
-from quorumlog.raft import EntryKind, Message, MessageType, NodeId, NotLeader, Term
+from quorumlog.proto.crc32c import crc32c
+from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, NodeId, NotLeader, Term
 from tests.node.replica.rig import WALL_MS, Answers, Rig, RigHooks, append
 
 
@@ -314,6 +316,17 @@ def test_a_snapshot_of_a_later_release_stops_its_group_and_no_other(rig: Rig) ->
     assert answers.results
 
 
+def test_no_fold_is_made_of_a_snapshot_that_has_stopped_its_group(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(folds_module, "FOLD_SIZE_BYTES_MIN", 0)
+    replica = rig.add(7, voters=(1, 2, 3), machine=CommandMachine(GroupsState()))
+    replica.install(snapshot_at(5, b"\xff\xff"), NodeId(2), Term(1))
+    rig.settle()
+    deposed_by(rig, 7, 1)  # any message gives it another turn
+    rig.settle()
+    assert replica.stopped is not None
+    assert not replica.folds.indexes
+
+
 def test_a_fold_of_a_later_release_stops_its_group_at_a_start_and_no_other(rig: Rig) -> None:
     replica = rig.add(7, machine=CommandMachine(GroupsState()))
     replica.raft.campaign()
@@ -390,3 +403,38 @@ def test_a_fold_is_sent_to_nobody_before_it_is_written(rig: Rig) -> None:
     found = replica.snapshot()
     assert found is not None
     assert found[0] == replica.raft.applied
+
+
+def test_a_node_that_stops_calls_no_entry_committed_that_is_still_to_be_replaced(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = rig.leader(7, voters=(1, 2, 3))
+    index = LogIndex(append(rig, replica, Answers()).index)
+    rig.storage.fail_next_write = StorageBusy("behind with compaction")
+    rig.pump()
+    term = Term(2)
+    noop = Entry(index, term, EntryKind.NOOP, encode_entry(EntryKind.NOOP, 7, index, term, 0, 0, 0, b"", crc32c(b"")))
+    message = Message(
+        MessageType.APPEND,
+        NodeId(2),
+        NodeId(1),
+        term,
+        index=LogIndex(index - 1),
+        log_term=Term(1),
+        entries=(noop,),
+        commit_index=index,
+    )
+    rig.step(7, message)
+    assert replica.raft.commit_index == index
+    write = rig.storage.write
+
+    def once(batch: WriteBatch) -> None:
+        write(batch)
+        rig.storage.fail_next_write = StorageBusy("behind again")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rig.storage, "write", once)
+        replica.fold_now(rig.multi.next_batch)
+        rig.pump()
+    rig.restart()
+    assert rig.add(7, voters=(1, 2, 3)).high_watermark == 0, "the record was never committed"

@@ -54,6 +54,10 @@ def replica(group_id: int) -> bytes:
     return internal_pb2.ReplicaDescriptor(group_id=group_id, voters=[1]).SerializeToString()
 
 
+def fold_at(index: int, configuration: internal_pb2.GroupConfiguration | None = None) -> bytes:
+    return internal_pb2.GroupSnapshot(index=index, term=term_of(index), configuration=configuration).SerializeToString()
+
+
 def entry(
     group_id: int, index: int, *, term: int | None = None, holds: internal_pb2.GroupConfiguration | None = None
 ) -> Entry:
@@ -81,8 +85,8 @@ def fill(storage: Storage, repair_id: bytes) -> None:
         batch = storage.new_batch()
         log.truncate(batch, LogIndex(151))
         log.append(batch, [entry(group_id, index) for index in range(151, LAST + 1)])
-        batch.put(Family.STATE, state_key(group_id, 100), b"state at 100")
-        batch.put(Family.STATE, state_key(group_id, 300), b"state at 300")
+        batch.put(Family.STATE, state_key(group_id, 100), fold_at(100))
+        batch.put(Family.STATE, state_key(group_id, 300), fold_at(300))
         if group_id == CUT:
             log.compact(batch, LogIndex(100))
         storage.write(batch)
@@ -104,7 +108,7 @@ def check_copy(storage: Storage, group_id: int, missing: Sequence[int] = ()) -> 
         assert not isinstance(item, tuple) or item[1] == entry(group_id, item[1].index)
     assert log.locate(349) == 350
     assert storage.get(Family.META, meta_key(group_id, MetaRow.REPLICA)) == replica(group_id)
-    assert storage.get(Family.STATE, state_key(group_id, 300)) == b"state at 300"
+    assert storage.get(Family.STATE, state_key(group_id, 300)) == fold_at(300)
 
 
 class BadBlocks(MemoryStorage):
@@ -241,8 +245,7 @@ def test_who_votes_is_salvaged_from_the_log_and_not_from_a_row_of_another_time()
     source, target = MemoryStorage(), MemoryStorage()
     fill(source, b"r" * 16)
     alone, three = internal_pb2.GroupConfiguration(voters=[1]), internal_pb2.GroupConfiguration(voters=[1, 2, 3])
-    fold = internal_pb2.GroupSnapshot(index=100, configuration=three).SerializeToString()
-    source.damage(Family.STATE, state_key(CUT, 100), fold)
+    source.damage(Family.STATE, state_key(CUT, 100), fold_at(100, three))
     batch = source.new_batch()
     log = GroupLog(source, SMALL)
     log.append(batch, [entry(SMALL, LAST + 1, holds=three)])
@@ -372,7 +375,7 @@ class Deadly(BadBlocks):
 
 
 @pytest.mark.parametrize("stops", [GROUPS, (SMALL, LARGE, LARGE, SMALL, LARGE, LARGE), (LARGE, LARGE, LARGE)])
-def test_a_salvage_is_given_up_only_where_it_always_ends_at_the_same_group(stops: Sequence[int]) -> None:
+def test_a_salvage_gives_up_only_a_group_at_which_it_always_ends(stops: Sequence[int]) -> None:
     machine = DamagedMachine(set(), Deadly)
     machine.database.damaged = None
     machine.database.refusing = frozenset(RecoveryMode)
@@ -384,8 +387,43 @@ def test_a_salvage_is_given_up_only_where_it_always_ends_at_the_same_group(stops
             machine.open()
         machine.kill()
     source.deadly = None
-    saved = len(machine.open().storage.scan(Family.LOG, *group_range(SMALL)))
-    assert saved == (0 if len(set(stops)) == 1 else LAST)
+    storage = machine.open().storage
+    assert len(storage.scan(Family.LOG, *group_range(LARGE))) == (0 if len(set(stops)) == 1 else LAST)
+    check_copy(storage, SMALL)
+    check_copy(storage, CUT)
+
+
+def test_a_group_that_was_given_up_stays_so_while_another_one_ends_the_salvage() -> None:
+    machine = DamagedMachine(set(), Deadly)
+    machine.database.refusing = frozenset(RecoveryMode)
+    source = machine.database.storage
+    assert isinstance(source, Deadly)
+    for group_id in [SMALL] * ATTEMPTS_MAX + [LARGE] * ATTEMPTS_MAX:
+        source.deadly = log_key(group_id, LAST)
+        with pytest.raises(SimulatedCrash):
+            machine.open()
+        machine.kill()
+    opened = machine.open()
+    assert "nothing of groups 7, 8 could be used" in opened.findings[-1].message
+    check_copy(opened.storage, CUT)
+
+
+def test_what_has_ended_the_salvage_of_one_database_says_nothing_against_the_next() -> None:
+    machine = DamagedMachine(set(), Deadly)
+    machine.database.refusing = frozenset(RecoveryMode)
+    source = machine.database.storage
+    assert isinstance(source, Deadly)
+    source.deadly = log_key(LARGE, LAST)
+    for _ in range(ATTEMPTS_MAX):
+        with pytest.raises(SimulatedCrash):
+            machine.open()
+        machine.kill()
+    machine.database.move("away, by an operator")
+    opened = machine.open()
+    fill(opened.storage, opened.repair_id)
+    opened.close()
+    machine.database.refusing = frozenset(RecoveryMode)
+    check_copy(machine.open().storage, LARGE)
 
 
 def test_a_node_starts_in_the_end_though_its_damaged_database_ends_whoever_copies_it() -> None:
@@ -399,7 +437,8 @@ def test_a_node_starts_in_the_end_though_its_damaged_database_ends_whoever_copie
         machine.kill()
     opened = machine.open()
     assert opened.state is NodeState.REPAIR
-    assert f"{ATTEMPTS_MAX} starts have ended in trying" in opened.findings[-1].message
+    assert "nothing of groups 8 could be used" in opened.findings[-1].message
+    check_copy(opened.storage, SMALL)
 
 
 def test_a_node_starts_in_repair_whatever_row_of_its_own_cannot_be_read() -> None:
@@ -600,6 +639,36 @@ def test_without_room_for_a_second_copy_the_node_starts_empty_and_says_so(folder
     assert "no room for a second copy" in opened.findings[-1].message
     assert opened.storage.scan(Family.LOG, *group_range(SMALL)) == []
     opened.close()
+
+
+def test_a_database_is_not_given_up_for_what_the_machine_lacks_just_now(folder: Path) -> None:
+    def open_storage(path: Path, mode: RecoveryMode) -> Storage:
+        if path.name == "repaired":
+            raise StorageFailed("IO error: Too many open files")
+        return RocksStorage(path, mode)
+
+    manifest(folder).unlink()
+    with pytest.raises(StorageFailed, match=r"Too many open files.*move the folder db away"):
+        open_folder(folder, open_storage=open_storage)
+    opened = open_folder(folder)
+    for group_id in GROUPS:
+        check_copy(opened.storage, group_id)
+    opened.close()
+
+
+def test_a_database_is_salvaged_where_hard_links_are_refused(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise PermissionError("Operation not permitted")
+
+    monkeypatch.setattr(os, "link", refuse)
+    manifest(folder).unlink()
+    before = {table.name: table.read_bytes() for table in tables(folder)}
+    opened = open_folder(folder)
+    for group_id in GROUPS:
+        check_copy(opened.storage, group_id)
+    opened.close()
+    (kept,) = (folder / "quarantine").glob("*-database")
+    assert {table.name: table.read_bytes() for table in tables(kept)} == before
 
 
 def test_a_missing_table_loses_what_was_in_it_and_brings_nothing_false_back(folder: Path) -> None:
