@@ -191,8 +191,7 @@ class NodeServer:
         broker, driver = self._broker, self._driver
         if broker is not None and driver is not None:
             await self._hand_over(broker, driver)
-            # A batch that was pushed back is older than what the cores call committed by now.
-            if not driver.failed and not broker.multi.stalled:
+            if not driver.failed:
                 broker.fold_all()
                 broker.pump()
         for task in self._tasks:

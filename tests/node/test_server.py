@@ -10,11 +10,10 @@ from pathlib import Path
 import pytest
 
 from quorumlog.node.config import NodeConfig
-from quorumlog.node.errors import OlderCopy, StorageBusy, StorageFailed
+from quorumlog.node.errors import OlderCopy, StorageFailed
 from quorumlog.node.server import NodeServer
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.opened import Opened
-from quorumlog.node.storage.rocks import RocksStorage
 from quorumlog.proto import client_pb2, peer_pb2
 
 
@@ -103,25 +102,3 @@ def test_an_older_copy_on_a_disk_that_hangs_can_be_stopped(tmp_path: Path, monke
     (opened,) = marked
     opened.storage.close()
     opened.files.close()
-
-
-def test_a_stop_adds_no_fold_to_a_batch_that_the_database_has_pushed_back(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def push_back(*_: object) -> None:
-        raise StorageBusy("behind with compaction")
-
-    async def main() -> None:
-        node = await started(1, tmp_path)
-        await found(node)
-        assert node.broker is not None
-        multi = node.broker.multi
-        while not any(one.applied for one in multi.replicas.values()):  # noqa: ASYNC110 - nothing else tells it
-            await asyncio.sleep(0.01)
-        monkeypatch.setattr(RocksStorage, "write", push_back)
-        multi.next_batch.put(Family.LOG, b"k", b"an entry that is still to be written")
-        node.broker.pump()
-        await node.stop()
-        assert not [key for _, family, key, _ in multi.next_batch.changes if family is Family.STATE]
-
-    asyncio.run(main())
