@@ -94,7 +94,10 @@ class Admission:
         broker = self._broker
         known = broker.catalogue.nodes.get(link.node_id)
         admitted = known.descriptor() if known is not None and known.admitted_at_index else None
-        if admitted is None or broker.cluster.has_parted_from(link.node_id):
+        # Who was a member and waits again is a copy from before its admission, and nobody will part from it. Only as a
+        # member does it say hello, and is then turned away and healed like any older copy.
+        was_member = admitted is not None and broker.witness.has_heard(link.node_id, admitted.incarnation)
+        if admitted is None or was_member or broker.cluster.has_parted_from(link.node_id):
             refusal = await hand_over(link.channel(), broker.founding, admitted)
             if refusal is None:
                 return

@@ -117,6 +117,11 @@ class Witness:
         self._welcomed: dict[int, peer_pb2.Hello] = {}
         self._stored = stored
 
+    def has_heard(self, node_id: int, incarnation: bytes) -> bool:
+        """Whether this data folder has spoken as a member."""
+        known = self._folders.get(node_id)
+        return known is not None and known.incarnation == incarnation
+
     def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
         """Why a member is turned away for what its data folder lacks; None when it is welcome."""
         known = self._folders.get(hello.node_id)

@@ -132,6 +132,40 @@ def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(clust
     assert "counts for nothing" in message
 
 
+def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitted(cluster: LocalCluster) -> None:
+    cluster.create_topic(TOPIC, PARTITIONS)
+    until_settled(cluster)
+    victim = cluster.node(3)
+    victim.kill()
+    wipe(victim)
+    ports = free_ports(2)
+    unseen = NodeProcess(3, victim.data.with_name("unseen"), (ports[0], ports[1]), {})
+    unseen.start()
+    try:
+        unseen.until_waiting()
+    finally:
+        unseen.clean_up()
+
+    def heal() -> None:
+        victim.start()
+        until_member(victim)
+        until_settled(cluster)
+        eventually("node 3 votes in the metadata group again", lambda: votes(cluster, 3), MOVE_SECONDS)
+
+    with Stream(cluster, TOPIC, PARTITIONS) as stream:
+        shutil.copytree(unseen.data, victim.data)
+        heal()
+        stream.until_more(SOME)
+        victim.kill()
+        wipe(victim)
+        shutil.copytree(unseen.data, victim.data)
+        victim.start()
+        victim.wait()
+        assert "an older copy of its data folder" in victim.output()
+        heal()
+    check_everywhere(cluster, TOPIC, PARTITIONS, stream.acks)
+
+
 def test_a_node_is_added_takes_its_share_and_another_one_goes(cluster: LocalCluster, tmp_path: Path) -> None:
     cluster.create_topic(TOPIC, PARTITIONS)
     until_settled(cluster)
