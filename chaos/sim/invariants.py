@@ -375,8 +375,10 @@ class Invariants(Watcher):
             progress = raft.progress(NodeId(peer))
             if progress is None:
                 continue
-            # Who leaves the group and comes back is a new peer, as is one that opens a new session.
-            epoch = node.session_id, raft.term, raft.configuration_index, node.heard.get(peer, 0)
+            # Who leaves the group and comes back is a new peer, as is one that opens a new session, and a replica
+            # that is born anew within one: it comes with another nonce.
+            life = node.heard.get(peer, 0), _nonce_of(replica, NodeId(peer))
+            epoch = node.session_id, raft.term, raft.configuration_index, *life
             key = node.node_id, replica.group_id, peer
             before = self._matches.get(key)
             if before is not None and before[0] == epoch and progress.match_index < before[1]:
@@ -392,6 +394,14 @@ class Invariants(Watcher):
             for replica in broker.multi.replicas.values():
                 replica.raft.check_invariants()
                 self._check_digest(node_id, replica)
+
+
+def _nonce_of(leader: Replica, peer: NodeId) -> int:
+    """The last nonce with which a peer has asked this leader for a way out of REPAIR; 0 for none."""
+    leadership = leader.raft._core.leadership
+    assert leadership is not None, "only a leader is asked"
+    progress = leadership.progress.get(peer)
+    return 0 if progress is None else progress.confirming_nonce
 
 
 def _majorities(configuration: Configuration, holders: Collection[int]) -> bool:
