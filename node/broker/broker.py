@@ -44,7 +44,7 @@ from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, Node
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.multi_raft import MultiRaft, Syncer
 from quorumlog.node.replica.partition import Trimmed
@@ -123,6 +123,7 @@ class Broker(ReplicaHooks):
         self._founders = tuple(node.node_id for node in founding.nodes)
         self._retrying_write = False
         self._register_at = 0.0
+        self._registered: Node | None = None  # what the catalogue said of this node when there was nothing to tell it
 
         storage = self._storage = opened.storage
         self.multi = MultiRaft(
@@ -394,13 +395,13 @@ class Broker(ReplicaHooks):
         self.retention.tick(now)
         if not self.gate.stopping:
             self.balance.tick(now)
-        self.claims.tick(now, [node.node_id for node in self.peers()])
+        others = [node_id for node_id in self.catalogue.nodes or self._founders if node_id != self.node_id]
+        self.claims.tick(now, others)
         self._found_catalogue()
         self._register(now)
         self.groups.tick()
-        for node_id in self.catalogue.nodes or self._founders:
-            if node_id != self.node_id:
-                self.outbox.control(node_id)
+        for node_id in others:
+            self.outbox.control(node_id)
 
     def peers(self) -> Sequence[internal_pb2.NodeDescriptor]:
         """The other nodes, at their last known addresses."""
@@ -495,10 +496,12 @@ class Broker(ReplicaHooks):
 
     def _register(self, now: float) -> None:
         """Tell the cluster under which addresses this node has come up, until it knows."""
-        if now < self._register_at or not self.catalogue.nodes:
+        known = self.catalogue.nodes.get(self.node_id)
+        if now < self._register_at or known is self._registered:
             return
         command = decisions.register_node(self.catalogue, self._descriptor)
         if not isinstance(command, internal_pb2.RegisterNode):
+            self._registered = known
             return
         self._register_at = now + REGISTER_SECONDS
         self.cluster.submit(internal_pb2.ClusterCommand(register_node=command), REGISTER_SECONDS, lambda _: None)

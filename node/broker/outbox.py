@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
@@ -53,27 +54,27 @@ class Outbox:
 
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._control: dict[int, Packet] = {}
-        self._bulk: dict[int, Packet] = {}
+        self._control: defaultdict[int, Packet] = defaultdict(Packet)
+        self._bulk: defaultdict[int, Packet] = defaultdict(Packet)
 
     def raft(self, group_id: int, message: Message) -> None:
         """Add a message of a group; appends that carry entries take the bulk lane."""
         if message.type is not MessageType.APPEND or not message.entries:
-            self.control(message.to).raft.append((group_id, message))
+            self._control[message.to].raft.append((group_id, message))
             return
-        packet = self._bulk.setdefault(message.to, Packet())
+        packet = self._bulk[message.to]
         packet.raft.append((group_id, message))
         self._filled(message.to, packet, sum(len(entry.data) for entry in message.entries))
 
     def snapshot_chunk(self, peer: int, chunk: peer_pb2.SnapshotChunk) -> None:
         """Add a piece of a snapshot, on the bulk lane."""
-        packet = self._bulk.setdefault(peer, Packet())
+        packet = self._bulk[peer]
         packet.snapshot_chunks.append(chunk)
         self._filled(peer, packet, len(chunk.data))
 
     def entries_answer(self, peer: int, answer: peer_pb2.EntriesAnswer) -> None:
         """Add entries that a peer has lost, on the bulk lane."""
-        packet = self._bulk.setdefault(peer, Packet())
+        packet = self._bulk[peer]
         packet.entries_answers.append(answer)
         self._filled(peer, packet, sum(map(len, answer.entries)) + len(answer.snapshot.data))
 
@@ -84,12 +85,12 @@ class Outbox:
 
     def control(self, peer: int) -> Packet:
         """The open packet of the control lane."""
-        return self._control.setdefault(peer, Packet())
+        return self._control[peer]
 
     def flush(self) -> None:
         """Send everything gathered."""
         if self._control:
-            control, self._control = self._control, {}
+            control, self._control = self._control, defaultdict(Packet)
             for peer, packet in control.items():
                 self._send(peer, Lane.CONTROL, packet)
         for peer in list(self._bulk):

@@ -115,7 +115,8 @@ class Witness:
         stored = internal_pb2.PeerFolders.FromString(storage.get(Family.META, _KEY) or b"")
         self._folders = {folder.node_id: folder for folder in stored.peers}
         self._welcomed: dict[int, peer_pb2.Hello] = {}
-        self._stored = stored
+        self._told: dict[int, tuple[int, int, bytes]] = {}  # the last word of each peer, which most packets repeat
+        self._news = False
 
     def has_heard(self, node_id: int, incarnation: bytes) -> bool:
         """Whether this data folder has spoken as a member."""
@@ -133,7 +134,8 @@ class Witness:
 
     def hear(self, node_id: int, session_id: int, sequence: int, promised: bytes) -> None:
         """A peer's process has told what is durable there; 0 while it tells nothing."""
-        if not sequence:
+        told = session_id, sequence, promised
+        if not sequence or self._told.get(node_id) == told:
             return
         known = self._folders.get(node_id)
         if known is None or known.sessions[-1] != session_id:
@@ -142,12 +144,15 @@ class Witness:
             if hello is None or hello.session_id != session_id or not hello.lineage:
                 return
             known = self._folders[node_id] = _folder_of(hello, known)
-        known.sequence = max(known.sequence, sequence)
-        known.promised = max(known.promised, promised)
+        self._told[node_id] = told
+        if sequence > known.sequence:
+            known.sequence, self._news = sequence, True
+        if promised > known.promised:
+            known.promised, self._news = promised, True
 
     def tick(self, batch: WriteBatch) -> None:
         """Add the row to `batch` when there is news."""
-        present = internal_pb2.PeerFolders(peers=self._folders.values())
-        if present != self._stored:
-            self._stored = present
+        if self._news:
+            self._news = False
+            present = internal_pb2.PeerFolders(peers=self._folders.values())
             batch.put(Family.META, _KEY, present.SerializeToString(deterministic=True))
