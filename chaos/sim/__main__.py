@@ -128,6 +128,8 @@ def many(options: argparse.Namespace) -> int:
             record.add(outcome)
         if outcome.verdict is not Verdict.GREEN and tally.violations <= STORIES_MAX:
             tell(outcome)
+        elif outcome.verdict is not Verdict.GREEN:
+            print(f"seed {outcome.seed} failed: {outcome.message}\nagain: {outcome.command}", flush=True)
         late = options.for_seconds is not None and wall.seconds() - began > options.for_seconds
         if late or (tally.failures and not options.keep_going):
             break

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import multiprocessing
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
@@ -33,11 +34,13 @@ def perform(job: Job) -> Outcome:
     failed: BaseException | None = None
     # The garbage of a run is mostly one world, and that goes with it; looking for more in between costs a tenth.
     gc.disable()
+    logging.disable()  # what nodes tell their operators would stand between the stories, without a seed or a time
     try:
         run.go()
     except Exception as error:  # noqa: BLE001 # whatever it is, it is what the run has found
         failed = error
     finally:
+        logging.disable(logging.NOTSET)
         gc.enable()
     outcome = Outcome(
         seed=job.seed,
