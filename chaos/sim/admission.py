@@ -9,13 +9,11 @@ from typing import Final
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.metadata import reassigning
 from quorumlog.node.storage.identity import Founder, Founding, FoundingRefused, save_identity
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import NodeId
 
 KNOCK_SECONDS: Final = 1.0
-ADMIT_SECONDS: Final = 5.0
 
 
 class Admission:
@@ -23,7 +21,6 @@ class Admission:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self._asked: set[tuple[int, bytes]] = set()
         world.after(KNOCK_SECONDS, self._knock)
 
     def _knock(self) -> None:
@@ -36,25 +33,14 @@ class Admission:
                 links = {(member.node_id, waiting.node_id), (waiting.node_id, member.node_id)}
                 if member.broker is not None and not member.paused and not links & world.cut:
                     member.enter(partial(self._on_waiting, member.broker, waiting))
-                if waiting.broker is not None:
+                if waiting.broker is not None or waiting.opened is None:
                     break
 
     def _on_waiting(self, broker: Broker, waiting: SimNode) -> None:
         """Hand the founding record over, or have the node admitted."""
-        known = broker.catalogue.nodes.get(waiting.node_id)
-        admitted = known.descriptor() if known is not None and known.admitted_at_index else None
-        if take(waiting, broker.founding, admitted) or known is None:
-            return
-        found = waiting.descriptor()
-        decision = reassigning.admit(broker.catalogue, found, alive=broker.members.is_alive(found.node_id))
-        key = broker.node_id, found.incarnation
-        if not isinstance(decision, internal_pb2.AdmitNode) or key in self._asked:
-            return
-        self._asked.add(key)
-        command = internal_pb2.ClusterCommand(admit_node=decision)
-        broker.cluster.submit(command, ADMIT_SECONDS, lambda _: self._asked.discard(key))
-        # A process that ends forgets that it has asked.
-        self.world.after(2 * ADMIT_SECONDS, lambda: self._asked.discard(key))
+        admitting, node_id = broker.admitting, waiting.node_id
+        if not (admitting.may_hand_over(node_id) and take(waiting, broker.founding, admitting.admission_of(node_id))):
+            admitting.on_still_waiting(waiting.descriptor())
 
 
 def take(waiting: SimNode, record: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None) -> bool:

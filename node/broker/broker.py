@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from quorumlog.node.broker.admin import AdminPath
+from quorumlog.node.broker.admitting import Admitting
 from quorumlog.node.broker.claims import StartClaims
 from quorumlog.node.broker.cluster import ClusterGroup, Outcome
 from quorumlog.node.broker.directory import Directory
@@ -183,6 +184,13 @@ class Broker(ReplicaHooks):
             cluster=self.cluster,
             liveness=self.liveness,
             admin=self.admin,
+        )
+        self.admitting = Admitting(
+            catalogue=self.catalogue,
+            cluster=self.cluster,
+            directory=self.directory,
+            liveness=self.liveness,
+            witness=self.witness,
         )
         self.placing = Placing(
             catalogue=self.catalogue,

@@ -52,7 +52,7 @@ class MembersPath:
         if not self._cluster.takes_requests:
             reply(client_pb2.AddNodeResponse(error=self._cluster.not_leader()))
             return
-        decision = reassigning.admit(self._catalogue, found, alive=self.is_alive(found.node_id))
+        decision = reassigning.admit(self._catalogue, found, alive=self._is_alive(found.node_id))
         if isinstance(decision, client_pb2.Error):
             self._cluster.refuse(decision, lambda error: reply(client_pb2.AddNodeResponse(error=error)))
             return
@@ -72,7 +72,7 @@ class MembersPath:
         )
         return client_pb2.AddNodeResponse(node=node)
 
-    def is_alive(self, node_id: int) -> bool:
+    def _is_alive(self, node_id: int) -> bool:
         """Whether a member of this id was heard of lately, under the incarnation that the catalogue knows."""
         return node_id == self._node_id or self._liveness.is_alive(node_id)
 
