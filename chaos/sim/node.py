@@ -87,6 +87,8 @@ class SimNode:
         """Something that was durable has been taken from the disk since the data folder was opened last."""
         self._unnoticed = False
         self._lives: set[bytes] = set()
+        self._promised: dict[bytes, int] = {}  # by incarnation: how much of its votes file was durable last
+        self._robbed_of_votes: set[bytes] = set()
         self.configurations: dict[int, Configuration] = {}
         """What the replicas of the last process went by when it ended, by group."""
         self.calls: list[Losable] = []
@@ -199,9 +201,12 @@ class SimNode:
 
     def _on_opened(self, opened: Opened) -> None:
         """Remember a robbery that has made the node neither another one nor enter REPAIR, or put it back to before
-        that: its peers may notice it.
+        that: its peers may notice it. Votes that were taken they may notice in REPAIR as well, and after it.
         """
-        life = opened.identity.incarnation + opened.repair_id
+        incarnation = opened.identity.incarnation
+        if self.robbed and opened.votes.promised < self._promised.get(incarnation, 0):
+            self._robbed_of_votes.add(incarnation)
+        life = incarnation + opened.repair_id
         self._unnoticed = life in self._lives and (self._unnoticed or self.robbed)
         self._lives.add(life)
         self.robbed = False
@@ -305,7 +310,8 @@ class SimNode:
         def end() -> None:
             assert self.opened is not None
             self.opened.mark_as_older_copy(votes_forgotten=refusal.votes_forgotten)
-            self.robbed = self._unnoticed
+            self.robbed = self._unnoticed or (refusal.votes_forgotten and self.incarnation in self._robbed_of_votes)
+            self.world.count("older_copies_refused")
             self.exit(refusal.message)
 
         self.enter(end)
@@ -437,6 +443,7 @@ class SimNode:
     def _on_synced(self, sequence: int, promised: int) -> None:
         assert self.opened is not None
         self.opened.watermark.note(sequence, promised)
+        self._promised[self.incarnation] = promised
         self.pacer.on_synced(sequence)
 
     def _publish_watermark(self) -> None:

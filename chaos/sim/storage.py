@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from quorumlog.chaos.sim.shadow import Shadow, Step, steps_of
+from quorumlog.chaos.sim.shadow import Did, Shadow, Step, steps_of
 from quorumlog.node.errors import StorageBusy
 from quorumlog.node.storage.interface import Family, WriteBatch
 from quorumlog.node.storage.memory import MemoryStorage, SyncToken
@@ -19,6 +19,8 @@ class Past(NamedTuple):
     database_id: bytes
     batch: WriteBatch
     sequence: int
+    steps: list[Step]
+    """What the batch does to a shadow, with the terms that were written: a bit of them may have flipped since."""
 
 
 class SimStorage(MemoryStorage):
@@ -58,12 +60,16 @@ class SimStorage(MemoryStorage):
         for family in Family:
             for key in self.keys(family):
                 batch.put(family, key, self.peek(family, key) or b"")
-        return Past(self.database_id(), batch, self.sequence_number())
+        steps = [
+            step._replace(two=self.shadow.visible[step.group_id].terms[step.one]) if step.what is Did.PUT else step
+            for step in steps_of(batch.changes)
+        ]
+        return Past(self.database_id(), batch, self.sequence_number(), steps)
 
     def fill(self, past: Past) -> None:
         """Hold, durably, what another one did."""
         super().write(past.batch)
-        self.shadow.wrote(steps_of(past.batch.changes))
+        self.shadow.wrote(past.steps)
         self.sync()
         self._sequence_number = past.sequence
 

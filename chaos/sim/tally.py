@@ -28,6 +28,7 @@ MUST_HAPPEN: Final = (
     "repair_exits",
     "damage_scrubbed",
     "nodes_removed",
+    "older_copies_refused",
 )
 
 
@@ -103,7 +104,8 @@ class Tally:
             f"{counts['operations']}, acks {self.acked}, elections {counts['elections']}, snapshot installs "
             f"{counts['snapshot_installs']}, configuration changes {counts['configuration_changes']}, REPAIR entries "
             f"{counts['repair_entered']} and exits {counts['repair_exits']}, damaged entries found by scrubbing "
-            f"{counts['damage_scrubbed']}, faults: {strokes}, {packets}; violations {self.violations}"
+            f"{counts['damage_scrubbed']}, older copies turned away {counts['older_copies_refused']}, "
+            f"faults: {strokes}, {packets}; violations {self.violations}"
         )
         return line + (f"; INVALID, for lack of {', '.join(self.missing)}" if self.missing else "")
 

@@ -1,0 +1,87 @@
+"""What a sound node may do raises no alarm, though it looks much like what must never happen."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorumlog.chaos.sim.failures import Violation
+from quorumlog.chaos.sim.invariants import Invariants
+from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.topics import create_topic
+from quorumlog.chaos.sim.world import World
+from quorumlog.node.storage.interface import Family
+from quorumlog.node.storage.keys import log_key
+from quorumlog.node.storage.opened import NodeState
+from quorumlog.proto import peer_pb2
+from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, values_on
+
+TERM_BYTE = 26
+"""Of a stored entry."""
+
+
+def watched() -> tuple[World, SimNode]:
+    """A cluster under all invariants, and a node that follows in its topic."""
+    world = World(1, pace=FAST)
+    Invariants(world)
+    world.found()
+    create_topic(world, "t", 1)
+    world.run(1.0)
+    return world, others(world, leader(world))[0]
+
+
+def test_a_copy_of_a_database_may_have_a_flipped_bit_in_the_term_of_its_last_entry() -> None:
+    world, node = watched()
+    key = log_key(replica_of(node).group_id, replica_of(node).raft.last_index)
+    flipped = bytearray(node.storage.get(Family.LOG, key) or b"")
+    flipped[TERM_BYTE] ^= 16
+    node.storage.damage(Family.LOG, key, bytes(flipped))
+    copy = node.copy_disk()
+    acked(world, produce(leader(world), batch([b"a"])))
+    world.run(0.5)
+
+    node.crash()
+    node.restore_disk(copy)
+    node.start()
+    world.run(5.0)
+    assert values_on(world, node) == [b"a"]
+
+
+def test_an_older_copy_may_be_turned_away_twice_where_only_the_second_peer_knows_of_its_last_votes() -> None:
+    world, node = watched()
+    first, second = others(world, node)
+    copy = node.copy_disk()
+    acked(world, produce(leader(world), batch([b"a"])))
+    world.run(0.5)
+    first.stop()
+    world.run(3.0)  # what it led elects again, and it hears nothing of that
+
+    node.crash()
+    second.stop()
+    first.start()
+    node.restore_disk(copy)
+    for late, state in ((node, NodeState.REPAIR), (second, NodeState.WIPED)):
+        late.start()
+        world.run(1.0)
+        assert node.opened is not None
+        assert node.opened.state is state
+
+
+def test_but_nobody_is_wiped_for_votes_that_it_has_not_forgotten() -> None:
+    world, node = watched()
+    node.end_older_copy(peer_pb2.Refusal(older_copy=True, votes_forgotten=True))
+    with pytest.raises(Violation, match="comes back as"):
+        world.run(1.0)
+
+
+def test_a_match_may_fall_within_a_session_where_the_replica_begins_anew() -> None:
+    world, node = watched()
+    acked(world, produce(leader(world), batch([b"a"])))
+    world.run(0.1)
+    lost = replica_of(node)
+    lost.log_lost = True
+    lost.stop("made to begin anew")
+    world.run(0.1)
+    acked(world, produce(leader(world), batch([b"b"])))
+    world.run(2.0)
+    assert replica_of(node) is not lost
+    assert values_on(world, node) == [b"a", b"b"]
