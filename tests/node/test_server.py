@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from quorumlog.node.broker.broker import Broker
 from quorumlog.node.config import NodeConfig
-from quorumlog.node.errors import OlderCopy, StorageFailed
+from quorumlog.node.errors import OlderCopy, StorageBusy, StorageFailed
 from quorumlog.node.server import NodeServer
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.opened import Opened
+from quorumlog.node.storage.rocks import RocksStorage
 from quorumlog.proto import client_pb2, peer_pb2
 
 
@@ -102,3 +104,34 @@ def test_an_older_copy_on_a_disk_that_hangs_can_be_stopped(tmp_path: Path, monke
     (opened,) = marked
     opened.storage.close()
     opened.files.close()
+
+
+def test_a_node_that_stops_while_its_database_pushes_back_comes_back_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def push_back(*_: object) -> None:
+        raise StorageBusy("behind with compaction")
+
+    async def deciding(node: NodeServer) -> Broker:
+        while node.broker is None or not node.broker.cluster.takes_requests:  # noqa: ASYNC110 - nothing else tells it
+            await asyncio.sleep(0.01)
+        return node.broker
+
+    async def main() -> None:
+        node = await started(1, tmp_path)
+        await found(node)
+        broker = await deciding(node)
+        with monkeypatch.context() as patch:
+            patch.setattr(RocksStorage, "write", push_back)
+            broker.admin.create_topic(client_pb2.CreateTopicRequest(name="t", partitions=1, replicas=1), lambda _: None)
+            broker.pump()
+            assert broker.multi.stalled
+            await node.stop()
+
+        node = await started(1, tmp_path)
+        broker = await deciding(node)
+        assert all(replica.counting for replica in broker.multi.replicas.values())
+        assert broker.catalogue.topic("t") is None
+        await node.stop()
+
+    asyncio.run(main())

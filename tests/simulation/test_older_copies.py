@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorumlog.chaos.sim.admission import Admission
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.storage.opened import NodeState
@@ -102,6 +103,26 @@ def test_an_older_copy_that_has_voted_since_is_wiped() -> None:
     lossy.start()
     world.run(1.0)
     assert state_of(lossy) is NodeState.WIPED
+
+
+def test_a_copy_from_before_an_admission_is_taken_in_again() -> None:
+    world, _ = with_topic()
+    Admission(world)
+    acked(world, produce(leader(world), batch([b"a"])))
+    lossy = others(world, leader(world))[0]
+    lossy.crash()
+    lossy.lose_disk()
+    lossy.start()
+    copy = lossy.copy_disk()
+    world.run(10.0)
+    assert replica_of(lossy).counting
+
+    lossy.crash()
+    lossy.restore_disk(copy)
+    lossy.start()
+    world.run(10.0)
+    assert replica_of(lossy).counting
+    assert values_on(world, lossy) == [b"a"]
 
 
 def test_a_cluster_goes_on_from_backups_that_were_made_while_it_was_stopped() -> None:
