@@ -10,7 +10,7 @@ class Verdict(IntEnum):
 
     GREEN = 0
     CRASH = 3
-    """The shipped code raised what it never may."""
+    """The shipped code raised what it never may, or does not return."""
     LIVENESS = 4
     """A healed quorum did not converge."""
     CORRECTNESS = 5

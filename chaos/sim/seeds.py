@@ -10,12 +10,15 @@ from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim import wall
 from quorumlog.chaos.sim.failures import Verdict, verdict_of
-from quorumlog.chaos.sim.run import Run
+from quorumlog.chaos.sim.run import SETTLING_SECONDS, Run
 from quorumlog.chaos.sim.story import replay_command, story
 from quorumlog.chaos.sim.swarm import Swarm
 from quorumlog.chaos.sim.tally import Outcome
 
 PROCESSES: Final = 2
+
+CPU_PER_SECOND_MAX: Final = 3.0
+"""Processor seconds for a simulated one, thirty times the usual: an endless loop is a failure with a story."""
 
 
 class Job(NamedTuple):
@@ -36,7 +39,8 @@ def perform(job: Job) -> Outcome:
     gc.disable()
     logging.disable()  # what nodes tell their operators would stand between the stories, without a seed or a time
     try:
-        run.go()
+        with wall.cpu_limit(CPU_PER_SECOND_MAX * (job.seconds + SETTLING_SECONDS)):
+            run.go()
     except Exception as error:  # noqa: BLE001 # whatever it is, it is what the run has found
         failed = error
     finally:

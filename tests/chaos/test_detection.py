@@ -93,6 +93,18 @@ def test_an_exception_in_the_shipped_code_is_a_crash(monkeypatch: pytest.MonkeyP
     assert "ZeroDivisionError: made to fail" in outcome.story
 
 
+def test_an_endless_loop_is_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
+    def endless(self: MultiRaft) -> None:
+        while True:
+            pass
+
+    monkeypatch.setattr(MultiRaft, "tick", endless)
+    monkeypatch.setattr("quorumlog.chaos.sim.seeds.CPU_PER_SECOND_MAX", 0.002)
+    outcome = first_failure(1)
+    assert outcome.verdict is Verdict.CRASH
+    assert "no end after" in outcome.story
+
+
 def test_a_quorum_that_does_nothing_does_not_converge(monkeypatch: pytest.MonkeyPatch) -> None:
     seconds = 3.0
     monkeypatch.setattr("quorumlog.chaos.sim.run.SETTLING_SECONDS", seconds)
