@@ -82,9 +82,7 @@ class Rescue:
             self._mend_members(decider)
 
     def _restart_strays(self, wanted: dict[int, set[int]]) -> None:
-        """A known gap: a replica whose wish a recovered `__cluster` has forgotten may stay until its node starts again,
-        and be in the way where a partition of its name is to be recovered.
-        """
+        """A known gap: a replica whose wish a recovered `__cluster` has forgotten may stay until its node restarts."""
         for node in list(self.world.nodes.values()):
             held = node.broker.multi.replicas.keys() if node.broker is not None else ()
             if any(node.node_id not in wanted.get(group_id, ()) for group_id in held):

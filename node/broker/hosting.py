@@ -247,8 +247,11 @@ class Hosting:
             replica = self._multi.replicas.get(group_id)
             unopened = self._recovered.get(group_id) or self._anew.get(group_id)
             descriptor = replica.descriptor if replica is not None else unopened
-            # An entry may be applied again after a restart. What was born later is none of its business.
-            if descriptor is None or self._keeps(group_id) or descriptor.born_at_index > index:
+            if descriptor is None or self._keeps(group_id):
+                continue
+            # An entry may be applied again after a restart. What was born later is none of its business. But nothing
+            # is born of a group that has ended: such an index is one of a log that a recovery has given up.
+            if descriptor.born_at_index > index and not self._catalogue.has_ended(group_id):
                 continue
             if replica is not None and self._is_back(replica):
                 continue

@@ -63,6 +63,8 @@ class Recovery:
             descriptor = replica.descriptor
             if (descriptor.topic, descriptor.partition) != (request.topic, request.partition):
                 continue
+            if self._directory.catalogue.has_ended(replica.group_id):
+                continue  # of a forgotten topic of this name; it goes at the next start
             leader = self._directory.leader_of(replica.group_id)
             if leader is not None or replica.raft.leader_id:
                 led_by = leader.node_id if leader is not None else replica.raft.leader_id

@@ -80,8 +80,12 @@ class CatalogueState:
         return hosted_group(topic, topic.partitions[partition])
 
     def allotted(self, group_id: int) -> bool:
-        """Whether this group id has been given out. One that was, and that `group` does not find, has been removed."""
+        """Whether this group id has been given out."""
         return CLUSTER_GROUP_ID <= group_id < self.next_group_id
+
+    def has_ended(self, group_id: int) -> bool:
+        """Whether a group is gone for good: its topic was deleted, or forgotten in a recovery of `__cluster`."""
+        return group_id != CLUSTER_GROUP_ID and self.allotted(group_id) and self.partition_of(group_id) is None
 
     def assignments_for(self, node_id: int, incarnation: bytes) -> list[HostedGroup]:
         """Return the groups that this node shall host, by group id; none under an incarnation that is not a member."""

@@ -733,3 +733,44 @@ def test_a_learner_of_a_wish_that_is_forgotten_goes() -> None:
     world.run(20.0)
     assert sorted(group_of(world).replicas) == [1, 2]
     assert replica_of(leader(world)).configuration.learners == ()
+
+
+def with_a_forgotten_topic() -> tuple[World, SimNode, int]:
+    """A node with a replica of the topic `late`, which the recovered catalogue has never heard of, and its group."""
+    world = founded()
+    world.run(1.0)
+    node = decider(world)
+    behind = others(world, node)[0]
+    behind.crash()
+    allocate(world, node, 1, times=50)  # the log that is given up is by far the longer one
+    create_topic(world, "late", 1)
+    world.run(1.0)
+    group_id = replica_of(node, topic="late").group_id
+    for one in others(world, behind):
+        one.crash()
+    behind.start()
+    world.run(3.0)
+    recovered(world, behind, "__cluster")
+    world.start_all()
+    world.run(10.0)
+    return world, node, group_id
+
+
+def test_a_replica_of_a_forgotten_topic_goes_at_the_next_start() -> None:
+    _, node, group_id = with_a_forgotten_topic()
+    node.stop()
+    node.start()
+    assert node.broker is not None
+    assert group_id not in node.broker.multi.replicas
+
+
+def test_a_replica_of_a_forgotten_topic_is_not_recovered_in_the_place_of_a_later_one_of_its_name() -> None:
+    world, node, _ = with_a_forgotten_topic()
+    create_topic(world, "late", 1)
+    acked(world, produce(leader(world, topic="late"), batch([b"a"]), topic="late"))
+    world.run(0.5)
+    for one in others(world, node):
+        one.crash()
+    world.run(3.0)
+    assert recovered(world, node, "late").first_offset_in_doubt == 1
+    assert replica_of(node, topic="late").leads
