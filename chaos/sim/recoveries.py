@@ -54,15 +54,17 @@ class Recoveries:
             for other in self.world.nodes.values()
             if other.broker is not None and not other.paused
             for replica in other.broker.multi.replicas.values()
-            if _place(replica) == place
+            if _place(replica) == place and not other.broker.catalogue.has_ended(replica.group_id)
         }
         if not unseen and any(replica.raft.is_leader for replica in held.values()):
             return None
-        if node is None and held:
-            node = max(held, key=lambda one: (held[one].counting, held[one].raft.term, held[one].raft.last_index))
+        if node is None:  # the next best, where a node refuses
+            ranked = sorted(
+                held, key=lambda one: (held[one].counting, held[one].raft.term, held[one].raft.last_index), reverse=True
+            )
+            return next((one for one in ranked if self.recover(place, one, unseen=unseen) is not None), None)
         if node not in held or (place == CLUSTER and self._is_too_soon(node)):
             return None
-        assert node is not None
         assert node.broker is not None
         replica, now = held[node], self.world.clock.now()
         group_id, term, answers = (

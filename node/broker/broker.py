@@ -248,7 +248,9 @@ class Broker(ReplicaHooks):
             bytes_per_second=config.scrub_bytes_per_second,
             period_seconds=config.scrub_period_seconds,
         )
-        self.recovery = Recovery(directory=self.directory, multi=self.multi, hosting=self.hosting, clock=clock)
+        self.recovery = Recovery(
+            identity=opened.identity, directory=self.directory, multi=self.multi, hosting=self.hosting, clock=clock
+        )
         self.movements = Movements(
             multi=self.multi, catalogue=self.catalogue, cluster=self.cluster, full=self.admin.full
         )

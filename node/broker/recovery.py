@@ -16,6 +16,7 @@ from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.identity import Identity
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import EntryKind, Term
@@ -30,7 +31,10 @@ have forgotten as many."""
 class Recovery:
     """Recovers groups from the replicas of this node."""
 
-    def __init__(self, *, directory: Directory, multi: MultiRaft, hosting: Hosting, clock: Clock) -> None:
+    def __init__(
+        self, *, identity: Identity, directory: Directory, multi: MultiRaft, hosting: Hosting, clock: Clock
+    ) -> None:
+        self._identity = identity
         self._directory = directory
         self._multi = multi
         self._hosting = hosting
@@ -75,12 +79,25 @@ class Recovery:
                 )
             if replica.group_id == CLUSTER_GROUP_ID and self._directory.catalogue.founding is None:
                 break
+            if replica.group_id == CLUSTER_GROUP_ID and self._ends_before_admission(replica):
+                return make_error(
+                    client_pb2.INVALID_REQUEST,
+                    f"what node {here} has of {name} ends before its own admission: it would be no member of the "
+                    "cluster that it leads",
+                    hint="name another node with --from; quorumlog cluster status says what each one has",
+                )
             return replica
         return make_error(
             client_pb2.INVALID_REQUEST,
             f"node {here} has nothing of {name}",
             hint="name a node that has one with --from; quorumlog cluster status says which have",
         )
+
+    def _ends_before_admission(self, cluster: Replica) -> bool:
+        """Whether neither the catalogue knows this node, nor will it by what can still be applied."""
+        identity = self._identity
+        known = self._directory.catalogue.refuse_stranger(identity.node_id, identity.incarnation) is None
+        return not known and cluster.last_sound_index() < identity.admitted_at_index
 
     def tick(self) -> None:
         """Answer for the groups that go on."""

@@ -774,3 +774,21 @@ def test_a_replica_of_a_forgotten_topic_is_not_recovered_in_the_place_of_a_later
     world.run(3.0)
     assert recovered(world, node, "late").first_offset_in_doubt == 1
     assert replica_of(node, topic="late").leads
+
+
+def test_the_metadata_group_is_not_recovered_from_a_replica_that_ends_before_its_own_admission() -> None:
+    world, _ = with_topic()
+    Admission(world)
+    node = others(world, decider(world))[0]
+    node.crash()
+    node.lose_disk()
+    node.start()
+    world.run(10.0)
+    admitted_at_index = node.descriptor().admitted_at_index
+    for one in world.nodes.values():
+        one.crash()
+    flip(node, CLUSTER_GROUP_ID, admitted_at_index)
+    node.start()
+    world.run(3.0)
+    told = answer(world, recover(node, "__cluster", accept_loss=True))
+    assert "before its own admission" in told.error.message
