@@ -222,12 +222,11 @@ class ClusterAdmin:
         """
         deadline = Deadline(limit("timeout", timeout))
         nodes = (await self.status(timeout=deadline.left())).nodes
-        replicas = {
-            node: replica
-            for node in nodes
-            for replica in node.replicas
-            if (replica.topic, replica.partition) == (topic, partition)
-        }
+        place = topic, partition
+        named = [(node, one) for node in nodes for one in node.replicas if (one.topic, one.partition) == place]
+        # A topic of this name that a recovered `__cluster` has forgotten may still have replicas, which nobody wants.
+        wanted = {one.group_id for _, one in named if one.wanted}
+        replicas = {node: one for node, one in named if not wanted or one.group_id in wanted}
         for node, replica in replicas.items():
             if replica.role == "leader":  # a node that is cut off from it alone knows of none
                 raise InvalidRequest(

@@ -11,17 +11,24 @@ import pytest
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto import client_pb2 as pb
 
 
 class Replica(NamedTuple):
     role: str
     topic: str = "orders"
     partition: int = 0
+    group_id: int = 20
+    wanted: tuple[int, ...] = (1, 2, 3)
+    counting: bool = True
+    leader_epoch: int = 1
+    last_index: int = 5
 
 
 class Node(NamedTuple):
     node_id: int
     replicas: tuple[Replica, ...]
+    address: str = ""
 
 
 def test_a_node_that_is_cut_off_from_the_leader_does_not_go_on_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,3 +41,18 @@ def test_a_node_that_is_cut_off_from_the_leader_does_not_go_on_alone(monkeypatch
     admin = ClusterAdmin(cast("Cluster", None))  # nobody is asked
     with pytest.raises(InvalidRequest, match=r"orders\[0\] is led by node 1: there is nothing to recover \(.*doctor"):
         asyncio.run(admin.recover("orders", 0, from_node=3, accept_loss=True))
+
+
+def test_a_forgotten_topic_of_the_same_name_is_not_in_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def status(self: ClusterAdmin, **_: Any) -> Any:
+        forgotten = Replica("leader", group_id=19, wanted=(), last_index=99)
+        without_catalogue = Replica("follower", wanted=(), last_index=6)
+        held = {1: forgotten, 2: Replica("follower"), 3: without_catalogue}
+        return SimpleNamespace(nodes=[Node(node_id, (one,), str(node_id)) for node_id, one in held.items()])
+
+    async def ask(address: str, *_: object) -> pb.RecoverResponse:
+        return pb.RecoverResponse(from_node_id=int(address))
+
+    monkeypatch.setattr(ClusterAdmin, "status", status)
+    admin = ClusterAdmin(cast("Cluster", SimpleNamespace(ask=ask)))
+    assert asyncio.run(admin.recover("orders", 0)).from_node == 3
