@@ -126,6 +126,7 @@ class LogView:
         """A read elsewhere raised EntryDamaged for `index`, in a log that `still_holds`. One outside the log is passed
         over.
         """
+        self._notice_written()
         if self._prefix.next_index <= index < self._end.next_index and index not in self._mended:
             self._damaged.add(index)
 
@@ -247,6 +248,7 @@ class LogView:
         To be made when everything appended is written.
         """
         first, last = max(first, self.first_index()), min(last, self.last_index())
+        self._notice_written()
         unsound = frozenset(LogIndex(index) for index in (*self._damaged, *self._mended))
         return LogPlan(self.group_id, first, last, unsound, self._cuts)
 
@@ -297,9 +299,14 @@ class LogView:
 
     def _last_row_index(self) -> int:
         """Up to where the sparse rows in storage are those of this log: not beyond a cut that is still in its batch."""
-        if self._open_batch is not None and self._open_batch() is None:
-            self._rows_stale_from = INDEX_MAX  # the batch was written and let go
+        self._notice_written()
         return self._rows_stale_from - 1
+
+    def _notice_written(self) -> None:
+        """Go by storage again if the open batch was written and let go: a quiet log may never begin another."""
+        if self._open_batch is not None and self._open_batch() is None:
+            self._rows_stale_from = INDEX_MAX
+            self._mended.clear()
 
     def _row_up_to(self, index: int) -> Milestone:
         """The last sparse row at or before `index`, the prefix when there is none."""

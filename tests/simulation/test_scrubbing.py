@@ -68,6 +68,16 @@ def test_a_flipped_bit_that_nobody_reads_is_mended_while_its_group_sleeps() -> N
     ]
 
 
+def test_an_entry_that_goes_bad_again_is_mended_again_though_its_log_has_not_grown() -> None:
+    world, node = filled()
+    one = others(world, node)[0]
+    group_id = replica_of(one).group_id
+    sound = stored(one, group_id, 4)
+    for time in ("first", "second"):
+        flip(one, group_id, 4)
+        world.run_until(lambda: stored(one, group_id, 4) == sound, 5.0, f"nobody mends it the {time} time")
+
+
 def test_while_an_entry_is_damaged_the_node_says_so() -> None:
     world, node = filled()
     one, third = others(world, node)
