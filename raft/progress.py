@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from quorumlog.raft.inflights import Inflights
 from quorumlog.raft.types import LogIndex
@@ -26,8 +26,7 @@ class ProgressState(Enum):
     """The entries that the peer needs are compacted: the shell sends it a snapshot, the core no entries."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProgressView:
+class ProgressView(NamedTuple):
     """A copy of a peer's `Progress`, for the shell and its operators."""
 
     state: ProgressState
@@ -38,6 +37,8 @@ class ProgressView:
     inflight_size_bytes: int
     recently_active: bool
     counting: bool
+    nonce: int
+    """The last with which the peer has asked for a way out of repair in this session; 0 for none."""
 
     @property
     def needs_snapshot(self) -> bool:
@@ -166,4 +167,5 @@ class Progress:
             inflight_size_bytes=self.inflights.size_bytes,
             recently_active=self.recently_active,
             counting=self.counting,
+            nonce=self.confirming_nonce,
         )

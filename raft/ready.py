@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from quorumlog.raft.configurations import ConfigurationRow
 from quorumlog.raft.types import Entry, HardState, LogIndex, Message, NodeId, Term
@@ -30,8 +31,7 @@ class ReadState:
     index: LogIndex
 
 
-@dataclass(frozen=True, slots=True)
-class Ready:
+class Ready(NamedTuple):
     """The work of one turn. The order of the duties is told in the package docstring."""
 
     hard_state: HardState | None

@@ -1,6 +1,7 @@
 """The values that cross the border of the Raft core: identifiers, entries, messages, and what must be persisted.
 
-All of them are immutable and opaque to IO: nothing here knows a socket, a file, a clock or a serialisation.
+All of them are immutable and opaque to IO: nothing here knows a socket, a file, a clock or a serialisation. Those with
+many fields that every turn makes are named tuples: a frozen dataclass pays a call for each field.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum
-from typing import NewType, Protocol
+from typing import NamedTuple, NewType, Protocol
 
 Term = NewType("Term", int)
 """Leadership period (Raft section 5.1); 0 before the first election."""
@@ -112,8 +113,7 @@ class MessageType(IntEnum):
     SNAPSHOT = 10
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
+class Message(NamedTuple):
     """One message of one group. Which fields carry meaning is told per type in the package docstring.
 
     `counting` is False on answers of a replica that may have forgotten what it promised: such an answer moves
@@ -126,7 +126,7 @@ class Message:
     sender: NodeId
     to: NodeId
     term: Term
-    index: LogIndex = LogIndex(0)
+    index: LogIndex = LogIndex(0)  # type: ignore[assignment]  # hides a method of tuple that nobody calls
     log_term: Term = Term(0)
     entries: tuple[Entry, ...] = ()
     commit_index: LogIndex = LogIndex(0)

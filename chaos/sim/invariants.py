@@ -39,7 +39,7 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import EntryHeader
 from quorumlog.node.storage.interface import WriteBatch
 from quorumlog.node.storage.opened import Opened
-from quorumlog.raft import Configuration, EntryKind, LogIndex, Message, MessageType, NodeId
+from quorumlog.raft import Configuration, EntryKind, LogIndex, Message, MessageType
 
 DIGEST_EVERY: Final = 8
 """Entries of a partition or a group's offsets; of `__cluster` every state is compared."""
@@ -66,7 +66,7 @@ class Invariants(Watcher):
         self._configurations: dict[int, dict[int, int]] = defaultdict(dict)
         self._committed_in: dict[int, list[tuple[int, int]]] = defaultdict(list)
         self._seen: dict[tuple[int, int], tuple[Replica, int, int]] = {}
-        self._matches: dict[tuple[int, int, int], tuple[tuple[int, ...], int]] = {}
+        self._matches: dict[tuple[int, int, int], tuple[object, int]] = {}
         self._committed_at_start: dict[int, dict[int, int]] = {}
         self._in_repair: set[tuple[int, int]] = set()
         self._to_apply: dict[tuple[int, int], int] = {}
@@ -371,14 +371,14 @@ class Invariants(Watcher):
             self._fail(replica.group_id, f"node {node.node_id}: {len(replica._waiting)} proposers wait")
         if not raft.is_leader:
             return
+        leadership = node.session_id, raft.term, raft.configuration_index
         for peer in raft.configuration.replicas:
-            progress = raft.progress(NodeId(peer))
+            progress = raft.progress(peer)
             if progress is None:
                 continue
             # Who leaves the group and comes back is a new peer, as is one that opens a new session, and a replica
             # that is born anew within one: it comes with another nonce.
-            life = node.heard.get(peer, 0), _nonce_of(replica, NodeId(peer))
-            epoch = node.session_id, raft.term, raft.configuration_index, *life
+            epoch = leadership, node.heard.get(peer, 0), progress.nonce
             key = node.node_id, replica.group_id, peer
             before = self._matches.get(key)
             if before is not None and before[0] == epoch and progress.match_index < before[1]:
@@ -394,14 +394,6 @@ class Invariants(Watcher):
             for replica in broker.multi.replicas.values():
                 replica.raft.check_invariants()
                 self._check_digest(node_id, replica)
-
-
-def _nonce_of(leader: Replica, peer: NodeId) -> int:
-    """The last nonce with which a peer has asked this leader for a way out of REPAIR; 0 for none."""
-    leadership = leader.raft._core.leadership
-    assert leadership is not None, "only a leader is asked"
-    progress = leadership.progress.get(peer)
-    return 0 if progress is None else progress.confirming_nonce
 
 
 def _majorities(configuration: Configuration, holders: Collection[int]) -> bool:

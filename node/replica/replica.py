@@ -605,10 +605,11 @@ class Replica:
         nobody else may lead, an entry that was applied may be damaged. While withheld, a replica stays in REPAIR: until
         no entry is damaged, whoever else may lead.
         """
-        now = self.raft.configuration
-        others = not self.counting or any(one != self.node_id for one in (*now.voters, *now.outgoing))
-        unsendable = self.log.has_damage and others
-        withheld = unsendable or self._blocked or self.left_behind
+        withheld = self.left_behind
+        if self.log.has_damage and not withheld:
+            now = self.raft.configuration
+            others = not self.counting or any(one != self.node_id for one in (*now.voters, *now.outgoing))
+            withheld = others or self._blocked
         if withheld != self.withheld:
             self.withheld = withheld
             self.raft.withhold(withheld)

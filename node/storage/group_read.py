@@ -104,9 +104,10 @@ def _get_one(storage: Storage, key: bytes) -> bytes | StorageCorrupt | None:
 
 def _may_follow(previous: EntryHeader, header: EntryHeader) -> bool:
     """Whether both can stand in one log; with damaged entries between them, offsets may have been taken there."""
-    if header.term < previous.term or header.base_offset < previous.next_offset:
+    skipped = header.base_offset - previous.next_offset
+    if header.term < previous.term or skipped < 0:
         return False
-    return header.base_offset == previous.next_offset or header.index > previous.index + 1
+    return not skipped or header.index > previous.index + 1
 
 
 def walk(storage: Storage, group_id: int, first: int, last: int, slice_bytes: int = SLICE_BYTES) -> Iterator[Found]:

@@ -52,6 +52,8 @@ MESSAGES = st.builds(
     context=ANY,
     force=st.booleans(),
     quiesce=st.booleans(),
+    nonce=st.just(0),
+    configuration=st.none(),
 )
 ACTIONS = st.one_of(
     MESSAGES, MESSAGES, MESSAGES, st.sampled_from(["tick", "campaign", "ready", "sync", "read", "propose"])

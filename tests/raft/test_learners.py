@@ -1,7 +1,5 @@
 """A learner takes the log and counts for nothing (thesis 4.2.1)."""
 
-from dataclasses import replace
-
 import pytest
 
 from quorumlog.raft import Config, Configuration, LogIndex, Message, MessageType, NodeId, Role, Term
@@ -79,9 +77,9 @@ def test_a_learner_makes_no_majority() -> None:
         leader.sync()
     last = leader.node.last_index
     answer = Message(MessageType.APPEND_RESPONSE, NodeId(9), NodeId(1), leader.node.term, last)
-    leader.node.step(replace(answer, last_index=last, stable_index=last))
+    leader.node.step(answer._replace(last_index=last, stable_index=last))
     assert leader.node.commit_index == committed
-    leader.node.step(replace(answer, sender=NodeId(2), last_index=last, stable_index=last))
+    leader.node.step(answer._replace(sender=NodeId(2), last_index=last, stable_index=last))
     assert leader.node.commit_index == last
 
 

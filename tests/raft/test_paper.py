@@ -1,7 +1,6 @@
 """One test per guarantee of the Raft paper (extended version) and of Ongaro's thesis, by section."""
 
 import random
-from dataclasses import replace
 
 import pytest
 
@@ -295,10 +294,10 @@ class TestSection53LogReplication:
         inbox = [one for one in sent(work(leader), MessageType.APPEND) if one.to == 2]
         while inbox:
             for one in inbox:
-                other.node.step(replace(one, sender=NodeId(2), to=NodeId(1)))
+                other.node.step(one._replace(sender=NodeId(2), to=NodeId(1)))
             answers = sent(work(other), MessageType.APPEND_RESPONSE)
             for one in answers:
-                leader.node.step(replace(one, sender=NodeId(2), to=NodeId(1)))
+                leader.node.step(one._replace(sender=NodeId(2), to=NodeId(1)))
             inbox = [one for one in sent(work(leader), MessageType.APPEND) if one.to == 2]
         assert [one.term for one in other.disk.stored] == [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 8]
 
