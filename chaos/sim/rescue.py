@@ -94,16 +94,18 @@ class Rescue:
         """A recovered `__cluster` may know nodes again that are long gone, and others no more.
 
         A known gap: its indexes are lower than they were, so that a node which it admits may pass for one removed long
-        ago with those that were left behind. If that node leads, they never hear of it.
+        ago with those that were left behind. If that node leads, they never hear of it. And one whose admission it has
+        forgotten may pass for one that is still to come: nobody turns it away, and it never ends joining.
         """
         leader = self.world.nodes[decider.node_id]
         for node in list(self.world.nodes.values()):
+            known = node.node_id in decider.catalogue.nodes
             if node.dead:
-                if node.node_id in decider.catalogue.nodes:
+                if known:
                     self._remove(node.node_id)
             elif node.opened is not None and not node.running:
                 self._add(node)
-            elif node.running and node is not leader and not self.world.welcome(leader, node):
+            elif node.running and node is not leader and not (known and self.world.welcome(leader, node)):
                 self.world.tell(
                     f"node {node.node_id} and the leader are strangers: it is emptied, and comes back as new"
                 )
