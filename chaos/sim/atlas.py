@@ -43,10 +43,12 @@ class Atlas:
         self.world = world
         self.hurt: set[int] = set()
         self.flips: list[Flip] = []
+        self.last_flip: Flip | None = None
 
     def flip(self, flip: Flip) -> None:
         """Damage an entry."""
         self.flips.append(flip)
+        self.last_flip = flip
         self.hurt_now(flip.node)
         flip.storage.damage(Family.LOG, flip.key, flip.damaged)
 

@@ -87,14 +87,15 @@ def sync_error(field: Field, rng: random.Random) -> bool:
 
 
 def flipped_bit(field: Field, rng: random.Random) -> bool:
-    """A bit of a stored entry is another one than was written."""
-    node = _victim(field, rng)
-    if node is None:
+    """A bit of a stored entry is another one than was written; now and then of the last one again, as in a bad spot."""
+    again = field.atlas.last_flip if rng.random() < 0.3 else None
+    node = field.running(rng) if again is None else again.node
+    if node is None or not node.running or not field.atlas.may_hurt(node):
         return False
     keys = node.storage.keys(Family.LOG)
     if not keys:
         return False
-    key = rng.choice(keys)
+    key = again.key if again is not None and again.key in keys else rng.choice(keys)
     value = bytearray(node.storage.get(Family.LOG, key) or b"")
     place = rng.randrange(len(value))
     value[place] ^= 1 << rng.randrange(8)
