@@ -65,7 +65,7 @@ class Admission:
             )
             return client_pb2.AddNodeResponse(error=error)
         if known is not None and not request.validate_only:
-            found.admitted_at_index = known.admitted_at_index
+            found.admitted_at_version = known.admitted_at_version
             self._meet(found)
         done: asyncio.Future[client_pb2.AddNodeResponse] = asyncio.get_running_loop().create_future()
 

@@ -168,7 +168,7 @@ class FoundingDesk:
                 identity = self._opened.identity.founded(founding)
             else:
                 member = Founder(NodeId(admitted.node_id), admitted.incarnation)
-                identity = self._opened.identity.admitted(founding, member, admitted.admitted_at_index)
+                identity = self._opened.identity.admitted(founding, member, admitted.admitted_at_version)
         except FoundingRefused as error:
             return peer_pb2.FoundResponse(message=self._note_refusal(founding, admitted) or str(error))
         if self.record is None:

@@ -33,7 +33,7 @@ class Greeting:
             lane=peer_pb2.BULK if lane is Lane.BULK else peer_pb2.CONTROL,
             to_node_id=peer,
             address=self.descriptor.client_address,
-            admitted_at_index=self.descriptor.admitted_at_index,
+            admitted_at_version=self.descriptor.admitted_at_version,
             peer_address=self.descriptor.peer_address,
             lineage=self._lineage.SerializeToString(deterministic=True),
         )
@@ -75,17 +75,17 @@ class Greeting:
             return peer_pb2.Refusal(message=message, final=True)
         known = next((node for node in broker.peers() if node.node_id == hello.node_id), None)
         is_known = known is not None and known.incarnation == hello.incarnation
-        if is_known or hello.admitted_at_index > broker.cluster.applied:  # or admitted later than what is known here
+        if is_known or hello.admitted_at_version > broker.catalogue.catalogue_version:
             return broker.witness.refuse(hello)
         if known is None:
             message = (
-                f"node {hello.node_id} is not a member any more: it was removed; to have it back, start it with an "
-                "empty data folder and add it anew"
+                f"node {hello.node_id} is not a member any more: it was removed, or forgotten in a recovery of "
+                "__cluster; to have it back, start it with an empty data folder and add it anew"
             )
             return peer_pb2.Refusal(message=message, final=True, expelled=True)
         message = (
-            f"node {hello.node_id} comes with incarnation {hello.incarnation.hex()}, but the cluster has admitted node "
-            f"{hello.node_id} as {known.incarnation.hex()} since, so what the former promised and holds counts for "
+            f"node {hello.node_id} comes with incarnation {hello.incarnation.hex()}, but the cluster knows node "
+            f"{hello.node_id} as {known.incarnation.hex()} now, so what the former promised and holds counts for "
             "nothing; start it with the data folder of the latter, or with an empty one"
         )
         return peer_pb2.Refusal(message=message, final=True, expelled=True)
@@ -98,7 +98,7 @@ def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
         incarnation=hello.incarnation,
         client_address=hello.address,
         peer_address=hello.peer_address,
-        admitted_at_index=hello.admitted_at_index,
+        admitted_at_version=hello.admitted_at_version,
     )
 
 
@@ -122,12 +122,12 @@ class Acquaintances:
 
     def peers(self) -> list[internal_pb2.NodeDescriptor]:
         """The other nodes, each as it is known last."""
-        broker = self._broker
+        broker, catalogue = self._broker, self._broker.catalogue
         # What the catalogue here has caught up with is its own word again, also that a node was removed.
         self._met = {
             node_id: node
             for node_id, node in self._met.items()
-            if node.admitted_at_index > broker.cluster.applied or not broker.catalogue.nodes or self._has_moved(node)
+            if node.admitted_at_version > catalogue.catalogue_version or not catalogue.nodes or self._has_moved(node)
         }
         return list(({node.node_id: node for node in broker.peers()} | self._met).values())
 

@@ -128,7 +128,7 @@ class NodeServer:
         """The node belongs to a cluster: carry its broker."""
         self._opened = opened
         incarnation = opened.identity.incarnation
-        self._greeting.descriptor.admitted_at_index = opened.identity.admitted_at_index
+        self._greeting.descriptor.admitted_at_version = opened.identity.admitted_at_version
         driver = self._driver = Driver(opened, self._clock, self._on_failure)
         self._links = PeerLinks(
             incarnation=incarnation,

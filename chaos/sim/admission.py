@@ -58,7 +58,7 @@ def take(waiting: SimNode, record: internal_pb2.Founding, admitted: internal_pb2
             member = identity.founded(founding)
         else:
             founder = Founder(NodeId(admitted.node_id), admitted.incarnation)
-            member = identity.admitted(founding, founder, admitted.admitted_at_index)
+            member = identity.admitted(founding, founder, admitted.admitted_at_version)
     except FoundingRefused:
         return False
     save_identity(waiting.files, member)

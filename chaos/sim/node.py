@@ -171,7 +171,7 @@ class SimNode:
             client_address=self.address,
             peer_address=f"node{self.node_id}:7170",
             host=f"host{self.node_id}",
-            admitted_at_index=self.opened.identity.admitted_at_index if self.opened is not None else 0,
+            admitted_at_version=self.opened.identity.admitted_at_version if self.opened is not None else 0,
         )
 
     # ------------------------------------------------------------------------------------------------ begin and end

@@ -91,12 +91,7 @@ class Rescue:
                 self.world.run(1.0)
 
     def _mend_members(self, decider: Broker) -> None:
-        """A recovered `__cluster` may know nodes again that are long gone, and others no more.
-
-        A known gap: its indexes are lower than they were, so that a node which it admits may pass for one removed long
-        ago with those that were left behind. If that node leads, they never hear of it. And one whose admission it has
-        forgotten may pass for one that is still to come: nobody turns it away, and it never ends joining.
-        """
+        """A recovered `__cluster` may know nodes again that are long gone, and others no more."""
         leader = self.world.nodes[decider.node_id]
         for node in list(self.world.nodes.values()):
             known = node.node_id in decider.catalogue.nodes

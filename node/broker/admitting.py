@@ -42,7 +42,7 @@ class Admitting:
     def admission_of(self, node_id: int) -> internal_pb2.NodeDescriptor | None:
         """What goes with the founding record to a node that came later; None for a founder."""
         known = self._catalogue.nodes.get(node_id)
-        return known.descriptor() if known is not None and known.admitted_at_index else None
+        return known.descriptor() if known is not None and known.admitted_at_version else None
 
     def may_hand_over(self, node_id: int) -> bool:
         """Whether a peer that waits is offered the founding record now."""

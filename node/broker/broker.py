@@ -441,7 +441,7 @@ class Broker(ReplicaHooks):
             self.groups.on_catalogue_changed()
         if change.node is not None:
             self.liveness.on_member(change.node.node_id, self.clock.now())
-        if change.node is not None or change.born:
+        if change.node is not None or change.born or change.recovered:
             self._on_nodes_changed()
 
     def _on_born(self, replicas: Iterable[Replica]) -> None:

@@ -138,10 +138,10 @@ class Hosting:
         forgotten = self._opened.repair_id != bytes(16) or self._born_upto > 0
         lost = forgotten and self._hard_state(CLUSTER_GROUP_ID) is not None
         descriptor = internal_pb2.ReplicaDescriptor(group_id=CLUSTER_GROUP_ID, topic=CLUSTER_TOPIC)
-        if not self._opened.identity.admitted_at_index:
+        if not self._opened.identity.admitted_at_version:
             descriptor.voters.extend(sorted(founding.voters))
             descriptor.learners.extend(sorted({node.node_id for node in founding.nodes} - set(founding.voters)))
-        self._bear(descriptor, whole=not lost and not self._opened.identity.admitted_at_index)
+        self._bear(descriptor, whole=not lost and not self._opened.identity.admitted_at_version)
 
     def renew(self) -> None:
         """Let replicas whose logs are lost begin anew, in REPAIR; called between turns. First their rows go, then, when

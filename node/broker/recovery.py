@@ -19,7 +19,7 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.identity import Identity
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
-from quorumlog.raft import EntryKind, Term
+from quorumlog.raft import EntryKind, LogIndex, Term
 
 Reply = Callable[[client_pb2.RecoverResponse], None]
 
@@ -79,11 +79,11 @@ class Recovery:
                 )
             if replica.group_id == CLUSTER_GROUP_ID and self._directory.catalogue.founding is None:
                 break
-            if replica.group_id == CLUSTER_GROUP_ID and self._ends_before_admission(replica):
+            if replica.group_id == CLUSTER_GROUP_ID and self._lacks_this_node(replica):
                 return make_error(
                     client_pb2.INVALID_REQUEST,
-                    f"what node {here} has of {name} ends before its own admission: it would be no member of the "
-                    "cluster that it leads",
+                    f"what node {here} has of {name} ends before its own admission, or after its removal: it would be "
+                    "no member of the cluster that it leads",
                     hint="name another node with --from; quorumlog cluster status says what each one has",
                 )
             return replica
@@ -93,11 +93,14 @@ class Recovery:
             hint="name a node that has one with --from; quorumlog cluster status says which have",
         )
 
-    def _ends_before_admission(self, cluster: Replica) -> bool:
+    def _lacks_this_node(self, cluster: Replica) -> bool:
         """Whether neither the catalogue knows this node, nor will it by what can still be applied."""
         identity = self._identity
-        known = self._directory.catalogue.refuse_stranger(identity.node_id, identity.incarnation) is None
-        return not known and cluster.last_sound_index() < identity.admitted_at_index
+        if self._directory.catalogue.refuse_stranger(identity.node_id, identity.incarnation) is None:
+            return False
+        unapplied = map(LogIndex, range(cluster.applied + 1, cluster.last_sound_index() + 1))
+        # The first entry with these 16 random bytes in it is the one that admits them.
+        return not any(identity.incarnation in cluster.log.entries(index, index, 0)[0].data for index in unapplied)
 
     def tick(self) -> None:
         """Answer for the groups that go on."""

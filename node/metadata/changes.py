@@ -19,7 +19,8 @@ class CatalogueChange:
     as they are now: a node deletes its replica when `may_hold` says no, and a leader of one looks at the wish again.
     `topic` is the topic as it is now, or as it was before it was deleted. `node` is a node that came, left or became
     different; `voters_changed` that others shall vote in `__cluster`. `first_producer_id` and `producer_id_count` are
-    the block handed out. Fields that the command did not concern keep their defaults.
+    the block handed out. `recovered`: whatever the catalogue does not know by now is forgotten. Fields that the command
+    did not concern keep their defaults.
     """
 
     born: tuple[HostedGroup, ...] = ()
@@ -30,6 +31,7 @@ class CatalogueChange:
     node: Node | None = None
     first_producer_id: int = 0
     producer_id_count: int = 0
+    recovered: bool = False
 
 
 Result = CatalogueChange | pb.Error

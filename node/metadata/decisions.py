@@ -135,7 +135,7 @@ def register_node(
     if (stranger := catalogue.refuse_stranger(descriptor.node_id, descriptor.incarnation)) is not None:
         return stranger
     known = catalogue.nodes[descriptor.node_id]
-    if known == replace(Node.of(descriptor), admitted_at_index=known.admitted_at_index):
+    if known == replace(Node.of(descriptor), admitted_at_version=known.admitted_at_version):
         return None
     return internal_pb2.RegisterNode(node=descriptor)
 

@@ -23,7 +23,8 @@ ID_BYTES = 16
 class Node:
     """A member of the cluster as it last registered. `host` and `rack` may be empty: not given.
 
-    `admitted_at_index` is the index of the entry of `__cluster` that took this incarnation in; 0 for the founders.
+    `admitted_at_version` is the first version of the catalogue that has this incarnation; 0 for the founders. No index
+    of `__cluster` would do: a recovery may shorten its log, but goes on above every version that it has forgotten.
     """
 
     node_id: int
@@ -32,7 +33,7 @@ class Node:
     peer_address: str
     host: str
     rack: str
-    admitted_at_index: int = 0
+    admitted_at_version: int = 0
 
     @classmethod
     def of(cls, descriptor: internal_pb2.NodeDescriptor) -> Node:
@@ -44,7 +45,7 @@ class Node:
             peer_address=descriptor.peer_address,
             host=descriptor.host,
             rack=descriptor.rack,
-            admitted_at_index=descriptor.admitted_at_index,
+            admitted_at_version=descriptor.admitted_at_version,
         )
 
     def descriptor(self) -> internal_pb2.NodeDescriptor:
@@ -56,7 +57,7 @@ class Node:
             peer_address=self.peer_address,
             host=self.host,
             rack=self.rack,
-            admitted_at_index=self.admitted_at_index,
+            admitted_at_version=self.admitted_at_version,
         )
 
 

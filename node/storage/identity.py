@@ -3,13 +3,13 @@
 The file is JSON with the format version first, and its CRC-32C as the last line:
 
     {
-      "format_version": 2,        what wrote it
-      "oldest_version": 1,        the oldest version that may open this data folder; 2 where the node was admitted later
+      "format_version": 3,        what wrote it
+      "oldest_version": 1,        the oldest version that may open this data folder; 3 where the node was admitted later
       "node_id": 1,
       "incarnation": "<32 hex>",  drawn when the data folder was made; another folder is another incarnation
       "cluster_id": "<32 hex>",   null while the node waits
       "founding": {...},          the founding record of the cluster; null while the node waits
-      "admitted_at_index": 0      the entry of __cluster that admitted this incarnation; 0: the founding record names it
+      "admitted_at_version": 0    of the catalogue that admitted this incarnation; 0: the founding record names it
     }
     crc32c 1a2b3c4d
 
@@ -34,9 +34,9 @@ from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import NodeId
 
 IDENTITY_NAME = "identity"
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 OLDEST_VERSION = 1
-OLDEST_VERSION_ADMITTED = 2
+OLDEST_VERSION_ADMITTED = 3
 ID_BYTES = 16
 """Length of a cluster id and of an incarnation: 128 random bits, so two are never alike."""
 
@@ -90,7 +90,7 @@ class Founding:
 class Identity:
     """The content of the identity file. `cluster_id` and `incarnation` are 16 bytes each.
 
-    `admitted_at_index` is 0 for a founder, and otherwise the index of the entry of `__cluster` that admitted this
+    `admitted_at_version` is 0 for a founder, and otherwise the version of the catalogue that admitted this
     incarnation: such a node never votes because of the founding record.
     """
 
@@ -98,7 +98,7 @@ class Identity:
     incarnation: bytes
     cluster_id: bytes | None = None
     founding: Founding | None = None
-    admitted_at_index: int = 0
+    admitted_at_version: int = 0
     format_version: int = FORMAT_VERSION
     oldest_version: int = OLDEST_VERSION
 
@@ -135,17 +135,17 @@ class Identity:
             )
         return replace(self, cluster_id=founding.cluster_id, founding=founding)
 
-    def admitted(self, founding: Founding, member: Founder, admitted_at_index: int) -> Identity:
+    def admitted(self, founding: Founding, member: Founder, admitted_at_version: int) -> Identity:
         """Return the identity of this node as one that was admitted later; unchanged when it is a member already.
 
         Args:
             founding: the founding record of the cluster.
             member: whom the cluster has admitted.
-            admitted_at_index: the index of the entry of `__cluster` that did.
+            admitted_at_version: the version of the catalogue that did.
 
         Raises FoundingRefused when that is another node or incarnation, or this node belongs to another cluster.
         """
-        assert admitted_at_index > 0, "a founder is not admitted"
+        assert admitted_at_version > 0, "a founder is not admitted"
         if self.cluster_id not in (None, founding.cluster_id):
             assert self.cluster_id is not None
             raise FoundingRefused(
@@ -163,7 +163,7 @@ class Identity:
             self,
             cluster_id=founding.cluster_id,
             founding=founding,
-            admitted_at_index=admitted_at_index,
+            admitted_at_version=admitted_at_version,
             oldest_version=OLDEST_VERSION_ADMITTED,
         )
 
@@ -218,12 +218,12 @@ def encode_identity(identity: Identity) -> bytes:
     }
     fields = {
         "format_version": FORMAT_VERSION,
-        "oldest_version": OLDEST_VERSION_ADMITTED if identity.admitted_at_index else OLDEST_VERSION,
+        "oldest_version": OLDEST_VERSION_ADMITTED if identity.admitted_at_version else OLDEST_VERSION,
         "node_id": identity.node_id,
         "incarnation": identity.incarnation.hex(),
         "cluster_id": identity.cluster_id and identity.cluster_id.hex(),
         "founding": founding,
-        "admitted_at_index": identity.admitted_at_index,
+        "admitted_at_version": identity.admitted_at_version,
     }
     text = json.dumps(fields, indent=2).encode("ascii") + b"\n"
     return text + b"crc32c %08x\n" % crc32c(text)
@@ -249,7 +249,8 @@ def decode_identity(data: bytes, where: str) -> Identity:
         incarnation=bytes.fromhex(cast("str", fields["incarnation"])),
         cluster_id=_optional_id(fields["cluster_id"]),
         founding=_decode_founding(fields["founding"]),
-        admitted_at_index=cast("int", fields.get("admitted_at_index", 0)),
+        # Format 2 does not say at which version. The earliest lets nobody in who is no member.
+        admitted_at_version=cast("int", fields.get("admitted_at_version", 0 if oldest == OLDEST_VERSION else 1)),
         format_version=cast("int", fields["format_version"]),
         oldest_version=oldest,
     )

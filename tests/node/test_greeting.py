@@ -21,13 +21,13 @@ class Door(LoneBroker):
         self.acquaintances = Acquaintances(self.broker)
 
     def admit(self, node: internal_pb2.NodeDescriptor, replaced: bytes = b"") -> int:
-        """Admit a node; returns the index of the entry that did."""
+        """Admit a node; returns the version of the catalogue that did."""
         outcomes: list[object] = []
         command = internal_pb2.AdmitNode(node=node, replaced_incarnation=replaced)
         self.broker.cluster.propose(internal_pb2.ClusterCommand(admit_node=command), outcomes.append)
         self.until(lambda: bool(outcomes))
         good(outcomes[0])
-        return self.broker.catalogue.nodes[node.node_id].admitted_at_index
+        return self.broker.catalogue.nodes[node.node_id].admitted_at_version
 
     def refusal(self, node: internal_pb2.NodeDescriptor, **different: object) -> peer_pb2.Refusal | None:
         return self.greeting.refuse(self.hello(node, **different), self.broker)
@@ -65,7 +65,7 @@ def test_the_earlier_incarnation_of_a_node_that_was_admitted_anew_is_turned_away
     former = door.broker.catalogue.nodes[2].descriptor()
     anew = descriptor(2)
     anew.incarnation = ANEW
-    anew.admitted_at_index = door.admit(anew, replaced=incarnation(2))
+    anew.admitted_at_version = door.admit(anew, replaced=incarnation(2))
     refusal = door.refusal(former)
     assert refusal is not None
     assert refusal.final
@@ -94,7 +94,7 @@ def test_a_node_that_was_removed_is_turned_away_for_good() -> None:
 def test_a_node_that_was_admitted_after_all_that_is_known_here_is_let_in_and_its_address_is_remembered() -> None:
     door = Door()
     newer = descriptor(2)
-    newer.admitted_at_index = door.broker.cluster.applied + 1000
+    newer.admitted_at_version = door.broker.catalogue.catalogue_version + 1000
     assert door.refusal(newer) is None
     assert door.acquaintances.meet(newer)
     assert not door.acquaintances.meet(newer), "nothing new"
@@ -108,7 +108,7 @@ def test_a_newer_incarnation_of_a_known_node_stands_for_it_until_the_catalogue_h
     door.admit(descriptor(2))
     newer = descriptor(2)
     newer.incarnation = ANEW
-    newer.admitted_at_index = door.broker.cluster.applied + 1
+    newer.admitted_at_version = door.broker.catalogue.catalogue_version + 1
     assert door.refusal(newer) is None
     assert door.acquaintances.meet(newer)
     met = known(door, 2)

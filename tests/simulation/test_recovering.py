@@ -12,6 +12,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.producers import SimProducer
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker.outbox import Lane
 from quorumlog.node.broker.recovery import IDS_SKIPPED_MIN
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import RECOVERED_TERMS
@@ -784,11 +785,63 @@ def test_the_metadata_group_is_not_recovered_from_a_replica_that_ends_before_its
     node.lose_disk()
     node.start()
     world.run(10.0)
-    admitted_at_index = node.descriptor().admitted_at_index
+    assert node.broker is not None
+    log = node.broker.multi.replicas[CLUSTER_GROUP_ID].log
+    entries = log.entries(log.first_index(), log.last_index(), 1 << 20)
+    admission = next(entry for entry in entries if node.incarnation in entry.data)
     for one in world.nodes.values():
         one.crash()
-    flip(node, CLUSTER_GROUP_ID, admitted_at_index)
+    flip(node, CLUSTER_GROUP_ID, admission.index)
     node.start()
     world.run(3.0)
     told = answer(world, recover(node, "__cluster", accept_loss=True))
     assert "before its own admission" in told.error.message
+
+
+def admitted(world: World) -> SimNode:
+    """One node more, which an operator has added."""
+    node, broker = world.add_node(), decider(world).broker
+    assert broker is not None
+    broker.members.add_node(node.descriptor(), lambda _: None)
+    world.run_until(lambda: node.running, 10.0, "it is not taken in")
+    return node
+
+
+def expels(node: SimNode, other: SimNode) -> bool:
+    """Whether a node tells another that it is no member, whereupon that one refuses its clients."""
+    hello = other.greeting.hello(node.world.founding.cluster_id, node.node_id, Lane.CONTROL)
+    refusal = node.greeting.refuse(hello, node.broker)
+    return refusal is not None and refusal.expelled
+
+
+def with_a_forgotten_node() -> tuple[World, SimNode, SimNode]:
+    """The node from which `__cluster` was recovered, alone, and one of whose admission it has never heard."""
+    world = founded()
+    Admission(world)
+    world.run(1.0)
+    behind = others(world, decider(world))[0]
+    behind.crash()
+    allocate(world, decider(world), 1, times=50)  # the log that is given up is by far the longer one
+    forgotten = admitted(world)
+    world.run(1.0)
+    for one in others(world, behind):
+        one.stop()
+    behind.start()
+    world.run(3.0)
+    recovered(world, behind, "__cluster")
+    return world, behind, forgotten
+
+
+def test_a_node_whose_admission_a_recovery_has_forgotten_is_told_so() -> None:
+    _, survivor, forgotten = with_a_forgotten_node()
+    forgotten.start()
+    assert expels(survivor, forgotten)
+
+
+def test_a_node_admitted_after_a_recovery_is_not_taken_for_a_removed_one_by_those_left_behind() -> None:
+    world, survivor, _ = with_a_forgotten_node()
+    left_behind = others(world, survivor)[0]
+    new = admitted(world)
+    survivor.crash()
+    left_behind.start()
+    assert not expels(left_behind, new)

@@ -90,7 +90,7 @@ def test_a_node_that_is_admitted_belongs_to_the_cluster_and_knows_that_it_is_no_
     member = waiting(4, late.incarnation).admitted(founding(), late, 77)
     assert member.state is IdentityState.MEMBER
     assert member.founding == founding()
-    assert member.admitted_at_index == 77
+    assert member.admitted_at_version == 77
     assert member.admitted(founding(), late, 77) is member
     with pytest.raises(FoundingRefused, match=f"already belongs to cluster {CLUSTER.hex()}"):
         member.admitted(founding(cluster_id=OTHER_CLUSTER), late, 5)
@@ -102,12 +102,12 @@ def test_a_wiped_founder_is_admitted_under_its_new_incarnation_only() -> None:
         wiped.admitted(founding(), Founder(NodeId(1), INCARNATION), 77)
     with pytest.raises(FoundingRefused, match="node 2"):
         wiped.admitted(founding(), Founder(NodeId(2), wiped.incarnation), 77)
-    assert wiped.admitted(founding(), Founder(NodeId(1), wiped.incarnation), 77).admitted_at_index == 77
+    assert wiped.admitted(founding(), Founder(NodeId(1), wiped.incarnation), 77).admitted_at_version == 77
 
 
 def test_a_version_that_does_not_know_of_admission_may_not_open_the_folder_of_an_admitted_node() -> None:
     text = encode_identity(ADMITTED)
-    assert json.loads(text[: text.rindex(b"crc32c")])["oldest_version"] == 2
+    assert json.loads(text[: text.rindex(b"crc32c")])["oldest_version"] == 3
     text = encode_identity(waiting().founded(founding()))
     assert json.loads(text[: text.rindex(b"crc32c")])["oldest_version"] == 1
 
@@ -149,18 +149,18 @@ def test_every_cut_is_noticed() -> None:
 
 
 def test_a_folder_that_only_a_newer_version_may_open_is_refused() -> None:
-    newer = sealed(b'{"format_version": 9, "oldest_version": 3, "what": "nobody knows"}\n')
+    newer = sealed(b'{"format_version": 9, "oldest_version": 4, "what": "nobody knows"}\n')
     with pytest.raises(
-        FormatTooNew, match=r"/data has format version 9 .* version 3 or newer; this program reads version 2"
+        FormatTooNew, match=r"/data has format version 9 .* version 4 or newer; this program reads version 3"
     ):
         decode_identity(newer, "/data")
 
 
 def test_a_newer_format_that_this_version_may_open_is_opened() -> None:
     text = encode_identity(waiting())
-    fields = json.loads(text[: text.rindex(b"crc32c")]) | {"format_version": 3, "new_field": True}
+    fields = json.loads(text[: text.rindex(b"crc32c")]) | {"format_version": 4, "new_field": True}
     identity = decode_identity(sealed(json.dumps(fields).encode() + b"\n"), "here")
-    assert (identity.node_id, identity.format_version) == (1, 3)
+    assert (identity.node_id, identity.format_version) == (1, 4)
 
 
 def test_the_folder_of_another_node_is_refused_by_both_names() -> None:
@@ -194,3 +194,12 @@ def test_founding_is_whole_or_not_there_at_every_crash_point() -> None:
             found = load_identity(files)
             member = waiting().founded(founding())
             assert found in ((member,) if returned else (waiting(), member)), f"stop {stop} seed {seed}"
+
+
+@pytest.mark.parametrize(("oldest", "index", "version"), [(1, 0, 0), (2, 77, 1)])
+def test_a_founder_of_format_2_stays_one_and_nobody_else_becomes_one(oldest: int, index: int, version: int) -> None:
+    text = encode_identity(ADMITTED)
+    fields = json.loads(text[: text.rindex(b"crc32c")])
+    del fields["admitted_at_version"]
+    fields |= {"format_version": 2, "oldest_version": oldest, "admitted_at_index": index}
+    assert decode_identity(sealed(json.dumps(fields).encode()), "/data").admitted_at_version == version
