@@ -16,7 +16,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.config import NodeConfig
 from quorumlog.node.errors import StorageFailed
-from quorumlog.node.greeting import Greeting
+from quorumlog.node.greeting import Acquaintances, Greeting, descriptor_of
 from quorumlog.node.storage.database import MemoryDatabase
 from quorumlog.node.storage.identity import Founder, Founding, Identity, IdentityState, save_identity
 from quorumlog.node.storage.interface import Storage
@@ -97,6 +97,8 @@ class SimNode:
         """Term and vote of each group as the votes file would survive the power."""
         self.heard: dict[int, int] = {}
         """The sessions that have opened a stream to the present process, by node."""
+        self.peers: dict[int, bytes] = {}
+        """Whom the present process dials and listens to: incarnations, by node."""
         self._held: list[Callable[[], None]] = []
         self._backlog: list[Callable[[], object]] = []
         self._wake_at: float | None = None
@@ -218,6 +220,7 @@ class SimNode:
         self._backlog = []
         self._wake_at = None
         self.heard = {}
+        self.peers = {}
 
     def join(self, opened: Opened) -> None:
         """Run as a member of the cluster."""
@@ -227,7 +230,9 @@ class SimNode:
         self.pacer = WatermarkPacer(opened.watermark.mark.sequence)
         try:
             self.broker = self._make_broker(opened)
+            self._acquaintances = Acquaintances(self.broker)
             self.broker.start()
+            self._on_nodes_changed()
         except StorageFailed as error:
             self.exit(str(error))
             return
@@ -278,10 +283,38 @@ class SimNode:
             send=self._send,
             reclaim=lambda family, start, end: None,
             on_synced=self._on_synced,
-            on_nodes_changed=lambda: None,
+            on_nodes_changed=self._on_nodes_changed,
             on_coordination=lambda sender, session, payload: None,
             group_settings=world.group_settings,
         )
+
+    def hello(self, peer: SimNode) -> peer_pb2.Hello:
+        """The first frame of a stream to a peer."""
+        return self.greeting.hello(self.world.founding.cluster_id, peer.node_id, Lane.CONTROL)
+
+    def expels(self, peer: SimNode) -> bool:
+        """Whether this node would tell a peer that it is no member, whereupon that one refuses its clients."""
+        refusal = self.greeting.refuse(peer.hello(self), self.broker)
+        return refusal is not None and refusal.expelled
+
+    def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
+        """Why a peer's stream is turned away; None when it is welcome, and the peer is known from now on."""
+        assert self.broker is not None
+        refusal = self.greeting.refuse(hello, self.broker)
+        if refusal is None:
+            self.broker.witness.welcome(hello)
+            if self._acquaintances.meet(descriptor_of(hello)):
+                self._on_nodes_changed()
+        return refusal
+
+    def _on_nodes_changed(self) -> None:
+        """End the streams of those who are peers no more."""
+        assert self.broker is not None
+        before, self.peers = self.peers, {peer.node_id: peer.incarnation for peer in self._acquaintances.peers()}
+        for node_id, incarnation in before.items():
+            if self.peers.get(node_id) != incarnation:
+                self.heard.pop(node_id, None)
+                self.broker.on_disconnected(node_id)
 
     def crash(self) -> None:
         """Lose the process, and everything that was not synced."""

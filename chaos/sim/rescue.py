@@ -100,7 +100,7 @@ class Rescue:
                     self._remove(node.node_id)
             elif node.opened is not None and not node.running:
                 self._add(node)
-            elif node.running and node is not leader and not (known and self.world.welcome(leader, node)):
+            elif node.running and node is not leader and (leader.expels(node) or node.expels(leader)):
                 self.world.tell(
                     f"node {node.node_id} and the leader are strangers: it is emptied, and comes back as new"
                 )

@@ -12,13 +12,14 @@ import random
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim.failures import NotConverged
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.outbox import Lane, Packet
+from quorumlog.node.broker.outbox import Packet
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.groups.settings import GroupSettings
@@ -194,7 +195,7 @@ class World:
     def send(self, sender: SimNode, peer: int, packet: Packet) -> None:
         """Carry a packet to another node, once, twice, late or never."""
         target = self.nodes.get(peer)
-        if target is None:
+        if target is None or peer not in sender.peers:
             return
         rng, faults = self.rng, self.faults
         sent_by, sent_to = sender.session_id, target.session_id
@@ -219,47 +220,43 @@ class World:
         if (sender.node_id, target.node_id) in self.cut:
             self.counts["packets_cut"] += 1
             return
-        broker = target.broker
-        if target.heard.get(sender.node_id) != sent_by and not self.welcome(sender, target):
-            self.counts["streams_refused"] += 1
-            return
-        self.note(f"{sender.node_id}>{target.node_id} {_gist(packet)}")
+        broker, expected = target.broker, sender.peers.get(target.node_id) == target.incarnation
 
         def arrive() -> None:
-            if target.heard.get(sender.node_id) != sent_by:
-                target.heard[sender.node_id] = sent_by
-                broker.on_connected(sender.node_id, sent_by)
-            broker.on_packet(sender.node_id, sent_by, packet)
+            if target.heard.get(sender.node_id) != sent_by and not (
+                sender.session_id == sent_by and self._dial(sender, target)
+            ):
+                self.counts["streams_refused"] += 1
+            elif expected:
+                self.note(f"{sender.node_id}>{target.node_id} {_gist(packet)}")
+                broker.on_packet(sender.node_id, sent_by, packet)
+            else:  # another incarnation gets the hello alone, and introduces itself
+                self.after(0.0, partial(self._dial_unasked, target, sender))
 
         target.enter(arrive)
 
-    def welcome(self, sender: SimNode, target: SimNode) -> bool:
-        """Whether a stream between two members begins: each must know the other for who it says it is."""
-        for one, other in ((sender, target), (target, sender)):
-            if one.broker is None or other.broker is None:
-                return False
-            hello = one.greeting.hello(one.broker.founding.cluster_id, other.node_id, Lane.CONTROL)
-            refusal = other.greeting.refuse(hello, other.broker)
-            if refusal is not None:
-                if refusal.older_copy:
-                    one.end_older_copy(refusal)
-                return False
-            other.broker.witness.welcome(hello)
-        return True
+    def _dial(self, sender: SimNode, target: SimNode) -> bool:
+        """Whether a stream from one member to another begins: the one dials those it knows, the other judges."""
+        if sender.broker is None or target.broker is None or target.node_id not in sender.peers:
+            return False
+        refusal = target.refuse(sender.hello(target))
+        if refusal is None:
+            target.heard[sender.node_id] = sender.session_id
+            target.broker.on_connected(sender.node_id, sender.session_id)
+        elif refusal.older_copy:
+            sender.end_older_copy(refusal)
+        return refusal is None
+
+    def _dial_unasked(self, sender: SimNode, target: SimNode) -> None:
+        """Begin a stream although there is nothing to send yet, where the network lets it."""
+        if (sender.node_id, target.node_id) not in self.cut and not sender.paused and not target.paused:
+            target.enter(partial(self._dial, sender, target))
 
     def connect(self, node: SimNode) -> None:
         """A process has started: streams are opened where the network lets them; others when it does."""
         for other in self.nodes.values():
-            if other is node or other.broker is None or node.broker is None:
-                continue
-            for one, two in ((node, other), (other, node)):
-                if (one.node_id, two.node_id) in self.cut or two.paused or one.paused:
-                    continue
-                if self.welcome(one, two):
-                    assert two.broker is not None
-                    two.heard[one.node_id] = one.session_id
-                    two.broker.on_connected(one.node_id, one.session_id)
-            other.pump()
+            self._dial_unasked(node, other)
+            self._dial_unasked(other, node)
 
     def disconnect(self, node: SimNode) -> None:
         """A process has ended: its peers are told where the network lets them, mostly."""

@@ -12,7 +12,6 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.producers import SimProducer
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.outbox import Lane
 from quorumlog.node.broker.recovery import IDS_SKIPPED_MIN
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import RECOVERED_TERMS
@@ -807,13 +806,6 @@ def admitted(world: World) -> SimNode:
     return node
 
 
-def expels(node: SimNode, other: SimNode) -> bool:
-    """Whether a node tells another that it is no member, whereupon that one refuses its clients."""
-    hello = other.greeting.hello(node.world.founding.cluster_id, node.node_id, Lane.CONTROL)
-    refusal = node.greeting.refuse(hello, node.broker)
-    return refusal is not None and refusal.expelled
-
-
 def with_a_forgotten_node() -> tuple[World, SimNode, SimNode]:
     """The node from which `__cluster` was recovered, alone, and one of whose admission it has never heard."""
     world = founded()
@@ -835,7 +827,7 @@ def with_a_forgotten_node() -> tuple[World, SimNode, SimNode]:
 def test_a_node_whose_admission_a_recovery_has_forgotten_is_told_so() -> None:
     _, survivor, forgotten = with_a_forgotten_node()
     forgotten.start()
-    assert expels(survivor, forgotten)
+    assert survivor.expels(forgotten)
 
 
 def test_a_node_admitted_after_a_recovery_is_not_taken_for_a_removed_one_by_those_left_behind() -> None:
@@ -844,4 +836,4 @@ def test_a_node_admitted_after_a_recovery_is_not_taken_for_a_removed_one_by_thos
     new = admitted(world)
     survivor.crash()
     left_behind.start()
-    assert not expels(left_behind, new)
+    assert not left_behind.expels(new)
