@@ -120,6 +120,8 @@ class Atlas:
         broker = node.broker
         if broker is None or CLUSTER_GROUP_ID not in broker.multi.replicas:
             return False
+        if not self._is_welcome(node):
+            return False
         replicas = broker.multi.replicas
         if any(replica.stopped is not None or not replica.counting for replica in replicas.values()):
             return False
@@ -130,6 +132,12 @@ class Atlas:
         if any(flip.node is node and flip.is_there for flip in self.flips):
             return False
         return not any(replica.log.damaged for replica in replicas.values())
+
+    def _is_welcome(self, node: SimNode) -> bool:
+        """An older copy of a folder takes itself for whole until it meets a peer that has heard of more."""
+        peers = [one for one in self.world.nodes.values() if one.running and one is not node]
+        refusals = [one.greeting.refuse(node.hello(one), one.broker) for one in peers]
+        return None in refusals and not any(refusal is not None and refusal.older_copy for refusal in refusals)
 
 
 def is_minority(hurt: Collection[int], voters: Collection[int]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorumlog.chaos.sim.atlas import Atlas
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.invariants import Invariants
 from quorumlog.chaos.sim.node import SimNode
@@ -85,3 +86,22 @@ def test_a_match_may_fall_within_a_session_where_the_replica_begins_anew() -> No
     world.run(2.0)
     assert replica_of(node) is not lost
     assert values_on(world, node) == [b"a", b"b"]
+
+
+def test_no_second_disk_is_robbed_while_an_older_copy_takes_itself_for_whole() -> None:
+    world, node = watched()
+    atlas, second = Atlas(world), leader(world)
+    copy = node.copy_disk()
+    acked(world, produce(second, batch([b"a"])))
+    world.run(0.5)
+
+    atlas.hurt_now(node)
+    node.crash()
+    node.restore_disk(copy)
+    world.cut = {(node.node_id, other) for other in world.nodes}
+    node.start()
+    world.run(1.0)
+    assert not atlas.may_hurt(second)
+    world.heal()
+    world.run(5.0)
+    assert atlas.may_hurt(second)
