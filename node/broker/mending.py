@@ -6,6 +6,9 @@ readers of those entries to come again.
 
 Where the others' logs begin behind the damage nobody has the entry any more, nor needs it: they send the snapshot that
 their logs begin with, piece by piece where it is large, and the damaged log begins there as well.
+
+A replica that leads despite damage is the only voter, and may have nobody to ask. It folds what it has applied while it
+still has that in memory: its next start needs no damaged entry then, nor does a new replica of a state machine.
 """
 
 from __future__ import annotations
@@ -57,6 +60,8 @@ class Mending:
         for replica in damaged.values():
             if replica.stopped is None:
                 self._ask(replica)
+            if replica.leads and replica.folds.newest_index < max(replica.log.damaged):
+                replica.fold(self._multi.next_batch)
 
     def _ask(self, replica: Replica) -> None:
         # What says who the members are may be among what is damaged; the leader is one.

@@ -160,7 +160,7 @@ class Retention:
             progress = replica.raft.progress(member)
             if progress is None or progress.needs_snapshot or not self._liveness.is_alive(member):
                 continue
-            if replica.log.is_damaged(LogIndex(progress.match_index + 1)):
+            if replica.log.is_damaged(progress.next_index):
                 continue  # nothing that is kept can be sent to it; once that is cut it gets a snapshot
             if progress.match_index < slowest[1]:
                 slowest = (member, int(progress.match_index))

@@ -508,3 +508,19 @@ class Unreadable:
 
     def scan(self, *_: object) -> None:
         raise StorageCorrupt("a block does not fit its checksum")
+
+
+def test_the_only_replica_does_not_need_a_damaged_entry_again_that_it_has_applied() -> None:
+    world = founded()
+    create_topic(world, "t", 1, replicas=1)
+    node = leader(world)
+    for value in RECORDS:
+        acked(world, produce(node, batch([value])))
+    replica = replica_of(node)
+    flip(node, replica.group_id, 5)
+    replica.note_damage(5)
+    world.run(2.0)
+    node.crash()
+    node.start()
+    world.run(3.0)
+    acked(world, produce(node, batch([b"after the power cut"])))

@@ -837,3 +837,13 @@ def test_a_node_admitted_after_a_recovery_is_not_taken_for_a_removed_one_by_thos
     survivor.crash()
     left_behind.start()
     assert not left_behind.expels(new)
+
+
+def test_a_recovered_state_is_copied_although_an_entry_on_the_way_to_it_goes_bad() -> None:
+    world, survivor = left_alone()
+    recovered(world, survivor, "__groups")
+    replica = replica_of(survivor, topic="__groups")
+    replica.log._tail.trim(0)
+    flip(survivor, replica.group_id, replica.folds.newest_index + 1)
+    world.start_all()
+    world.run_until(lambda: len(replica.voters) == 3, 30.0, "it stays the only copy")
