@@ -9,7 +9,7 @@ from pathlib import Path
 
 from quorumlog import aio
 from quorumlog.bench.measure import Settings, cycle_lists, payload_lists
-from quorumlog.bench.watching import LOOK_SECONDS, until_whole
+from quorumlog.bench.watching import LOOK_SECONDS, Wholeness, until_next_look, until_whole
 from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.output import Progress
 from quorumlog.clock import monotonic
@@ -25,11 +25,14 @@ TABLE_SUFFIXES = (".sst", ".log")
 
 @dataclass(frozen=True, slots=True)
 class Healed:
-    """A measurement: `seconds` from the node's start to every replica having everything."""
+    """A measurement: `seconds` from the node's start to every replica having everything, `watched_seconds` to the
+    moment when that was certain.
+    """
 
     harm: str
     size_bytes: int
     seconds: float
+    watched_seconds: float
     settings: Settings
 
     def as_json(self) -> dict[str, object]:
@@ -39,6 +42,7 @@ class Healed:
             "harm": self.harm,
             "megabytes": round(self.size_bytes / MEGABYTE, 1),
             "seconds": round(self.seconds, 1),
+            "watched_seconds": round(self.watched_seconds, 1),
             "seconds_per_gigabyte": round(self.seconds * 1000 * MEGABYTE / self.size_bytes, 1),
             "megabytes_per_second": round(self.size_bytes / MEGABYTE / self.seconds, 1),
             "settings": {
@@ -80,11 +84,14 @@ async def healing(cluster: DevCluster, settings: Settings, megabytes: int, harm:
         cluster.start_again(victim)
         within = max(1.0, size_bytes / MEGABYTE / 1000) * SECONDS_PER_GIGABYTE_MAX
         supervising = asyncio.create_task(_supervise(cluster, victim))
+        whole = Wholeness(topic, len(cluster.nodes))
         try:
-            await until_whole(client, topic, 0, len(cluster.nodes), within, scrubbed=harm == "flip")
+            while whole.since is None or (harm == "flip" and not whole.read_through):
+                await until_next_look(began, within)
+                whole.look(await client.cluster.status(), monotonic())
         finally:
             supervising.cancel()
-        return Healed(harm, size_bytes, monotonic() - began, settings)
+        return Healed(harm, size_bytes, whole.since - began, monotonic() - began, settings)
 
 
 async def _supervise(cluster: DevCluster, node_id: int) -> None:

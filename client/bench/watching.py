@@ -11,30 +11,49 @@ LOOK_SECONDS = 0.1
 WHOLE_SECONDS = 120.0
 
 
-async def until_whole(
-    client: aio.Client,
-    topic: str,
-    partition: int,
-    nodes: int,
-    seconds: float = WHOLE_SECONDS,
-    *,
-    scrubbed: bool = False,
-) -> int:
-    """Wait until every replica on every node has everything, and return who leads a partition. With `scrubbed`, also
-    until every node has read its logs through since its start: before that it does not know what it lacks.
+async def until_whole(client: aio.Client, topic: str, partition: int, nodes: int) -> int:
+    """Wait until every replica on every node has everything, and return who leads a partition.
 
     Raises:
-        TimedOut: that takes longer than `seconds`.
+        TimedOut: that takes longer than WHOLE_SECONDS.
     """
-    deadline = monotonic() + seconds
-    while monotonic() < deadline:
-        status = await client.cluster.status()
-        leader = leader_if_whole(status, topic, partition, nodes)
-        read_through = (node.storage and node.storage.scrubbed_seconds_ago is not None for node in status.nodes)
-        if leader is not None and (not scrubbed or all(read_through)):
-            return leader
-        await asyncio.sleep(LOOK_SECONDS)
-    raise TimedOut(f"the cluster is not whole again after {seconds:g} s", hint="see the nodes' logs")
+    began = monotonic()
+    while (leader := leader_if_whole(await client.cluster.status(), topic, partition, nodes)) is None:
+        await until_next_look(began, WHOLE_SECONDS)
+    return leader
+
+
+async def until_next_look(began: float, seconds: float) -> None:
+    """Wait a moment. Raises TimedOut when `seconds` have passed since `began`."""
+    if monotonic() - began >= seconds:
+        raise TimedOut(f"the cluster is not whole again after {seconds:g} s", hint="see the nodes' logs")
+    await asyncio.sleep(LOOK_SECONDS)
+
+
+class Wholeness:
+    """Since when a cluster is whole, from one look after the other.
+
+    A node does not know what it lacks before it has read its logs through, so `since` is certain only once
+    `read_through`. Damage that is found and mended between two looks shows in the count of mended entries.
+    """
+
+    def __init__(self, topic: str, nodes: int) -> None:
+        self._topic = topic
+        self._nodes = nodes
+        self._mended = 0
+        self.since: float | None = None
+        """The first look of those since which nothing was amiss; None while something is."""
+        self.read_through = False
+
+    def look(self, status: ClusterStatus, now: float) -> None:
+        """Take in what the nodes say at `now` (seconds)."""
+        disks = [node.storage for node in status.nodes if node.storage is not None]
+        before, self._mended = self._mended, sum(disk.entries_mended for disk in disks)
+        self.read_through = all(disk.scrubbed_seconds_ago is not None for disk in disks)
+        if leader_if_whole(status, self._topic, 0, self._nodes) is None:
+            self.since = None
+        elif self.since is None or self._mended != before:
+            self.since = now
 
 
 def leader_if_whole(status: ClusterStatus, topic: str, partition: int, nodes: int) -> int | None:

@@ -13,7 +13,7 @@ from quorumlog.bench.healing import Healed
 from quorumlog.bench.measure import Figures, Result, Settings, cycle_lists, payload_lists, percentile, syncs_per_second
 from quorumlog.bench.produce import produce
 from quorumlog.bench.stalls import Ack, Failovers, compare, stall
-from quorumlog.bench.watching import leader_if_whole
+from quorumlog.bench.watching import Wholeness, leader_if_whole
 from quorumlog.cli.output import Progress
 from quorumlog.descriptions import (
     ClusterStatus,
@@ -122,8 +122,9 @@ def test_the_figures_of_failovers_have_the_keys_that_scripts_read() -> None:
 
 def test_the_figures_of_healing_have_the_keys_that_scripts_read() -> None:
     settings = Settings("healing", 10.0, 12, 3, 1000, None, 8 << 20, 7, 3)
-    read = json.loads(json.dumps(Healed("wipe", 500_000_000, 10.0, settings).as_json()))
+    read = json.loads(json.dumps(Healed("wipe", 500_000_000, 10.0, 30.0, settings).as_json()))
     assert (read["harm"], read["megabytes"], read["seconds"]) == ("wipe", 500.0, 10.0)
+    assert read["watched_seconds"] == 30.0
     assert (read["seconds_per_gigabyte"], read["megabytes_per_second"]) == (20.0, 50.0)
     assert read["settings"]["seed"] == 7
 
@@ -177,6 +178,22 @@ def test_the_next_leader_is_known_once_the_cluster_is_whole() -> None:
 )
 def test_nobody_is_killed_before_that(seen: ClusterStatus) -> None:
     assert leader_if_whole(seen, "t", 0, 3) is None
+
+
+def test_a_node_is_whole_since_its_last_damage_was_mended_and_that_is_certain_once_it_has_read_everything() -> None:
+    whole = Wholeness("t", 1)
+
+    def look(now: float, *, damaged: int = 0, mended: int = 0, ago: float | None = None) -> tuple[float | None, bool]:
+        seen = status(replica(leads=True, damaged_entries=damaged))
+        disk = StorageDescription(0, 0, 0, 0, now, scrubbed_seconds_ago=ago, entries_mended=mended)
+        whole.look(replace(seen, nodes=(replace(seen.nodes[0], storage=disk),)), now)
+        return whole.since, whole.read_through
+
+    assert look(1.0) == (1.0, False)
+    assert look(2.0, damaged=1) == (None, False)
+    assert look(3.0, mended=1) == (3.0, False)
+    assert look(4.0, mended=2) == (4.0, False), "one was found and mended between two looks"
+    assert look(5.0, mended=2, ago=0.1) == (4.0, True)
 
 
 @pytest.mark.parametrize("api", ["send_many", "send"])
