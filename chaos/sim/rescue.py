@@ -78,7 +78,6 @@ class Rescue:
         if decider is not None:
             self._delete_lost(decider.catalogue)
             self._restart_strays(_wanted(decider))
-            self._move_back(decider)
             self._mend_members(decider)
 
     def _restart_strays(self, wanted: dict[int, set[int]]) -> None:
@@ -133,20 +132,6 @@ class Rescue:
             alone = any(one.leads and one.log.has_damage and len(one.voters) == 1 for one in replicas)
             if not topic.internal and (alone or not replicas):
                 self._delete(topic.name)
-
-    def _move_back(self, decider: Broker) -> None:
-        """A known gap: a partition that was to shrink to one node, which was wiped then, waits for it for ever."""
-        brokers = self.world.brokers()
-        request = pb.ReassignRequest()
-        for topic in decider.catalogue.topics.values():
-            for partition in topic.partitions:
-                holders = [one for one, broker in brokers.items() if partition.group_id in broker.multi.replicas]
-                if not partition.settled and not set(holders) & set(partition.replicas):
-                    replicas = holders or [decider.node_id]
-                    request.placements.add(topic=topic.name, partition=partition.partition, replicas=replicas)
-        if request.placements:
-            what = "what waits for a wiped node is to be elsewhere"
-            decide(self.field, what, lambda broker, reply: broker.members.reassign(request, reply))
 
     def _delete(self, name: str) -> None:
         request, what = pb.DeleteTopicRequest(name=name), f"{name} is lost, and deleted"

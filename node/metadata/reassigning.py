@@ -296,7 +296,11 @@ def heal(
         if partition.placement_version == 0 and not partition.settled:
             continue  # its group has not committed yet
         wanted = _wanted(topic, partition, members)
-        if earlier := _earlier(catalogue, partition):
+        earlier = _earlier(catalogue, partition)
+        if len(earlier) == len(partition.replicas) and (holders := _leaving_holders(catalogue, partition, unfit)):
+            plan.add(topic, partition, holders[:wanted])  # wherever it was to go is no more: it turns back
+            continue
+        if earlier:
             # Nothing else in the same step: the node may be placed again only when the group has settled without it.
             for node_id in earlier[: len(partition.replicas) - 1]:
                 layout.drop(number, node_id)
@@ -398,6 +402,12 @@ def _partitions(catalogue: CatalogueState) -> Iterator[tuple[Topic, Partition]]:
 def _earlier(catalogue: CatalogueState, partition: Partition) -> list[int]:
     """Nodes whose replica was placed under an incarnation that is no more."""
     return [one.node_id for one in partition.placed if catalogue.nodes[one.node_id].incarnation != one.incarnation]
+
+
+def _leaving_holders(catalogue: CatalogueState, partition: Partition, unfit: Collection[int]) -> list[int]:
+    """Fit nodes that were to give their replicas up, and still have their data folders."""
+    there = (one for one in partition.leaving if catalogue.nodes[one.node_id].incarnation == one.incarnation)
+    return [one.node_id for one in there if one.node_id not in unfit]
 
 
 def _nodes(catalogue: CatalogueState, unfit: Collection[int], emptied: Collection[int]) -> list[PlacementNode]:

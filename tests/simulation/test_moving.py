@@ -335,3 +335,22 @@ def test_a_node_is_removed_only_once_the_metadata_group_goes_on_without_its_vote
         assert "still votes in the metadata group" in refusal.message
     world.run(5.0)
     assert not remove().HasField("error")
+
+
+@pytest.mark.parametrize("to_a_holder", [False, True])
+def test_a_partition_whose_only_destination_is_wiped_stays_with_a_node_that_has_it(to_a_holder: bool) -> None:
+    world = world_of(4)
+    Admission(world)
+    settled(world)
+    values = written(world, 0)
+    holders = group_of(world).replicas
+    target = next(
+        node for node in world.nodes.values() if (node.node_id in holders) == to_a_holder and node is not decider(world)
+    )
+    target.crash()
+    reassign(world, [target.node_id])
+    target.lose_disk()
+    target.start()
+    settled(world, 60.0)
+    assert hosts(world) == [leader(world).node_id]
+    assert values_on(world, leader(world)) == values
