@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import SystemRandom
 
@@ -118,8 +118,14 @@ def many(options: argparse.Namespace) -> int:
     print(f"seeds {first} to {last}" + (f", {len(done)} are green already" if done else ""), flush=True)
     began = wall.seconds()
 
-    def jobs() -> list[Job]:
-        return [Job(seed, options.nodes, options.seconds) for seed in range(first, last + 1) if seed not in done]
+    def jobs() -> Iterator[Job]:
+        nonlocal last
+        for seed in range(first, last + 1):
+            last = seed
+            if seed not in done:
+                yield Job(seed, options.nodes, options.seconds)
+            if options.for_seconds is not None and wall.seconds() - began > options.for_seconds:
+                return
 
     tally = Tally()
     for outcome in perform_all(jobs(), options.processes):
@@ -130,8 +136,7 @@ def many(options: argparse.Namespace) -> int:
             tell(outcome)
         elif outcome.verdict is not Verdict.GREEN:
             print(f"seed {outcome.seed} failed: {outcome.message}\nagain: {outcome.command}", flush=True)
-        late = options.for_seconds is not None and wall.seconds() - began > options.for_seconds
-        if late or (tally.failures and not options.keep_going):
+        if tally.failures and not options.keep_going:
             break
     passed = wall.seconds() - began
     if record is not None:
@@ -141,7 +146,7 @@ def many(options: argparse.Namespace) -> int:
     rate = tally.simulated_seconds / max(tally.cpu_seconds, 1e-9)
     print(f"{pace:.2f} simulated hours per minute in {options.processes} processes, {rate:.0f} s per processor second")
     print(tally.last_line())
-    print(f"seeds {first} to {first + max(tally.seeds, 1) - 1} and the verdict is {tally.verdict.name}")
+    print(f"seeds {first} to {last} and the verdict is {tally.verdict.name}")
     return tally.verdict
 
 

@@ -6,6 +6,8 @@ import gc
 import logging
 import multiprocessing
 from collections.abc import Iterable, Iterator
+from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from itertools import islice
 from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim import wall
@@ -66,10 +68,21 @@ def perform(job: Job) -> Outcome:
 
 
 def perform_all(jobs: Iterable[Job], processes: int = PROCESSES) -> Iterator[Outcome]:
-    """The outcomes as they come. Leaving the iteration early ends what is still running."""
+    """The outcomes as they come; a job is taken when a process is free. Leaving early ends what is still running.
+
+    Raises BrokenProcessPool when one of the processes is killed, as for want of memory.
+    """
     if processes == 1:
-        for job in jobs:
-            yield perform(job)
+        yield from map(perform, jobs)
         return
-    with multiprocessing.get_context("spawn").Pool(processes) as pool:
-        yield from pool.imap_unordered(perform, jobs)
+    waiting, others = iter(jobs), set(multiprocessing.active_children())
+    with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
+        try:
+            running = {pool.submit(perform, job) for job in islice(waiting, processes)}
+            while running:
+                done, running = wait(running, return_when=FIRST_COMPLETED)
+                yield from (future.result() for future in done)
+                running |= {pool.submit(perform, job) for job in islice(waiting, len(done))}
+        finally:
+            for process in set(multiprocessing.active_children()) - others:
+                process.kill()  # the pool would wait for their seeds

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import multiprocessing
+from concurrent.futures.process import BrokenProcessPool
+
 import pytest
 
 from quorumlog.chaos.sim import schedule
-from quorumlog.chaos.sim.__main__ import main
+from quorumlog.chaos.sim.__main__ import STORIES_MAX, main
 from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.seeds import Job, perform_all
 from quorumlog.chaos.sim.swarm import Swarm
 from quorumlog.chaos.sim.tally import ALWAYS
 from quorumlog.node.replica.multi_raft import MultiRaft
@@ -63,3 +67,23 @@ def test_faults_may_be_left_out_by_number(capsys: pytest.CaptureFixture[str]) ->
     faults = capsys.readouterr().out.split("faults: ")[1].split(";")[0].split(", ")
     names = {part.rsplit(" ", 1)[0] for part in faults if part}
     assert names - {*ALWAYS, "lying_plane"} <= {drawn[1].kind}
+
+
+def test_failures_beyond_the_first_few_get_a_line_and_their_command(
+    hasty: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    last = STORIES_MAX + 1
+    main(["--first", "1", "--seeds", str(last), "--nodes", "3", "--seconds", "6", "--processes", "1", "--keep-going"])
+    told = capsys.readouterr().out
+    assert told.count("failed:\n") == STORIES_MAX
+    assert f"seed {last} failed: Violation: " in told
+    assert f"again: python -m quorumlog.chaos.sim --seed {last} " in told
+
+
+def test_a_process_that_is_killed_ends_the_run_instead_of_being_waited_for() -> None:
+    outcomes = perform_all([Job(1, 3, 1.0), Job(2, 3, 10_000.0), Job(3, 3, 10_000.0)])
+    assert next(outcomes).seed == 1
+    multiprocessing.active_children()[0].kill()
+    with pytest.raises(BrokenProcessPool):
+        next(outcomes)
+    assert not multiprocessing.active_children()
