@@ -52,8 +52,8 @@ MESSAGES = st.builds(
     context=ANY,
     force=st.booleans(),
     quiesce=st.booleans(),
-    nonce=st.just(0),
-    configuration=st.none(),
+    nonce=st.one_of(st.sampled_from([0, 7]), ANY),
+    configuration=st.none() | st.sets(st.integers(1, 4)).map(lambda voters: configuration(*sorted(voters))),
 )
 ACTIONS = st.one_of(
     MESSAGES, MESSAGES, MESSAGES, st.sampled_from(["tick", "campaign", "ready", "sync", "read", "propose"])
