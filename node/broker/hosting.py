@@ -279,10 +279,10 @@ class Hosting:
         settled, it may live here although no wish has named this node: the catalogue may have been recovered from a
         replica that had missed that.
         """
-        if group_id == CLUSTER_GROUP_ID or not self._catalogue.allotted(group_id):
-            return True
         group = self._catalogue.group(group_id)
-        return group is not None and (not group.settled or group.may_hold(self.node_id, self.incarnation))
+        if group is None:
+            return not self._catalogue.has_ended(group_id)
+        return not group.settled or group.may_hold(self.node_id, self.incarnation)
 
     def _is_back(self, replica: Replica) -> bool:
         """Whether a later wish than the catalogue knows here has it in its group again, which counts on what it has."""
