@@ -405,9 +405,11 @@ def _earlier(catalogue: CatalogueState, partition: Partition) -> list[int]:
 
 
 def _leaving_holders(catalogue: CatalogueState, partition: Partition, unfit: Collection[int]) -> list[int]:
-    """Fit nodes that were to give their replicas up, and still have their data folders."""
+    """Nodes that were to give their replicas up and still have their data folders, the fit ones first. A full one has
+    its copy all the same, and would delete it if it were left out.
+    """
     there = (one for one in partition.leaving if catalogue.nodes[one.node_id].incarnation == one.incarnation)
-    return [one.node_id for one in there if one.node_id not in unfit]
+    return sorted((one.node_id for one in there), key=lambda node_id: node_id in unfit)
 
 
 def _nodes(catalogue: CatalogueState, unfit: Collection[int], emptied: Collection[int]) -> list[PlacementNode]:

@@ -423,3 +423,18 @@ class TestVoters:
             node = descriptor(node_id, host)
             good(cluster.apply(admit_node=internal_pb2.AdmitNode(node=node)))
         assert self.voters(cluster) == [1, 3, 4]
+
+
+def test_a_move_that_turns_back_keeps_the_replicas_of_unfit_nodes_as_well() -> None:
+    cluster = cluster_of(6, ("t", 1, 3))
+    topic = cluster.catalogue.topics["t"]
+    holders = topic.partitions[0].replicas
+    destinations, plan = sorted(cluster.catalogue.nodes.keys() - set(holders)), Plan()
+    plan.add(topic, topic.partitions[0], destinations)
+    good(cluster.apply(change_placement=plan.command.change_placement))
+    for node_id in destinations:
+        wiped = internal_pb2.AdmitNode(node=descriptor(node_id), replaced_incarnation=incarnation(node_id))
+        wiped.node.incarnation = ANEW
+        good(cluster.apply(admit_node=wiped))
+    heal(cluster, *holders[1:], *destinations)
+    assert cluster.catalogue.topics["t"].partitions[0].replicas == holders
