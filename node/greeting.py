@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.outbox import Lane
 from quorumlog.node.rpc.peer_service import PROTOCOL_VERSION
 from quorumlog.proto import internal_pb2, peer_pb2
+
+IF_FORGOTTEN: Final = (
+    "If __cluster was recovered without knowing of it, keep its folder, which may hold the only copies of records: "
+    "stop the other nodes, start this one again, and recover __cluster from it"
+)
 
 
 class Greeting:
@@ -22,18 +29,21 @@ class Greeting:
         self.session_id = session_id
         self._lineage = lineage
 
-    def hello(self, cluster_id: bytes, peer: int, lane: Lane) -> peer_pb2.Hello:
+    def hello(self, broker: Broker, peer: int, lane: Lane) -> peer_pb2.Hello:
         """The first frame of a stream to a peer."""
+        me, catalogue = self.descriptor, broker.catalogue
+        # Its admission alone would not do: a peer's recovery may have forgotten that, and a later one here is to stand.
+        known_at = catalogue.catalogue_version if catalogue.refuse_stranger(me.node_id, me.incarnation) is None else 0
         return peer_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,
-            cluster_id=cluster_id,
+            cluster_id=broker.founding.cluster_id,
             node_id=self.descriptor.node_id,
             incarnation=self.descriptor.incarnation,
             session_id=self.session_id,
             lane=peer_pb2.BULK if lane is Lane.BULK else peer_pb2.CONTROL,
             to_node_id=peer,
             address=self.descriptor.client_address,
-            admitted_at_version=self.descriptor.admitted_at_version,
+            member_at_version=max(me.admitted_at_version, known_at),
             peer_address=self.descriptor.peer_address,
             lineage=self._lineage.SerializeToString(deterministic=True),
         )
@@ -75,30 +85,30 @@ class Greeting:
             return peer_pb2.Refusal(message=message, final=True)
         known = next((node for node in broker.peers() if node.node_id == hello.node_id), None)
         is_known = known is not None and known.incarnation == hello.incarnation
-        if is_known or hello.admitted_at_version > broker.catalogue.catalogue_version:
+        if is_known or hello.member_at_version > broker.catalogue.catalogue_version:
             return broker.witness.refuse(hello)
         if known is None:
             message = (
-                f"node {hello.node_id} is not a member any more: it was removed, or forgotten in a recovery of "
-                "__cluster; to have it back, start it with an empty data folder and add it anew"
+                f"node {hello.node_id} is not a member any more: it was removed; to have it back, start it with an "
+                f"empty data folder and add it anew. {IF_FORGOTTEN}"
             )
             return peer_pb2.Refusal(message=message, final=True, expelled=True)
         message = (
             f"node {hello.node_id} comes with incarnation {hello.incarnation.hex()}, but the cluster knows node "
             f"{hello.node_id} as {known.incarnation.hex()} now, so what the former promised and holds counts for "
-            "nothing; start it with the data folder of the latter, or with an empty one"
+            f"nothing; start it with the data folder of the latter, or with an empty one. {IF_FORGOTTEN}"
         )
         return peer_pb2.Refusal(message=message, final=True, expelled=True)
 
 
 def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
-    """Return the node as it introduces itself."""
+    """Return the node as it introduces itself: admitted at that version at the latest."""
     return internal_pb2.NodeDescriptor(
         node_id=hello.node_id,
         incarnation=hello.incarnation,
         client_address=hello.address,
         peer_address=hello.peer_address,
-        admitted_at_version=hello.admitted_at_version,
+        admitted_at_version=hello.member_at_version,
     )
 
 

@@ -132,7 +132,7 @@ class NodeServer:
         driver = self._driver = Driver(opened, self._clock, self._on_failure)
         self._links = PeerLinks(
             incarnation=incarnation,
-            hello=lambda peer, lane: self._greeting.hello(founding.cluster_id, peer, lane),
+            hello=lambda peer, lane: self._greeting.hello(broker, peer, lane),
             on_up=self._on_peer_up,
             on_down=self._on_peer_down,
             on_waiting_peer=self._on_waiting_peer,

@@ -52,7 +52,7 @@ class Hello(_message.Message):
     LANE_FIELD_NUMBER: _builtins.int
     TO_NODE_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
-    ADMITTED_AT_VERSION_FIELD_NUMBER: _builtins.int
+    MEMBER_AT_VERSION_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
@@ -65,8 +65,8 @@ class Hello(_message.Message):
     to_node_id: _builtins.int
     address: _builtins.str
     """of the sender, for clients"""
-    admitted_at_version: _builtins.int
-    """a node with an earlier catalogue cannot know the sender yet; 0: a founder"""
+    member_at_version: _builtins.int
+    """the latest catalogue known to have the sender; an earlier one cannot judge it"""
     peer_address: _builtins.str
     """of the sender, for whoever does not know it yet"""
     lineage: _builtins.bytes
@@ -85,13 +85,13 @@ class Hello(_message.Message):
         lane: Global___Lane.ValueType = ...,
         to_node_id: _builtins.int = ...,
         address: _builtins.str = ...,
-        admitted_at_version: _builtins.int = ...,
+        member_at_version: _builtins.int = ...,
         peer_address: _builtins.str = ...,
         lineage: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admitted_at_version", b"admitted_at_version", "cluster_id", b"cluster_id", "features", b"features", "incarnation", b"incarnation", "lane", b"lane", "lineage", b"lineage", "node_id", b"node_id", "peer_address", b"peer_address", "protocol_version", b"protocol_version", "session_id", b"session_id", "to_node_id", b"to_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "features", b"features", "incarnation", b"incarnation", "lane", b"lane", "lineage", b"lineage", "member_at_version", b"member_at_version", "node_id", b"node_id", "peer_address", b"peer_address", "protocol_version", b"protocol_version", "session_id", b"session_id", "to_node_id", b"to_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

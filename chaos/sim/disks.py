@@ -164,11 +164,11 @@ def old_copy(field: Field, rng: random.Random) -> bool:
     that has become a new incarnation meanwhile is let be: they know its former one for a stranger.
     """
     node = _victim(field, rng)
-    if node is None or node.opened is None:
+    if node is None or node.opened is None or node.broker is None:
         return False
     copy, opened = node.copy_disk(), node.opened
     lineage = continue_lineage(node.storage, WriteBatch(), opened.repair_id, opened.votes.promised)
-    hello = Greeting(node.descriptor(), 0, lineage).hello(b"", 0, Lane.CONTROL)
+    hello = Greeting(node.descriptor(), 0, lineage).hello(node.broker, 0, Lane.CONTROL)
     alone_first = rng.random() < 0.5
 
     def restore(node: SimNode) -> None:

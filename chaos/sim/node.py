@@ -290,7 +290,8 @@ class SimNode:
 
     def hello(self, peer: SimNode) -> peer_pb2.Hello:
         """The first frame of a stream to a peer."""
-        return self.greeting.hello(self.world.founding.cluster_id, peer.node_id, Lane.CONTROL)
+        assert self.broker is not None
+        return self.greeting.hello(self.broker, peer.node_id, Lane.CONTROL)
 
     def expels(self, peer: SimNode) -> bool:
         """Whether this node would tell a peer that it is no member, whereupon that one refuses its clients."""

@@ -46,7 +46,9 @@ class Rescue:
         raise NotConverged(f"seed {self.world.seed}: {wrong}, whatever an operator does", laggard(self.world))
 
     def _decider(self) -> Broker | None:
-        return next((broker for broker in self.world.brokers().values() if broker.cluster.takes_requests), None)
+        """Of two that were recovered, the later one is to stand."""
+        deciders = (broker for broker in self.world.brokers().values() if broker.cluster.takes_requests)
+        return max(deciders, key=lambda broker: broker.multi.replicas[CLUSTER_GROUP_ID].raft.term, default=None)
 
     def _wrong(self) -> str:
         """What is not as it must be; empty when all is well."""
@@ -99,7 +101,7 @@ class Rescue:
                     self._remove(node.node_id)
             elif node.opened is not None and not node.running:
                 self._add(node)
-            elif node.running and node is not leader and (leader.expels(node) or node.expels(leader)):
+            elif node.running and node is not leader and leader.expels(node):
                 self.world.tell(
                     f"node {node.node_id} and the leader are strangers: it is emptied, and comes back as new"
                 )

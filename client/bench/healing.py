@@ -59,7 +59,7 @@ async def healing(cluster: DevCluster, settings: Settings, megabytes: int, harm:
     """Fill a topic, take something from the disk of one node, start it again and wait until it is whole.
 
     `harm` is "wipe" (everything is gone), "truncate" (every table and journal ends in its middle) or "flip" (a bit in
-    the middle of every table of a megabyte or more, which the node has to find by reading its logs through).
+    the middle of every table of a megabyte or more, which the node has to find by itself).
 
     Raises:
         TimedOut: it is not whole again in time.

@@ -9,13 +9,17 @@ group moves to its wish like any other, and whoever held something else takes ov
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from quorumlog.node.broker.directory import Directory
 from quorumlog.node.broker.hosting import Hosting
 from quorumlog.node.clock import Clock
+from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
+from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.storage.entry import payload_of
 from quorumlog.node.storage.identity import Identity
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
@@ -94,13 +98,15 @@ class Recovery:
         )
 
     def _lacks_this_node(self, cluster: Replica) -> bool:
-        """Whether neither the catalogue knows this node, nor will it by what can still be applied."""
-        identity = self._identity
-        if self._directory.catalogue.refuse_stranger(identity.node_id, identity.incarnation) is None:
-            return False
-        unapplied = map(LogIndex, range(cluster.applied + 1, cluster.last_sound_index() + 1))
-        # The first entry with these 16 random bytes in it is the one that admits them.
-        return not any(identity.incarnation in cluster.log.entries(index, index, 0)[0].data for index in unapplied)
+        """Whether this node is no member by the catalogue that comes of all that can still be applied."""
+        catalogue = Catalogue()
+        catalogue.restore(self._directory.catalogue.snapshot())
+        with suppress(UnknownCommand):  # the replica would stop there as well
+            for index in map(LogIndex, range(cluster.applied + 1, cluster.last_sound_index() + 1)):
+                (entry,) = cluster.log.entries(index, index, 0)
+                if entry.kind is EntryKind.COMMAND:
+                    catalogue.apply(index, catalogue.decode(bytes(payload_of(entry.data))))
+        return catalogue.refuse_stranger(self._identity.node_id, self._identity.incarnation) is not None
 
     def tick(self) -> None:
         """Answer for the groups that go on."""

@@ -17,7 +17,7 @@ from quorumlog.proto.peer_pb2_grpc import PeerServicer
 
 log = logging.getLogger(__name__)
 
-PROTOCOL_VERSION: Final = 1
+PROTOCOL_VERSION: Final = 2
 
 
 class PeerHost(Protocol):

@@ -34,7 +34,7 @@ class Door(LoneBroker):
 
     def hello(self, node: internal_pb2.NodeDescriptor, **different: object) -> peer_pb2.Hello:
         knocking = Greeting(node, 8, LINEAGE)
-        hello = knocking.hello(self.broker.founding.cluster_id, 1, Lane.CONTROL)
+        hello = knocking.hello(self.broker, 1, Lane.CONTROL)
         hello.MergeFrom(peer_pb2.Hello(**different))  # type: ignore[arg-type]
         return hello
 

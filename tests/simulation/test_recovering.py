@@ -830,6 +830,57 @@ def test_a_node_whose_admission_a_recovery_has_forgotten_is_told_so() -> None:
     assert survivor.expels(forgotten)
 
 
+def test_a_second_recovery_from_the_node_that_the_first_one_forgot_stands() -> None:
+    world, survivor, forgotten = with_a_forgotten_node()
+    survivor.stop()
+    forgotten.start()
+    world.run(3.0)
+    recovered(world, forgotten, "__cluster")
+    survivor.start()
+    world.run(10.0)
+    assert not survivor.expels(forgotten)
+    assert len({broker.catalogue.digest() for broker in world.brokers().values()}) == 1
+
+
+def test_records_that_only_a_forgotten_node_has_are_saved_by_recovering_from_it() -> None:
+    world, _ = with_topic()
+    Admission(world)
+    settled(world)
+    behind = others(world, decider(world))[0]
+    behind.stop()
+    forgotten = admitted(world)
+    world.run(2.0)
+    reassign(world, [forgotten.node_id])
+    settled(world)
+    acked(world, produce(leader(world), batch([b"only here"])))
+    for node in (behind, forgotten):
+        for one in world.nodes.values():
+            if one.running:
+                one.stop()
+        node.start()
+        world.run(3.0)
+        recovered(world, node, "__cluster")
+    behind.start()
+    world.run(10.0)
+    reassign(world, [behind.node_id, forgotten.node_id])
+    settled(world)
+    assert values_on(world, behind) == [b"only here"]
+
+
+def test_the_metadata_group_is_not_recovered_from_a_replica_that_has_yet_to_apply_its_own_replacement() -> None:
+    world = founded()
+    world.run(1.0)
+    node = decider(world)
+    assert node.broker is not None
+    for one in others(world, node):
+        one.crash()
+    replacement = internal_pb2.AdmitNode(node=node.descriptor(), replaced_incarnation=node.incarnation)
+    replacement.node.incarnation = bytes(range(16))
+    node.broker.cluster.propose(internal_pb2.ClusterCommand(admit_node=replacement), lambda _: None)
+    world.run(3.0)
+    assert "after its removal" in answer(world, recover(node, "__cluster", accept_loss=True)).error.message
+
+
 def test_a_node_admitted_after_a_recovery_is_not_taken_for_a_removed_one_by_those_left_behind() -> None:
     world, survivor, _ = with_a_forgotten_node()
     left_behind = others(world, survivor)[0]
