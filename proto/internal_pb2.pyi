@@ -1399,14 +1399,14 @@ class ReplicaDescriptor(_message.Message):
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
     VOTERS_FIELD_NUMBER: _builtins.int
-    BORN_AT_INDEX_FIELD_NUMBER: _builtins.int
+    BORN_AT_VERSION_FIELD_NUMBER: _builtins.int
     LEARNERS_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     topic: _builtins.str
     topic_id: _builtins.bytes
     partition: _builtins.int
-    born_at_index: _builtins.int
-    """of __cluster"""
+    born_at_version: _builtins.int
+    """of the catalogue"""
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """at birth; empty for a replica that learns from the log who votes"""
@@ -1423,12 +1423,12 @@ class ReplicaDescriptor(_message.Message):
         topic_id: _builtins.bytes = ...,
         partition: _builtins.int = ...,
         voters: _abc.Iterable[_builtins.int] | None = ...,
-        born_at_index: _builtins.int = ...,
+        born_at_version: _builtins.int = ...,
         learners: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["born_at_index", b"born_at_index", "group_id", b"group_id", "learners", b"learners", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["born_at_version", b"born_at_version", "group_id", b"group_id", "learners", b"learners", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -80,6 +80,7 @@ class Rescue:
         if decider is not None:
             self._delete_lost(decider.catalogue)
             self._restart_strays(_wanted(decider))
+            self._place_lost(decider)
             self._mend_members(decider)
 
     def _restart_strays(self, wanted: dict[int, set[int]]) -> None:
@@ -134,6 +135,23 @@ class Rescue:
             alone = any(one.leads and one.log.has_damage and len(one.voters) == 1 for one in replicas)
             if not topic.internal and (alone or not replicas):
                 self._delete(topic.name)
+
+    def _place_lost(self, decider: Broker) -> None:
+        """A partition that is on none of the nodes that the catalogue knows for it is wished to where a forgotten move
+        has left it, or else to any other node, to be recovered there from nothing.
+        """
+        brokers = self.world.brokers()
+        request = pb.ReassignRequest()
+        for topic in decider.catalogue.topics.values():
+            for partition in topic.partitions:
+                holders = [one for one, broker in brokers.items() if partition.group_id in broker.multi.replicas]
+                known = {one.node_id for one in (*partition.placed, *partition.leaving)}
+                if known.isdisjoint(holders):
+                    replicas = holders or sorted(brokers.keys() - known)[:1]
+                    request.placements.add(topic=topic.name, partition=partition.partition, replicas=replicas)
+        if request.placements:
+            what = "what has lost all its nodes is to be elsewhere"
+            decide(self.field, what, lambda broker, reply: broker.members.reassign(request, reply))
 
     def _delete(self, name: str) -> None:
         request, what = pb.DeleteTopicRequest(name=name), f"{name} is lost, and deleted"

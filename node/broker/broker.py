@@ -436,7 +436,7 @@ class Broker(ReplicaHooks):
 
     def _on_catalogue(self, index: int, change: CatalogueChange) -> None:
         self._on_born(self.hosting.on_applied(index, change.born))
-        self._on_gone(self.hosting.on_removed(index, (*change.removed, *change.moved)))
+        self._on_gone(self.hosting.on_removed((*change.removed, *change.moved)))
         if change.born or change.removed:
             self.groups.on_catalogue_changed()
         if change.node is not None:

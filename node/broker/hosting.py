@@ -124,7 +124,7 @@ class Hosting:
                 # It would lead groups that it cannot serve, and get them back from whoever took them over.
                 raise FormatTooNew(f"{cluster.stopped}; without it this node does not know the topics that it holds")
             # What a snapshot of __cluster has removed, if the node stopped before it could do so.
-            self._remove_all(cluster.applied, list(self._multi.replicas), "it is placed here no more")
+            self._remove_all(list(self._multi.replicas), "it is placed here no more")
         for group in self._catalogue.assignments_for(self.node_id, self.incarnation):
             self._bear_placed(group)
 
@@ -231,17 +231,17 @@ class Hosting:
         Returns the new replicas, and the ids of the groups that were removed.
         """
         here = [*self._multi.replicas, *self._recovered, *self._anew]
-        removed = self._remove_all(index, here, "it is placed here no more")
+        removed = self._remove_all(here, "it is placed here no more")
         return self.on_applied(index, self._catalogue.assignments_for(self.node_id, self.incarnation)), removed
 
-    def on_removed(self, index: int, groups: Iterable[HostedGroup]) -> list[int]:
-        """The entry of `__cluster` at `index` has ended these groups, or settled them on other nodes: delete what this
+    def on_removed(self, groups: Iterable[HostedGroup]) -> list[int]:
+        """An entry of `__cluster` has ended these groups, or settled them on other nodes: delete what this
         node is not to keep. Returns the ids of those it had.
         """
         group_ids = [group.group_id for group in groups]
-        return self._remove_all(index, group_ids, "its topic was deleted, or it has moved to other nodes")
+        return self._remove_all(group_ids, "its topic was deleted, or it has moved to other nodes")
 
-    def _remove_all(self, index: int, group_ids: Iterable[int], reason: str) -> list[int]:
+    def _remove_all(self, group_ids: Iterable[int], reason: str) -> list[int]:
         removed = []
         for group_id in group_ids:
             replica = self._multi.replicas.get(group_id)
@@ -249,9 +249,8 @@ class Hosting:
             descriptor = replica.descriptor if replica is not None else unopened
             if descriptor is None or self._keeps(group_id):
                 continue
-            # An entry may be applied again after a restart. What was born later is none of its business. But nothing
-            # is born of a group that has ended: such an index is one of a log that a recovery has given up.
-            if descriptor.born_at_index > index and not self._catalogue.has_ended(group_id):
+            # An entry may be applied again after a restart. What was born later is none of its business.
+            if descriptor.born_at_version > self._catalogue.catalogue_version:
                 continue
             if replica is not None and self._is_back(replica):
                 continue
@@ -319,7 +318,7 @@ class Hosting:
             topic_id=group.topic_id,
             partition=group.partition,
             voters=sorted(group.replicas) if group.votes_from_birth else (),
-            born_at_index=placed.placed_at_index,
+            born_at_version=self._catalogue.catalogue_version,
         )
         if group.group_id in self._deleted:
             self._put_descriptor(descriptor)

@@ -898,3 +898,50 @@ def test_a_recovered_state_is_copied_although_an_entry_on_the_way_to_it_goes_bad
     flip(survivor, replica.group_id, replica.folds.newest_index + 1)
     world.start_all()
     world.run_until(lambda: len(replica.voters) == 3, 30.0, "it stays the only copy")
+
+
+def test_an_empty_replica_that_a_forgotten_wish_has_placed_goes_at_the_next_start() -> None:
+    world = world_of(5)
+    settled(world)
+    group, node = group_of(world), decider(world)
+    stray = next(one for one in others(world, node) if one.node_id not in group.replicas)
+    down = [one for one in others(world, node) if one.node_id in group.replicas][:2]
+    for one in down:
+        one.crash()
+    world.run(3.0)
+    allocate(world, node, 1, times=50)  # the log that is given up is by far the longer one
+    reassign(world, [*group.replicas, stray.node_id])
+    world.run(1.0)
+    assert stray.node_id in hosts(world)
+    for node_id in world.brokers():
+        world.nodes[node_id].stop()
+    down[0].start()
+    world.run(3.0)
+    recovered(world, down[0], "__cluster")
+    stray.start()
+    world.run(10.0)
+    stray.stop()
+    stray.start()
+    assert stray.node_id not in hosts(world)
+
+
+def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says() -> None:
+    world = founded()
+    Admission(world)
+    create_topic(world, "t", 1, replicas=1)
+    settled(world)
+    node = leader(world)
+    node.crash()
+    node.lose_disk()
+    node.start()
+    world.run(10.0)
+    other = others(world, node)[0]
+    assert other.broker is not None
+    (fix,) = (one.fix for one in other.broker.reporting.status().findings if "the only replica" in one.message)
+    assert "cluster reassign" in fix
+    assert "cluster recover" in fix
+    reassign(world, [other.node_id])
+    world.run(1.0)
+    recovered(world, other, "t")
+    settled(world)
+    acked(world, produce(other, batch([b"anew"])))
