@@ -11,6 +11,7 @@ from typing import TypeVar
 import grpc
 import pytest
 
+import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub
 from tests.integration.cluster import LocalCluster, NodeProcess, eventually, free_ports
@@ -125,7 +126,7 @@ def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(clust
 
     def told() -> str | None:
         status = victim.status()
-        found = [one.message for one in status.findings if "admitted node 2" in one.message] if status else []
+        found = [one.message for one in status.findings if "knows node 2" in one.message] if status else []
         return found[0] if found else None
 
     message = eventually("it says that it is no member any more", told)
@@ -315,3 +316,38 @@ def test_a_drain_that_has_no_room_says_what_to_do_and_one_that_is_ended_lets_rep
     assert placed(cluster) == [[1, 2, 3]]
     program.run("cluster", "transfer", TOPIC, 0, "--to", 2, "--dry-run")
     assert "has no replica" in program.run("cluster", "transfer", TOPIC, 0, "--to", 9, "--dry-run", code=1).stderr
+
+
+def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    cluster.create_topic(TOPIC)
+    until_settled(cluster)
+    behind, program = cluster.node(3), Program(cluster.node(1).client_address)
+    behind.stop()
+    forgotten = spare(cluster, tmp_path, 4)
+    program.run("cluster", "add", forgotten.peer_address)
+    program.run("cluster", "reassign", TOPIC, "0", "--to", "4")
+    with quorumlog.connect(forgotten.client_address) as client, client.producer() as producer:
+        producer.send(TOPIC, b"only here").result()
+    for node_id in (1, 2, 4):
+        cluster.node(node_id).stop()
+
+    def recover_from(node: NodeProcess) -> None:
+        node.start()
+        until_member(node)
+        Program(node.client_address).run("cluster", "recover", "__cluster", "0", "--accept-loss")
+
+    recover_from(behind)
+    forgotten.start()
+    eventually("node 4 is turned away", lambda: (forgotten.status() or pb.StatusResponse()).state == "removed")
+    program = Program(forgotten.client_address)
+    assert "recover __cluster from it" in program.run("cluster", "status", code=1).stderr
+
+    behind.stop()
+    forgotten.stop()
+    recover_from(forgotten)
+    behind.start()
+    eventually("node 3 knows node 4", lambda: len((behind.status() or pb.StatusResponse()).nodes) == 4)
+    program.run("cluster", "reassign", TOPIC, "0", "--to", "3")
+    assert program.lines("consume", TOPIC, "-o", "start", "-n", "1") == ["only here"]
