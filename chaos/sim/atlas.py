@@ -42,6 +42,8 @@ class Atlas:
     def __init__(self, world: World) -> None:
         self.world = world
         self.hurt: set[int] = set()
+        self.spared: int | None = None
+        """A node that loses nothing and stays a member, where no majority is sure to."""
         self.flips: list[Flip] = []
         self.last_flip: Flip | None = None
 

@@ -20,12 +20,12 @@ class Losses(Atlas):
 
     def __init__(self, world: World, spared: int) -> None:
         super().__init__(world)
-        self._spared = spared
+        self.spared = spared
         self._ended: dict[int, tuple[float, int]] = {}
 
     def may_hurt(self, node: SimNode) -> bool:
         """See Atlas."""
-        return node.node_id != self._spared
+        return node.node_id != self.spared
 
     def may_consist_of(self, voters: Collection[int]) -> bool:
         """See Atlas."""

@@ -115,6 +115,8 @@ def remove_node(field: Field, rng: random.Random) -> bool:
     if len(staying) <= NODES_MIN:
         return False
     node = rng.choice(staying)
+    if node.node_id == field.atlas.spared:
+        return False
     node_id, who, world = node.node_id, f"node {node.node_id}", field.world
     drained = pb.DrainNodeRequest(node_id=node_id)
     again = pb.DrainNodeRequest(node_id=node_id, end=True)

@@ -93,7 +93,11 @@ class Rescue:
                 self.world.run(1.0)
 
     def _mend_members(self, decider: Broker) -> None:
-        """A recovered `__cluster` may know nodes again that are long gone, and others no more."""
+        """A recovered `__cluster` may know nodes again that are long gone, and others no more.
+
+        A known gap: where a recovery was lost before the others had heard of it, a node that it admitted passes for one
+        that is still to come. Nobody turns it away, and it finds no leader.
+        """
         leader = self.world.nodes[decider.node_id]
         for node in list(self.world.nodes.values()):
             known = node.node_id in decider.catalogue.nodes
@@ -102,7 +106,7 @@ class Rescue:
                     self._remove(node.node_id)
             elif node.opened is not None and not node.running:
                 self._add(node)
-            elif node.running and node is not leader and leader.expels(node):
+            elif node.running and node is not leader and (leader.expels(node) or _is_ahead(node, decider)):
                 self.world.tell(
                     f"node {node.node_id} and the leader are strangers: it is emptied, and comes back as new"
                 )
@@ -156,6 +160,11 @@ class Rescue:
     def _delete(self, name: str) -> None:
         request, what = pb.DeleteTopicRequest(name=name), f"{name} is lost, and deleted"
         decide(self.field, what, lambda broker, reply: broker.admin.delete_topic(request, reply))
+
+
+def _is_ahead(node: SimNode, decider: Broker) -> bool:
+    """Whether a node was admitted by a later catalogue than that of the latest leader."""
+    return node.descriptor().admitted_at_version > decider.catalogue.catalogue_version
 
 
 def _wanted(decider: Broker) -> dict[int, set[int]]:
