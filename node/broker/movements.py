@@ -70,9 +70,10 @@ class Movements:
             if without_room := ({*group.replicas} - {*replica.voters}) & {*self._full()}:
                 self._wait_for_room(replica, without_room)
                 continue
-            # A group where it was born has settled once it commits. It may have been recovered before that, and its
-            # other replicas may not be had any more: only a wish can name new ones.
-            born = group.placement_version == replica.configuration.version == 0
+            # The first wish has settled once the group commits. Its replicas may not be had any more, where the group
+            # or `__cluster` was recovered before that, and only a later wish can name new ones. Nodes that a forgotten
+            # wish has moved it to keep it meanwhile: its configuration is of a later version.
+            born = group.placement_version == 0
             reached = self._move(replica, group.replicas, (), group.placement_version)
             if (reached or born) and not group.settled:
                 settled.append(group)

@@ -297,12 +297,14 @@ def heal(
             continue  # its group has not committed yet
         wanted = _wanted(topic, partition, members)
         earlier = _earlier(catalogue, partition)
-        if len(earlier) == len(partition.replicas) and (holders := _leaving_holders(catalogue, partition, unfit)):
-            plan.add(topic, partition, holders[:wanted])  # wherever it was to go is no more: it turns back
+        if len(earlier) == len(partition.replicas):
+            # Wherever it was to be is no more: it turns back, or is left to an operator.
+            if holders := _leaving_holders(catalogue, partition, unfit):
+                plan.add(topic, partition, holders[:wanted])
             continue
         if earlier:
             # Nothing else in the same step: the node may be placed again only when the group has settled without it.
-            for node_id in earlier[: len(partition.replicas) - 1]:
+            for node_id in earlier:
                 layout.drop(number, node_id)
         else:
             _empty(layout, number, partition, catalogue, emptied, wanted)

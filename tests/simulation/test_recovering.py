@@ -577,6 +577,26 @@ def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settl
     assert values_on(world, leader(world)) == [b"a"]
 
 
+def test_a_group_heals_that_was_moved_and_whose_recovered_catalogue_waits_for_its_birth_on_wiped_nodes() -> None:
+    world = World(1, nodes=6, pace=FAST)
+    Admission(world)
+    world.found()
+    world.run(3.0)
+    create_topic(world, "t", 1)
+    behind, before = decider(world), group_of(world).replicas
+    assert not group_of(world).settled
+    behind.crash()
+    world.run(5.0)
+    settled(world)
+    moved_unknown_to(world, behind, before)
+    for node_id in sorted(set(before) - {behind.node_id})[:2]:
+        world.nodes[node_id].lose_disk()
+    world.start_all()
+    world.run(40.0)
+    assert group_of(world).settled
+    assert [values_on(world, world.nodes[node_id]) for node_id in group_of(world).replicas] == [[b"a"]] * 3
+
+
 def test_a_replica_of_a_wish_that_is_forgotten_goes_where_its_group_was_recovered_without_it() -> None:
     world = world_of(4)
     settled(world)

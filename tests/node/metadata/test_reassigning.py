@@ -37,6 +37,13 @@ def join(cluster: Cluster, node_id: int) -> None:
     good(cluster.apply(admit_node=internal_pb2.AdmitNode(node=descriptor(node_id))))
 
 
+def wipe(cluster: Cluster, node_ids: Collection[int]) -> None:
+    for node_id in node_ids:
+        anew = internal_pb2.AdmitNode(node=descriptor(node_id), replaced_incarnation=incarnation(node_id))
+        anew.node.incarnation = ANEW
+        good(cluster.apply(admit_node=anew))
+
+
 def carry_out(cluster: Cluster, plan: Plan) -> None:
     """Have the groups of a plan moved."""
     good(cluster.apply(change_placement=plan.command.change_placement))
@@ -432,9 +439,15 @@ def test_a_move_that_turns_back_keeps_the_replicas_of_unfit_nodes_as_well() -> N
     destinations, plan = sorted(cluster.catalogue.nodes.keys() - set(holders)), Plan()
     plan.add(topic, topic.partitions[0], destinations)
     good(cluster.apply(change_placement=plan.command.change_placement))
-    for node_id in destinations:
-        wiped = internal_pb2.AdmitNode(node=descriptor(node_id), replaced_incarnation=incarnation(node_id))
-        wiped.node.incarnation = ANEW
-        good(cluster.apply(admit_node=wiped))
+    wipe(cluster, destinations)
     heal(cluster, *holders[1:], *destinations)
     assert cluster.catalogue.topics["t"].partitions[0].replicas == holders
+
+
+def test_a_partition_that_is_wanted_on_wiped_nodes_alone_does_not_hold_up_the_healing_of_others() -> None:
+    cluster = cluster_of(4, ("kept", 1, 4))
+    cluster.create("lost", partitions=1, replicas=2)
+    wipe(cluster, cluster.catalogue.topics["lost"].partitions[0].replicas)
+    settle(cluster)
+    heal(cluster)
+    assert len(cluster.catalogue.topics["kept"].partitions[0].replicas) == 4
