@@ -11,6 +11,7 @@ from typing import TypeAlias
 import grpc
 import pytest
 
+from quorumlog.node.rpc.peer_service import PROTOCOL_VERSION
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
@@ -105,7 +106,7 @@ def hello(shared: LocalCluster, **changes: object) -> peer_pb2.Hello:
     status = shared.node(2).status()
     assert status is not None
     fields = {
-        "protocol_version": 1,
+        "protocol_version": PROTOCOL_VERSION,
         "cluster_id": status.cluster_id,
         "node_id": 2,
         "incarnation": status.incarnation,
@@ -120,7 +121,7 @@ def hello(shared: LocalCluster, **changes: object) -> peer_pb2.Hello:
     ("changes", "words"),
     [
         ({"cluster_id": bytes(16)}, ("belongs to cluster", "check the peer addresses")),
-        ({"protocol_version": 9}, ("peer protocol 1, not 9", "upgrade")),
+        ({"protocol_version": 9}, (f"peer protocol {PROTOCOL_VERSION}, not 9", "upgrade")),
         ({"to_node_id": 3}, ("node 1 answers where node 3 was expected", "check the peer addresses")),
         ({"incarnation": b"x" * 16}, ("node 2 comes with incarnation", "folder")),
         ({"node_id": 9}, ("node 9", "not a member")),
