@@ -100,9 +100,8 @@ class Rescue:
         """
         leader = self.world.nodes[decider.node_id]
         for node in list(self.world.nodes.values()):
-            known = node.node_id in decider.catalogue.nodes
             if node.dead:
-                if known:
+                if node.node_id in decider.catalogue.nodes:
                     self._remove(node.node_id)
             elif node.opened is not None and not node.running:
                 self._add(node)

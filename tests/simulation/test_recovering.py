@@ -557,8 +557,8 @@ def test_nodes_keep_it_over_restarts_while_it_moves_back() -> None:
     assert values_on(world, leader(world)) == [b"a"]
 
 
-def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settled_once() -> None:
-    world = World(1, nodes=6, pace=FAST)
+def settled_unknown_to_one(world: World) -> tuple[SimNode, Sequence[int]]:
+    """Found a cluster with a topic. Returns a node that went down before that had settled, and where it was born."""
     world.found()
     world.run(3.0)
     create_topic(world, "t", 1)
@@ -567,6 +567,12 @@ def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settl
     behind.crash()
     world.run(5.0)
     settled(world)
+    return behind, before
+
+
+def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settled_once() -> None:
+    world = World(1, nodes=6, pace=FAST)
+    behind, before = settled_unknown_to_one(world)
     for one in moved_unknown_to(world, behind, before):
         one.start()
     world.run(10.0)
@@ -580,14 +586,7 @@ def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settl
 def test_a_group_heals_that_was_moved_and_whose_recovered_catalogue_waits_for_its_birth_on_wiped_nodes() -> None:
     world = World(1, nodes=6, pace=FAST)
     Admission(world)
-    world.found()
-    world.run(3.0)
-    create_topic(world, "t", 1)
-    behind, before = decider(world), group_of(world).replicas
-    assert not group_of(world).settled
-    behind.crash()
-    world.run(5.0)
-    settled(world)
+    behind, before = settled_unknown_to_one(world)
     moved_unknown_to(world, behind, before)
     for node_id in sorted(set(before) - {behind.node_id})[:2]:
         world.nodes[node_id].lose_disk()
