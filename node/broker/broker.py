@@ -240,7 +240,7 @@ class Broker(ReplicaHooks):
             multi=self.multi, outbox=self.outbox, clock=clock, bytes_per_second=config.snapshot_bytes_per_second
         )
         self.balance = LeaderBalance(multi=self.multi, catalogue=self.catalogue, liveness=self.liveness)
-        self.mending = Mending(multi=self.multi, outbox=self.outbox, liveness=self.liveness)
+        self.mending = Mending(multi=self.multi, storage=opened.storage, outbox=self.outbox, liveness=self.liveness)
         self.scrubbing = Scrubbing(
             multi=self.multi,
             cold=cold_reader,

@@ -23,6 +23,7 @@ from quorumlog.node.errors import EntryCorrupt, EntryDamaged, StorageCorrupt
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import check_entry
+from quorumlog.node.storage.interface import Storage
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft import NO_NODE, Entry, LogIndex, Term
@@ -39,8 +40,9 @@ ANSWER_SIZE_BYTES_MAX: Final = 4 << 20
 class Mending:
     """Asks for the damaged entries of this node, and answers those who ask."""
 
-    def __init__(self, *, multi: MultiRaft, outbox: Outbox, liveness: Liveness) -> None:
+    def __init__(self, *, multi: MultiRaft, storage: Storage, outbox: Outbox, liveness: Liveness) -> None:
         self._multi = multi
+        self._storage = storage
         self._outbox = outbox
         self._liveness = liveness
         self._next_round = 0.0
@@ -62,6 +64,8 @@ class Mending:
                 self._ask(replica)
             if replica.leads and replica.folds.newest_index < max(replica.log.damaged):
                 replica.fold(self._multi.next_batch)
+                # Asking makes it so: on an idle node no other sync may come before the power goes.
+                self._multi.is_durable(self._storage.sequence_number() + 1)
 
     def _ask(self, replica: Replica) -> None:
         # What says who the members are may be among what is damaged; the leader is one.

@@ -143,6 +143,24 @@ def test_the_only_voter_goes_on_leading_while_a_learner_waits_for_what_is_damage
     acked(world, produce(node, batch([b"more"])))
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_the_only_voter_that_has_met_damage_serves_again_after_a_power_cut(seed: int) -> None:
+    world = founded()
+    create_topic(world, "t", 1, replicas=1)
+    node = leader(world)
+    for value in RECORDS:
+        acked(world, produce(node, batch([value])))
+    world.run(5.0)  # nothing else is written from here on, whose sync would do as well
+    replica = replica_of(node)
+    flip(node, replica.group_id, 5)
+    replica.note_damage(5)
+    world.run(2.0)
+    world.rng.seed(seed)  # how much is left of what was not synced
+    node.crash()
+    node.start()
+    assert acked(world, produce(leader(world), batch([b"more"]))).base_offset == len(RECORDS)
+
+
 def short_log_of_one(monkeypatch: pytest.MonkeyPatch, records: int) -> tuple[World, SimNode]:
     """A partition with one replica that keeps 1,000 bytes, and so many written to it."""
     fold_often(monkeypatch)
