@@ -89,14 +89,14 @@ class Greeting:
             return broker.witness.refuse(hello)
         if known is None:
             message = (
-                f"node {hello.node_id} is not a member any more: it was removed; to have it back, start it with an "
-                f"empty data folder and add it anew. {IF_FORGOTTEN}"
+                f"node {hello.node_id} is not a member any more: it was removed. {IF_FORGOTTEN}. Otherwise, to have it "
+                "back, start it with an empty data folder and add it anew"
             )
             return peer_pb2.Refusal(message=message, final=True, expelled=True)
         message = (
             f"node {hello.node_id} comes with incarnation {hello.incarnation.hex()}, but the cluster knows node "
             f"{hello.node_id} as {known.incarnation.hex()} now, so what the former promised and holds counts for "
-            f"nothing; start it with the data folder of the latter, or with an empty one. {IF_FORGOTTEN}"
+            f"nothing. {IF_FORGOTTEN}. Otherwise start it with the data folder of the latter, or with an empty one"
         )
         return peer_pb2.Refusal(message=message, final=True, expelled=True)
 
@@ -122,6 +122,11 @@ class Acquaintances:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._met: dict[int, internal_pb2.NodeDescriptor] = {}
+
+    def welcome(self, hello: peer_pb2.Hello) -> bool:
+        """A stream that begins with this hello is taken. Returns what `meet` does."""
+        self._broker.witness.welcome(hello)
+        return self.meet(descriptor_of(hello))
 
     def meet(self, node: internal_pb2.NodeDescriptor) -> bool:
         """A member has said who it is. Returns whether it is not, or not there, where it was known."""

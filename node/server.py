@@ -23,7 +23,7 @@ from quorumlog.node.disk import DiskWatch
 from quorumlog.node.driver import Driver
 from quorumlog.node.errors import StorageFailed
 from quorumlog.node.founding import FoundingDesk
-from quorumlog.node.greeting import Acquaintances, Greeting, descriptor_of
+from quorumlog.node.greeting import Acquaintances, Greeting
 from quorumlog.node.report import member_status, waiting_status
 from quorumlog.node.rpc.links import PeerLink, PeerLinks
 from quorumlog.node.rpc.servers import Servers
@@ -262,10 +262,8 @@ class NodeServer:
         if self._broker is None and hello.to_node_id == self.node_id:
             self._desk.greeted_by = hello
         refusal = self._greeting.refuse(hello, self._broker)
-        if refusal is None and self._broker is not None:
-            self._broker.witness.welcome(hello)
-        if refusal is None:
-            self._meet(descriptor_of(hello))
+        if refusal is None and self._acquaintances is not None and self._acquaintances.welcome(hello):
+            self._on_nodes_changed()
         return refusal
 
     def _meet(self, node: internal_pb2.NodeDescriptor) -> None:

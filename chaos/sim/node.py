@@ -16,7 +16,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.config import NodeConfig
 from quorumlog.node.errors import StorageFailed
-from quorumlog.node.greeting import Acquaintances, Greeting, descriptor_of
+from quorumlog.node.greeting import Acquaintances, Greeting
 from quorumlog.node.storage.database import MemoryDatabase
 from quorumlog.node.storage.identity import Founder, Founding, Identity, IdentityState, save_identity
 from quorumlog.node.storage.interface import Storage
@@ -302,10 +302,8 @@ class SimNode:
         """Why a peer's stream is turned away; None when it is welcome, and the peer is known from now on."""
         assert self.broker is not None
         refusal = self.greeting.refuse(hello, self.broker)
-        if refusal is None:
-            self.broker.witness.welcome(hello)
-            if self._acquaintances.meet(descriptor_of(hello)):
-                self._on_nodes_changed()
+        if refusal is None and self._acquaintances.welcome(hello):
+            self._on_nodes_changed()
         return refusal
 
     def _on_nodes_changed(self) -> None:

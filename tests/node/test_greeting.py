@@ -72,6 +72,7 @@ def test_the_earlier_incarnation_of_a_node_that_was_admitted_anew_is_turned_away
     assert refusal.expelled
     assert ANEW.hex() in refusal.message
     assert incarnation(2).hex() in refusal.message
+    assert refusal.message.index("only copies") < refusal.message.index("empty"), "the warning comes before the step"
     assert door.refusal(anew) is None
 
 
@@ -89,6 +90,7 @@ def test_a_node_that_was_removed_is_turned_away_for_good() -> None:
     assert refusal.final
     assert refusal.expelled
     assert "removed" in refusal.message
+    assert refusal.message.index("only copies") < refusal.message.index("empty"), "the warning comes before the step"
 
 
 def test_a_node_that_was_admitted_after_all_that_is_known_here_is_let_in_and_its_address_is_remembered() -> None:

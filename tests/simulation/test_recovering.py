@@ -825,8 +825,8 @@ def admitted(world: World) -> SimNode:
     return node
 
 
-def with_a_forgotten_node() -> tuple[World, SimNode, SimNode]:
-    """The node from which `__cluster` was recovered, alone, and one of whose admission it has never heard."""
+def with_a_missed_admission() -> tuple[World, SimNode, SimNode]:
+    """The only node that runs, and one of whose admission it has never heard."""
     world = founded()
     Admission(world)
     world.run(1.0)
@@ -839,8 +839,22 @@ def with_a_forgotten_node() -> tuple[World, SimNode, SimNode]:
         one.stop()
     behind.start()
     world.run(3.0)
+    return world, behind, forgotten
+
+
+def with_a_forgotten_node() -> tuple[World, SimNode, SimNode]:
+    """The same, after `__cluster` was recovered from the former."""
+    world, behind, forgotten = with_a_missed_admission()
     recovered(world, behind, "__cluster")
     return world, behind, forgotten
+
+
+def test_a_node_that_has_come_by_before_a_recovery_forgot_it_is_a_peer_no_more() -> None:
+    world, behind, forgotten = with_a_missed_admission()
+    forgotten.start()
+    assert forgotten.node_id in behind.peers
+    recovered(world, behind, "__cluster")
+    assert forgotten.node_id not in behind.peers
 
 
 def test_a_node_whose_admission_a_recovery_has_forgotten_is_told_so() -> None:
