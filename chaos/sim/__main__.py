@@ -117,18 +117,21 @@ def many(options: argparse.Namespace) -> int:
     done = record.green_seeds() if record is not None else set()
     print(f"seeds {first} to {last}" + (f", {len(done)} are green already" if done else ""), flush=True)
     began = wall.seconds()
+    unfinished: set[int] = set()
 
     def jobs() -> Iterator[Job]:
         nonlocal last
         for seed in range(first, last + 1):
             last = seed
             if seed not in done:
+                unfinished.add(seed)
                 yield Job(seed, options.nodes, options.seconds)
             if options.for_seconds is not None and wall.seconds() - began > options.for_seconds:
                 return
 
     tally = Tally()
     for outcome in perform_all(jobs(), options.processes):
+        unfinished.remove(outcome.seed)
         tally.add(outcome)
         if record is not None:
             record.add(outcome)
@@ -146,7 +149,8 @@ def many(options: argparse.Namespace) -> int:
     rate = tally.simulated_seconds / max(tally.cpu_seconds, 1e-9)
     print(f"{pace:.2f} simulated hours per minute in {options.processes} processes, {rate:.0f} s per processor second")
     print(tally.last_line())
-    print(f"seeds {first} to {last} and the verdict is {tally.verdict.name}")
+    without = f" without {sorted(unfinished)}" if unfinished else ""
+    print(f"seeds {first} to {last}{without} and the verdict is {tally.verdict.name}")
     return tally.verdict
 
 

@@ -6,7 +6,7 @@ import gc
 import logging
 import multiprocessing
 from collections.abc import Iterable, Iterator
-from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Future, ProcessPoolExecutor, wait
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -76,13 +76,18 @@ def perform_all(jobs: Iterable[Job], processes: int = PROCESSES) -> Iterator[Out
         yield from map(perform, jobs)
         return
     waiting, others = iter(jobs), set(multiprocessing.active_children())
+    running: dict[Future[Outcome], int] = {}
     with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
         try:
-            running = {pool.submit(perform, job) for job in islice(waiting, processes)}
+            running |= {pool.submit(perform, job): job.seed for job in islice(waiting, processes)}
             while running:
-                done, running = wait(running, return_when=FIRST_COMPLETED)
-                yield from (future.result() for future in done)
-                running |= {pool.submit(perform, job) for job in islice(waiting, len(done))}
+                for future in wait(running, return_when=FIRST_COMPLETED).done:
+                    yield future.result()
+                    del running[future]
+                running |= {pool.submit(perform, job): job.seed for job in islice(waiting, processes - len(running))}
+        except BrokenExecutor as error:
+            error.add_note(f"That was while seeds {sorted(running.values())} ran: try each with --seed.")
+            raise
         finally:
             for process in set(multiprocessing.active_children()) - others:
                 process.kill()  # the pool would wait for their seeds

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import multiprocessing
+from collections.abc import Iterator
 from concurrent.futures.process import BrokenProcessPool
+from itertools import islice
 
 import pytest
 
 from quorumlog.chaos.sim import schedule
 from quorumlog.chaos.sim.__main__ import STORIES_MAX, main
 from quorumlog.chaos.sim.failures import Verdict
-from quorumlog.chaos.sim.seeds import Job, perform_all
+from quorumlog.chaos.sim.seeds import Job, perform, perform_all
 from quorumlog.chaos.sim.swarm import Swarm
-from quorumlog.chaos.sim.tally import ALWAYS
+from quorumlog.chaos.sim.tally import ALWAYS, Outcome
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import Ready
@@ -84,6 +86,18 @@ def test_a_process_that_is_killed_ends_the_run_instead_of_being_waited_for() -> 
     outcomes = perform_all([Job(1, 3, 1.0), Job(2, 3, 10_000.0), Job(3, 3, 10_000.0)])
     assert next(outcomes).seed == 1
     multiprocessing.active_children()[0].kill()
-    with pytest.raises(BrokenProcessPool):
+    with pytest.raises(BrokenProcessPool, match=r"while seeds \[2(, 3)?\] ran"):
         next(outcomes)
     assert not multiprocessing.active_children()
+
+
+def test_a_run_that_stops_at_a_failure_claims_no_seed_that_was_only_begun(
+    hasty: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def second_is_faster(jobs: Iterator[Job], processes: int) -> Iterator[Outcome]:
+        _, second, _ = islice(jobs, 3)
+        yield perform(second)
+
+    monkeypatch.setattr("quorumlog.chaos.sim.__main__.perform_all", second_is_faster)
+    main(["--first", "1", "--seeds", "9", "--nodes", "3", "--seconds", "6"])
+    assert capsys.readouterr().out.endswith("seeds 1 to 3 without [1, 3] and the verdict is CORRECTNESS\n")
