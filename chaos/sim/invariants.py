@@ -16,6 +16,7 @@ matches                 what a leader takes for matched stands on the disk of th
 whole logs              the entries on a disk are those from the log's first to its last, and no others
 repair                  who leaves REPAIR has everything that was committed when it came back
 power                   what a node is in its cluster, and that it has forgotten nothing, outlives its power going
+membership              no member is told that it is none, however far behind the node is that it meets
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from quorumlog.chaos.sim.shadow import Did, GroupShadow, Step, kind_of, steps_of
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.groups.state import GroupsState
+from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.partition import Trimmed
@@ -70,6 +72,7 @@ class Invariants(Watcher):
         self._committed_at_start: dict[int, dict[int, int]] = {}
         self._in_repair: set[tuple[int, int]] = set()
         self._to_apply: dict[tuple[int, int], int] = {}
+        self._members: set[bytes] = set()  # incarnations, by the latest catalogue that anybody has applied
         self._folders = Folders()
         self._changed: dict[int, set[int]] = defaultdict(set)
         world.watchers.append(self)
@@ -136,6 +139,8 @@ class Invariants(Watcher):
             committed[-1] = replica.raft.term, index
         else:
             committed.append((replica.raft.term, index))
+        if isinstance(replica.machine, CommandMachine) and isinstance(replica.machine.state_machine, Catalogue):
+            self._members = {member.incarnation for member in replica.machine.state_machine.nodes.values()}
         if header.kind is EntryKind.CONFIGURATION:
             self.world.count("configuration_changes")
             self.world.tell(f"{replica.raft.configuration} is committed at {index}", group_id)
@@ -170,6 +175,13 @@ class Invariants(Watcher):
             self._fail(replica.group_id, f"node {node_id} has another state at index {applied} than another one had")
         if isinstance(replica.machine, CommandMachine) and isinstance(replica.machine.state_machine, GroupsState):
             replica.machine.state_machine.check_invariants()
+
+    # ------------------------------------------------------------------------------------------------ members
+
+    def on_expelled(self, node: SimNode, by: SimNode) -> None:
+        """One such word makes a node refuse all its clients, so it must be true."""
+        if node.incarnation in self._members:
+            self._fail(CLUSTER_GROUP_ID, f"node {by.node_id} tells node {node.node_id} that it is no member")
 
     # ------------------------------------------------------------------------------------------------ repair
 

@@ -48,6 +48,9 @@ class Watcher:
     def on_started(self, node: SimNode) -> None:
         """A process has opened its data folder and begun."""
 
+    def on_expelled(self, node: SimNode, by: SimNode) -> None:
+        """A node is told that it is no member."""
+
     def on_step(self, node: SimNode) -> None:
         """A node has finished a turn."""
 

@@ -245,6 +245,10 @@ class World:
             target.broker.on_connected(sender.node_id, sender.session_id)
         elif refusal.older_copy:
             sender.end_older_copy(refusal)
+        elif refusal.expelled:
+            # Unlike a real node it goes on serving clients: that is the harder case, a node that has not been told yet.
+            for watcher in self.watchers:
+                watcher.on_expelled(sender, target)
         return refusal is None
 
     def _dial_unasked(self, sender: SimNode, target: SimNode) -> None:

@@ -8,17 +8,22 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.admission import Admission
+from quorumlog.chaos.sim.failures import Verdict, Violation
+from quorumlog.chaos.sim.invariants import Invariants
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import Outcome
+from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.scrubbing import Scrubbing
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Family
+from quorumlog.proto import peer_pb2
 from quorumlog.raft import Ready
+from tests.simulation.test_recovering import admitted
 
 SECONDS = 30.0
 
@@ -131,3 +136,24 @@ def test_a_scrubber_that_keeps_to_itself_what_it_finds(monkeypatch: pytest.Monke
     outcome = perform(Job(1, 3, SECONDS, ()))
     assert outcome.verdict is Verdict.CORRECTNESS
     assert "and nobody knows" in outcome.message
+
+
+def test_a_new_member_that_a_node_which_is_behind_takes_for_a_removed_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    hello = SimNode.hello
+
+    def undated(self: SimNode, peer: SimNode) -> peer_pb2.Hello:
+        said = hello(self, peer)
+        said.member_at_version = 0
+        return said
+
+    world = World(1)
+    Invariants(world)
+    Admission(world)
+    world.found()
+    behind = world.nodes[3]
+    behind.stop()
+    world.run(3.0)
+    admitted(world)
+    monkeypatch.setattr(SimNode, "hello", undated)
+    with pytest.raises(Violation, match="node 3 tells node 4 that it is no member"):
+        behind.start()
