@@ -756,18 +756,22 @@ class SkipIds(_message.Message):
 
     COUNT_FIELD_NUMBER: _builtins.int
     CATALOGUE_VERSIONS_FIELD_NUMBER: _builtins.int
+    DOUBT_PLACEMENTS_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     """of group ids, and of producer ids"""
     catalogue_versions: _builtins.int
+    doubt_placements: _builtins.bool
+    """it may have forgotten moves as well: every group has to settle anew"""
     def __init__(
         self,
         *,
         count: _builtins.int = ...,
         catalogue_versions: _builtins.int = ...,
+        doubt_placements: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_versions", b"catalogue_versions", "count", b"count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_versions", b"catalogue_versions", "count", b"count", "doubt_placements", b"doubt_placements"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -893,6 +897,7 @@ class PartitionState(_message.Message):
     SETTLED_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     REPLICAS_WANTED_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     group_id: _builtins.int
     placement_version: _builtins.int
@@ -901,6 +906,8 @@ class PartitionState(_message.Message):
     """the group's leader has reported that its configuration is the wish"""
     replicas_wanted: _builtins.int
     """more than there are replicas while nodes are missing"""
+    in_doubt: _builtins.bool
+    """not settled since __cluster was recovered: the group may be on any node"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacedReplica]:
         """the wish, preferred leader first"""
@@ -919,10 +926,11 @@ class PartitionState(_message.Message):
         settled: _builtins.bool = ...,
         leaving: _abc.Iterable[Global___PlacedReplica] | None = ...,
         replicas_wanted: _builtins.int = ...,
+        in_doubt: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "leaving", b"leaving", "partition", b"partition", "placement_version", b"placement_version", "replicas", b"replicas", "replicas_wanted", b"replicas_wanted", "settled", b"settled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "in_doubt", b"in_doubt", "leaving", b"leaving", "partition", b"partition", "placement_version", b"placement_version", "replicas", b"replicas", "replicas_wanted", b"replicas_wanted", "settled", b"settled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -61,7 +61,12 @@ class Movements:
             group = self._catalogue.group(replica.group_id)
             if group is None:
                 continue
-            # A settled group is where it shall be, unless an operator has recovered it or `__cluster` since.
+            if group.placement_version == 0 and not group.settled:
+                # It has committed, which is all that is asked of the first wish. Its replicas may not be had any more,
+                # where the group or `__cluster` was recovered before that, and only a later wish can name new ones.
+                settled.append(group)
+                continue
+            # A settled group is where it shall be, unless an operator has recovered it since.
             there = replica.voters == tuple(sorted(group.replicas)) and not replica.configuration.learners
             if group.settled and there:
                 continue
@@ -70,19 +75,14 @@ class Movements:
             if without_room := ({*group.replicas} - {*replica.voters}) & {*self._full()}:
                 self._wait_for_room(replica, without_room)
                 continue
-            # The first wish has settled once the group commits. Its replicas may not be had any more, where the group
-            # or `__cluster` was recovered before that, and only a later wish can name new ones. Nodes that a forgotten
-            # wish has moved it to keep it meanwhile: its configuration is of a later version.
-            born = group.placement_version == 0
-            reached = self._move(replica, group.replicas, (), group.placement_version)
-            if (reached or born) and not group.settled:
+            if self._move(replica, group.replicas, (), group.placement_version) and not group.settled:
                 settled.append(group)
         if settled and not self._reporting:
             self._report(settled[:REPORTED_AT_ONCE_MAX])
 
     def _is_behind(self, replica: Replica, group: HostedGroup) -> bool:
-        """Whether the group went towards a later wish than this node knows: an earlier leader knew more. After a
-        recovery of `__cluster` there may be no such wish, so its leader is asked, once in a term.
+        """Whether the group went towards a later wish than this node knows: an earlier leader knew more. Where a
+        recovery of `__cluster` was itself lost there may be no such wish, so its leader is asked, once in a term.
         """
         group_id, term = replica.group_id, replica.raft.term
         if replica.configuration.version <= group.placement_version or self._caught_up.get(group_id) == term:
@@ -114,7 +114,7 @@ class Movements:
         """Take the next step towards these voters and learners. Returns whether they are reached, and committed."""
         raft = replica.raft
         now = raft.configuration
-        # A recovered `__cluster` may count wishes anew. By its version nodes know that the group still lives with them.
+        # It never falls, see `_is_behind`: by it nodes know that the group still lives with them.
         version = max(version, now.version)
         if now.joint or raft.configuration_index > raft.commit_index or not voters:
             return False

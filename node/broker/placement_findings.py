@@ -76,9 +76,7 @@ def _draining(
                 f"again: quorumlog cluster drain {node_id} --end",
             )
             continue
-        left = [
-            one for one in moving if any(replica.node_id == node_id for replica in (*one[1].placed, *one[1].leaving))
-        ]
+        left = [one for one in moving if one[1].may_be_on(node_id)]
         votes = node_id in catalogue.voters
         if left or votes:
             what = _some(left) if left else "its vote in the metadata group"

@@ -108,6 +108,8 @@ class Placing:
             nodes = self._catalogue.nodes
             return sum(one.node_id in unfit or nodes[one.node_id].incarnation != one.incarnation for one in replicas)
 
+        if partition.in_doubt and not partition.leaving:
+            return False  # most have nothing to copy, and of the others nobody knows where they come from
         # Who votes until it has moved stands in its own log alone. So it is taken for as many as there shall be, where
         # there were so many, and whoever leaves for one of them.
         voters = min(partition.replicas_wanted, len(partition.placed) + len(partition.leaving))

@@ -98,7 +98,12 @@ class Recovery:
         )
 
     def _lacks_this_node(self, cluster: Replica) -> bool:
-        """Whether this node is no member by the catalogue that comes of all that can still be applied."""
+        """Whether this node would be no member of the recovered cluster."""
+        me = self._identity
+        return self._final_catalogue(cluster).refuse_stranger(me.node_id, me.incarnation) is not None
+
+    def _final_catalogue(self, cluster: Replica) -> Catalogue:
+        """The one that comes of all that can still be applied, the leap of an earlier recovery perhaps among it."""
         catalogue = Catalogue()
         catalogue.restore(self._directory.catalogue.snapshot())
         with suppress(UnknownCommand):  # the replica would stop there as well
@@ -106,7 +111,7 @@ class Recovery:
                 (entry,) = cluster.log.entries(index, index, 0)
                 if entry.kind is EntryKind.COMMAND:
                     catalogue.apply(index, catalogue.decode(bytes(payload_of(entry.data))))
-        return catalogue.refuse_stranger(self._identity.node_id, self._identity.incarnation) is not None
+        return catalogue
 
     def tick(self) -> None:
         """Answer for the groups that go on."""
@@ -121,11 +126,12 @@ class Recovery:
         if replica.group_id == CLUSTER_GROUP_ID:
             # They go on from its new `term`. That grows with the clock, so they are not those of an earlier recovery
             # either, of which this one may not know.
-            catalogue = self._directory.catalogue
+            catalogue = self._final_catalogue(replica)
             next_id = min(catalogue.next_group_id, catalogue.next_producer_id)
             skip = internal_pb2.SkipIds(
                 count=max(IDS_SKIPPED_MIN, term - next_id),
                 catalogue_versions=max(IDS_SKIPPED_MIN, term - catalogue.catalogue_version),
+                doubt_placements=True,
             )
             return EntryKind.COMMAND, internal_pb2.ClusterCommand(skip_ids=skip).SerializeToString()
         recovered = internal_pb2.Recovered(first_offset_in_doubt=first_offset_in_doubt)

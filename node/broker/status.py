@@ -70,11 +70,14 @@ class StatusPath:
         response.cluster_voters.extend(catalogue.voters)
         response.moving.extend(self._cluster_moving())
         for topic, partition, wanted in reassigning.moving(catalogue):
+            leaving = [one.node_id for one in partition.leaving]
+            if partition.in_doubt:  # whoever drains a node takes it for empty when it is named here no more
+                leaving += sorted(catalogue.draining - {*leaving, *partition.replicas})
             response.moving.add(
                 topic=topic.name,
                 partition=partition.partition,
                 replicas=partition.replicas,
-                leaving=[one.node_id for one in partition.leaving],
+                leaving=leaving,
                 replicas_wanted=wanted,
                 settled=partition.settled,
                 placement_version=partition.placement_version,

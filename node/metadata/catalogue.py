@@ -160,6 +160,8 @@ class Catalogue(CatalogueState):
         self.next_group_id += command.count
         self.next_producer_id += command.count
         self.catalogue_version += command.catalogue_versions
+        if command.doubt_placements:
+            membership.doubt_placements(self)
         return CatalogueChange(recovered=True)
 
     def _allocate_producer_ids(self, command: internal_pb2.AllocateProducerIds) -> Result:

@@ -119,8 +119,15 @@ def report_placement(catalogue: CatalogueState, command: internal_pb2.ReportPlac
         found = catalogue.partition_of(reported.group_id)
         if found is None or found[1].placement_version != reported.placement_version or found[1].settled:
             continue
-        moved.append(catalogue.set_partition(reported.group_id, wishes.settled(found[1])))
+        moved.append(catalogue.set_partition(reported.group_id, wishes.reported(found[1], catalogue.catalogue_version)))
     return CatalogueChange(moved=tuple(moved))
+
+
+def doubt_placements(catalogue: CatalogueState) -> None:
+    """`__cluster` was recovered: no node gives up a replica, or leaves, before the group has said where it is."""
+    for topic in list(catalogue.topics.values()):
+        partitions = tuple(wishes.doubted(partition, catalogue.catalogue_version) for partition in topic.partitions)
+        catalogue.set_topic(replace(topic, partitions=partitions))
 
 
 def change_voters(catalogue: CatalogueState, command: internal_pb2.ChangeVoters) -> Result:

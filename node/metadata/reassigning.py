@@ -248,10 +248,15 @@ def remove(catalogue: CatalogueState, node_id: int) -> internal_pb2.RemoveNode |
     if node is None:
         return unknown_node(catalogue, node_id)
     held = catalogue.held_by(node_id)
+    if in_doubt := [(topic, partition) for topic, partition in held if partition.in_doubt]:
+        return make_error(
+            pb.INVALID_REQUEST,
+            f"node {node_id} cannot be removed: it may have the only copies of what has not settled since "
+            f"{CLUSTER_TOPIC} was recovered ({_some(in_doubt)})",
+            hint="drain all nodes that are gone and recover what has no leader; quorumlog doctor says what is left",
+        )
     if held or node_id in catalogue.voters:
-        examples = ", ".join(f"{topic.name} partition {partition.partition}" for topic, partition in held[:3])
-        more = f" and {len(held) - 3} more" if len(held) > 3 else ""
-        what = f"it holds replicas ({examples}{more})" if held else "it votes in the metadata group"
+        what = f"it holds replicas ({_some(held)})" if held else "it votes in the metadata group"
         under_way = " and wait until it is empty" if node_id in catalogue.draining else ""
         return make_error(
             pb.INVALID_REQUEST,
@@ -259,6 +264,11 @@ def remove(catalogue: CatalogueState, node_id: int) -> internal_pb2.RemoveNode |
             hint=f"drain it first: quorumlog cluster drain {node_id}{under_way}",
         )
     return internal_pb2.RemoveNode(node_id=node_id, incarnation=node.incarnation)
+
+
+def _some(partitions: Sequence[tuple[Topic, Partition]]) -> str:
+    examples = ", ".join(f"{topic.name} partition {partition.partition}" for topic, partition in partitions[:3])
+    return examples + (f" and {len(partitions) - 3} more" if len(partitions) > 3 else "")
 
 
 def unknown_node(catalogue: CatalogueState, node_id: int) -> pb.Error:
@@ -302,13 +312,13 @@ def heal(
             if holders := _leaving_holders(catalogue, partition, unfit):
                 plan.add(topic, partition, holders[:wanted])
             continue
-        if earlier:
-            # Nothing else in the same step: the node may be placed again only when the group has settled without it.
-            for node_id in earlier:
-                layout.drop(number, node_id)
-        else:
+        for node_id in earlier:
+            layout.drop(number, node_id)
+        if not earlier:
             _empty(layout, number, partition, catalogue, emptied, wanted)
-            while partition.settled and len(layout.sets[number]) < wanted and layout.add(number):
+        # A group gets rid of lost voters before it waits for new ones, unless that might cost it copies elsewhere.
+        if partition.in_doubt or (partition.settled and not earlier):
+            while len(layout.sets[number]) < wanted and layout.add(number, _barred(catalogue, partition)):
                 pass
         if tuple(layout.sets[number]) != partition.replicas:
             plan.add(topic, partition, layout.sets[number], wanted if topic.internal else 0)
@@ -323,14 +333,13 @@ def _empty(
     emptied: Collection[int],
     wanted: int,
 ) -> None:
-    barred = [one.node_id for one in partition.leaving if one.incarnation != catalogue.nodes[one.node_id].incarnation]
     for node_id in partition.replicas:
         if node_id not in emptied:
             continue
         if len(layout.sets[number]) > wanted:
             layout.drop(number, node_id)
         else:
-            layout.evict(number, node_id, barred)
+            layout.evict(number, node_id, _barred(catalogue, partition))
 
 
 def voters(
@@ -383,7 +392,7 @@ def moving(catalogue: CatalogueState) -> Iterator[tuple[Topic, Partition, int]]:
     members = len(catalogue.nodes.keys() - catalogue.draining)
     for topic, partition in _partitions(catalogue):
         wanted = _wanted(topic, partition, members)
-        on_its_way = partition.placement_version > 0 and not partition.settled
+        on_its_way = partition.in_doubt or (partition.placement_version > 0 and not partition.settled)
         drained = catalogue.draining.intersection(partition.replicas)
         if on_its_way or drained or len(partition.placed) < wanted or _earlier(catalogue, partition):
             yield topic, partition, wanted
@@ -404,6 +413,12 @@ def _partitions(catalogue: CatalogueState) -> Iterator[tuple[Topic, Partition]]:
 def _earlier(catalogue: CatalogueState, partition: Partition) -> list[int]:
     """Nodes whose replica was placed under an incarnation that is no more."""
     return [one.node_id for one in partition.placed if catalogue.nodes[one.node_id].incarnation != one.incarnation]
+
+
+def _barred(catalogue: CatalogueState, partition: Partition) -> list[int]:
+    """Nodes that may be placed again only when the group has settled without what they were before."""
+    known = (*partition.placed, *partition.leaving)
+    return [one.node_id for one in known if catalogue.nodes[one.node_id].incarnation != one.incarnation]
 
 
 def _leaving_holders(catalogue: CatalogueState, partition: Partition, unfit: Collection[int]) -> list[int]:

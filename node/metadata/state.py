@@ -114,7 +114,7 @@ class CatalogueState:
             (self.topics[name], partition)
             for name in sorted(self.topics)
             for partition in self.topics[name].partitions
-            if any(one.node_id == node_id for one in (*partition.placed, *partition.leaving))
+            if partition.may_be_on(node_id)
         ]
 
     def refuse_stranger(self, node_id: int, incarnation: bytes) -> pb.Error | None:

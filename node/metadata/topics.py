@@ -77,7 +77,8 @@ class Partition:
     `placed` is the wish, the preferred leader first; each change of it raises `placement_version` from 0. `settled`:
     the group's leader has reported that it committed under a configuration that is the wish. Until then `leaving` may
     still be in the group's configuration: they are out of the wish, and keep what they have. `replicas_wanted` is
-    larger than the number of replicas while nodes are missing.
+    larger than the number of replicas while nodes are missing. `in_doubt`: it has not settled since `__cluster` was
+    recovered, so a forgotten wish may have taken it to any node.
     """
 
     partition: int
@@ -87,11 +88,16 @@ class Partition:
     placement_version: int = 0
     settled: bool = False
     leaving: tuple[PlacedReplica, ...] = ()
+    in_doubt: bool = False
 
     @property
     def replicas(self) -> tuple[int, ...]:
         """Node ids of the wish, the preferred leader first."""
         return tuple(one.node_id for one in self.placed)
+
+    def may_be_on(self, node_id: int) -> bool:
+        """Whether the group may have a replica on this node, under whichever incarnation."""
+        return self.in_doubt or any(one.node_id == node_id for one in (*self.placed, *self.leaving))
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,11 +63,12 @@ def without(partition: Partition, node_id: int, incarnation: bytes) -> Partition
     """Return the partition without the replica of an incarnation that is no more; None when it stays as it is.
 
     That is so where it has none there, where it would be left with none at all (nobody could take its group over), and
-    before the first commit: until then only the replicas that its creation named make up the group.
+    before the first commit: until then only the replicas that its creation named make up the group. One that is in
+    doubt may have all its copies elsewhere: it is given another node in the step that takes this one away (`heal`).
     """
     gone = [one for one in partition.placed if (one.node_id, one.incarnation) == (node_id, incarnation)]
     rest = tuple(one for one in partition.placed if one not in gone)
-    if not gone or not rest or (partition.placement_version == 0 and not partition.settled):
+    if not gone or not rest or partition.in_doubt or (partition.placement_version == 0 and not partition.settled):
         return None
     return replace(
         partition,
@@ -78,6 +79,21 @@ def without(partition: Partition, node_id: int, incarnation: bytes) -> Partition
     )
 
 
-def settled(partition: Partition) -> Partition:
-    """Return the partition after its group has settled: whoever was leaving has left."""
-    return replace(partition, settled=True, leaving=())
+def doubted(partition: Partition, catalogue_version: int) -> Partition:
+    """Return the partition after a recovery of `__cluster`, which has leapt to `catalogue_version`.
+
+    The wish is made again, as a later one than all that may be forgotten: no wish counts faster than its catalogue.
+    One that waits for the first commit stays the first until then, for its replicas must vote from birth.
+    """
+    if partition.placement_version == 0 and not partition.settled:
+        return replace(partition, in_doubt=True)
+    return replace(partition, in_doubt=True, settled=False, placement_version=catalogue_version)
+
+
+def reported(partition: Partition, catalogue_version: int) -> Partition:
+    """Return the partition after its leader has reported: it is settled, and whoever was leaving has left. A first
+    commit does not say where the group is, so it ends no doubt.
+    """
+    if partition.in_doubt and partition.placement_version == 0:
+        return replace(partition, placement_version=catalogue_version)
+    return replace(partition, settled=True, leaving=(), in_doubt=False)

@@ -51,6 +51,15 @@ def recover(node: SimNode, topic: str, *, accept_loss: bool, partition: int = 0)
     return answers
 
 
+def go_on_from(world: World, node: SimNode) -> None:
+    """Stop whatever runs, start one node, and recover the metadata group from it."""
+    for node_id in world.brokers():
+        world.nodes[node_id].stop()
+    node.start()
+    world.run(3.0)
+    recovered(world, node, "__cluster")
+
+
 def left_alone(producer_ids: int = 0) -> tuple[World, SimNode]:
     """A topic with a record, ids handed out to producers, and the one node of three that is left."""
     world, _ = with_topic()
@@ -886,13 +895,8 @@ def test_records_that_only_a_forgotten_node_has_are_saved_by_recovering_from_it(
     reassign(world, [forgotten.node_id])
     settled(world)
     acked(world, produce(leader(world), batch([b"only here"])))
-    for node in (behind, forgotten):
-        for one in world.nodes.values():
-            if one.running:
-                one.stop()
-        node.start()
-        world.run(3.0)
-        recovered(world, node, "__cluster")
+    go_on_from(world, behind)
+    go_on_from(world, forgotten)
     behind.start()
     world.run(10.0)
     reassign(world, [behind.node_id, forgotten.node_id])
@@ -933,7 +937,8 @@ def test_a_recovered_state_is_copied_although_an_entry_on_the_way_to_it_goes_bad
     world.run_until(lambda: len(replica.voters) == 3, 30.0, "it stays the only copy")
 
 
-def test_an_empty_replica_that_a_forgotten_wish_has_placed_goes_at_the_next_start() -> None:
+def with_a_stray() -> tuple[World, SimNode]:
+    """A group without a leader, and a node with an empty replica of it that a forgotten wish has placed."""
     world = world_of(5)
     settled(world)
     group, node = group_of(world), decider(world)
@@ -946,16 +951,37 @@ def test_an_empty_replica_that_a_forgotten_wish_has_placed_goes_at_the_next_star
     reassign(world, [*group.replicas, stray.node_id])
     world.run(1.0)
     assert stray.node_id in hosts(world)
-    for node_id in world.brokers():
-        world.nodes[node_id].stop()
-    down[0].start()
-    world.run(3.0)
-    recovered(world, down[0], "__cluster")
+    go_on_from(world, down[0])
     stray.start()
     world.run(10.0)
-    stray.stop()
-    stray.start()
+    return world, stray
+
+
+def test_an_empty_replica_that_a_forgotten_wish_has_placed_goes_once_its_group_has_settled() -> None:
+    world, stray = with_a_stray()
+    world.start_all()
+    settled(world)
     assert stray.node_id not in hosts(world)
+
+
+def test_a_later_recovery_counts_on_above_one_that_was_made_twice() -> None:
+    world = founded()
+    world.run(1.0)
+    twice, later, _ = world.nodes.values()
+    for node in others(world, twice):
+        node.crash()
+    world.run(3.0)
+    recover(twice, "__cluster", accept_loss=True)
+    world.run_until(lambda: CLUSTER_GROUP_ID in world.brokers()[twice.node_id].multi.replicas, 5.0, "it is not durable")
+    twice.crash()
+    twice.database.refusing = frozenset(RecoveryMode)  # salvaged, it has the first leap and cannot apply it
+    go_on_from(world, twice)
+    before = world.brokers()[twice.node_id].catalogue
+    world.run(60.0)
+    go_on_from(world, later)
+    after = world.brokers()[later.node_id].catalogue
+    assert after.catalogue_version > before.catalogue_version
+    assert after.next_group_id > before.next_group_id
 
 
 def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says() -> None:
