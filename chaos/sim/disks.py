@@ -73,6 +73,22 @@ def full_disk(field: Field, rng: random.Random) -> bool:
     return True
 
 
+def low_disk(field: Field, rng: random.Random) -> bool:
+    """A disk has less free than its node is to leave: its partitions take no records until there is room again."""
+    node = field.running(rng)
+    if node is None or node.broker is None:
+        return False
+    gate = node.broker.gate
+    field.tell(f"the disk of node {node.node_id} is nearly full")
+    gate.disk_full = "the disk is nearly full: made to be"
+
+    def mend() -> None:
+        gate.disk_full = None
+
+    field.later(rng.uniform(0.5, 6.0), mend)
+    return True
+
+
 def sync_error(field: Field, rng: random.Random) -> bool:
     """A sync fails: the process exits, and what it wrote last is there or not."""
     node = field.running(rng)

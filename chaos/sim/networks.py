@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
+from functools import partial
 
 from quorumlog.chaos.sim.channel import CLIENTS
 from quorumlog.chaos.sim.field import Field
@@ -69,6 +70,19 @@ def flapping(field: Field, rng: random.Random) -> bool:
         field.later(begin, lambda: world.cut.update(links))
         field.later(begin + rng.uniform(0.05, 1.0), lambda: world.cut.difference_update(links))
     return bool(links)
+
+
+def broken_streams(field: Field, rng: random.Random) -> bool:
+    """Streams to a node break and begin again, between processes that live on; or their senders drop what waits."""
+    target = field.running(rng)
+    senders = [node for node in field.nodes() if target is not None and node.node_id in target.heard]
+    if target is None or not senders:
+        return False
+    field.tell(f"streams to node {target.node_id} break now and then")
+    for _ in range(rng.randint(1, 8)):
+        lose = rng.choice([field.world.break_stream, field.world.drop_waiting])
+        field.later(rng.uniform(0.0, 3.0), partial(lose, rng.choice(senders), target))
+    return True
 
 
 def clients_cut(field: Field, rng: random.Random) -> bool:

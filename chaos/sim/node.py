@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar, cast
 
@@ -36,6 +37,9 @@ T = TypeVar("T")
 
 AGAIN_SECONDS: Final = 0.0005
 """Until a broker that has more to do is called again."""
+
+READ_SECONDS_MIN: Final = 0.00025
+"""Until a thread begins to read, and until the node hears of its end."""
 
 KEEPALIVE_SECONDS: Final = 2.0
 """After this long without a sign of life a client breaks its connection."""
@@ -102,6 +106,7 @@ class SimNode:
         self._held: list[Callable[[], None]] = []
         self._backlog: list[Callable[[], object]] = []
         self._wake_at: float | None = None
+        self._in_burst = False
         self.past_shadows: list[Shadow] = []
         """Of the databases that this machine has lost."""
         self._shadow: Shadow | None = None
@@ -219,6 +224,7 @@ class SimNode:
         self._held = []
         self._backlog = []
         self._wake_at = None
+        self._in_burst = False
         self.heard = {}
         self.peers = {}
 
@@ -402,8 +408,11 @@ class SimNode:
         self._wake_at = None
         self.pump()
 
-    def enter(self, action: Callable[[], object]) -> None:
-        """Let something happen to the process, if one runs: at once, or when its pause is over."""
+    def enter(self, action: Callable[[], object], *, urgent: bool = False) -> None:
+        """Let something happen to the process, if one runs: at once, or when its pause is over.
+
+        As in the server, the turn that follows takes in whatever else has come by then, unless it is `urgent`.
+        """
         if self.broker is None:
             return
         if self.paused:
@@ -414,7 +423,12 @@ class SimNode:
         except StorageFailed as error:
             self.exit(str(error))
             return
-        self.pump()
+        world = self.world
+        if urgent or not world.faults.burst_max:
+            self.pump()
+        elif not self._in_burst:
+            self._in_burst = True
+            self._wake_by(world.clock.now() + world.rng.random() * world.faults.burst_max)
 
     # ------------------------------------------------------------------------------------------------ Syncer
 
@@ -439,7 +453,7 @@ class SimNode:
             except StorageFailed as error:
                 self.exit(str(error))
                 return
-            self.enter(done)
+            self.enter(done, urgent=True)
 
         faults = self.world.faults
         self.world.after(self.world.rng.uniform(faults.sync_min, faults.sync_max) * self.sync_slowness, finish)
@@ -462,6 +476,7 @@ class SimNode:
         broker = self.broker
         if broker is None or self.paused:
             return
+        self._in_burst = False
         try:
             again = broker.pump()
             self._publish_watermark()
@@ -488,13 +503,12 @@ class SimNode:
     def _arm(self, *, again: bool) -> None:
         now = self.world.clock.now()
         if again:
-            wake_at = now + AGAIN_SECONDS
-        else:
-            due = self.timers.next_due()
-            if due is None:
-                return
-            wake_at = max(self.clock.world_time(due), now + WAKE_SECONDS_MIN)
-        if self._wake_at is None or wake_at < self._wake_at or self._wake_at <= now:
+            self._wake_by(now + AGAIN_SECONDS)
+        elif (due := self.timers.next_due()) is not None:
+            self._wake_by(max(self.clock.world_time(due), now + WAKE_SECONDS_MIN))
+
+    def _wake_by(self, wake_at: float) -> None:
+        if self._wake_at is None or wake_at < self._wake_at or self._wake_at <= self.world.clock.now():
             self._wake_at = wake_at
             session_id = self.session_id
             self.world.at(wake_at, lambda: self._wake(session_id, wake_at))
@@ -503,7 +517,7 @@ class SimNode:
         if self.session_id != session_id or self.broker is None or self.paused or self._wake_at != wake_at:
             return
         self._wake_at = None
-        self.enter(lambda: self.timers.run(self.clock.now()))
+        self.enter(lambda: self.timers.run(self.clock.now()), urgent=True)
 
     def on_clock_changed(self) -> None:
         """The clock runs at another rate, or has leapt: deadlines come at other times of the world."""
@@ -519,7 +533,7 @@ class SimNode:
 
 
 class _ColdReads:
-    """Reads of old records, which take a while."""
+    """Reads of old records, as by a thread: the node goes on before it reads, and before it is told what was read."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -528,8 +542,12 @@ class _ColdReads:
         """See ColdReader."""
         node, session_id = self._node, self._node.session_id
 
-        def finish() -> None:
-            if node.session_id == session_id:
-                node.enter(lambda: done(read(node.storage)))
+        def later(action: Callable[[], object]) -> None:
+            def act() -> None:
+                if node.session_id == session_id:
+                    node.enter(action)
 
-        node.world.after(0.0005, finish)
+            late_max = node.world.faults.read_max
+            node.world.after(READ_SECONDS_MIN + (late_max and node.world.rng.uniform(0.0, late_max)), act)
+
+        later(lambda: later(partial(done, read(node.storage))))

@@ -66,6 +66,8 @@ class Swarm:
             late=rng.choice([0.0, 0.0, 0.02]),
             delay_max=rng.choice([0.001, 0.005, 0.02, 0.1]),
             sync_max=rng.choice([0.002, 0.01, 0.05, 0.2]),
+            read_max=rng.choice([0.0, 0.01, 0.1]),
+            burst_max=rng.choice([0.0, 0.005, 0.02, 0.05, 0.05]),
         )
         self.pace = Pace(
             tick_seconds=rng.choice([0.1, 0.1, 0.1, 0.05]),

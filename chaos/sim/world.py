@@ -36,7 +36,8 @@ class Faults:
 
     `late` is the share of clients' requests that arrive only after their client has given them up, `held_back` the
     share of packets that take up to `held_back_seconds`, so that many others overtake them. `silent_deaths` is the
-    share of processes whose peers are not told that they have ended.
+    share of processes whose peers are not told that they have ended. For up to `burst_max` a node goes on taking inputs
+    in before it makes one turn for them all; with 0 each has its own. A cold read may be `read_max` late, twice.
     """
 
     loss: float = 0.0
@@ -50,6 +51,8 @@ class Faults:
     delay_max: float = 0.002
     sync_min: float = 0.0002
     sync_max: float = 0.003
+    read_max: float = 0.0
+    burst_max: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +259,19 @@ class World:
         if (sender.node_id, target.node_id) not in self.cut and not sender.paused and not target.paused:
             target.enter(partial(self._dial, sender, target))
 
+    def break_stream(self, sender: SimNode, target: SimNode) -> None:
+        """Both ends notice that a stream has broken. The next packet begins another one."""
+        if target.heard.get(sender.node_id) == sender.session_id:
+            del target.heard[sender.node_id]
+            for node, peer in ((sender, target), (target, sender)):
+                if node.broker is not None:
+                    node.enter(partial(node.broker.on_disconnected, peer.node_id))
+
+    def drop_waiting(self, sender: SimNode, target: SimNode) -> None:
+        """A sender is told that packets for a peer were dropped."""
+        if sender.broker is not None:
+            sender.enter(partial(sender.broker.on_dropped, target.node_id))
+
     def connect(self, node: SimNode) -> None:
         """A process has started: streams are opened where the network lets them; others when it does."""
         for other in self.nodes.values():
@@ -320,6 +336,8 @@ class World:
         for node in self.nodes.values():
             if node.database.storage is not None:
                 node.storage.refusing = False
+        for broker in self.brokers().values():
+            broker.gate.disk_full = None
         for node in self.nodes.values():
             node.sync_slowness = 1.0
             node.release_syncs()
