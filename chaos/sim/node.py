@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,14 +21,16 @@ from quorumlog.node.greeting import Acquaintances, Greeting
 from quorumlog.node.storage.database import MemoryDatabase
 from quorumlog.node.storage.identity import Founder, Founding, Identity, IdentityState, save_identity
 from quorumlog.node.storage.interface import Storage
+from quorumlog.node.storage.memory import SyncToken
 from quorumlog.node.storage.memory_files import MemoryFileSystem, SimulatedCrash
+from quorumlog.node.storage.memory_files import SyncToken as FileSyncToken
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.opening import open_node
 from quorumlog.node.storage.votes import VOTES_NAME
 from quorumlog.node.storage.watermark import WatermarkPacer
 from quorumlog.node.timers import Timers
 from quorumlog.proto import internal_pb2, peer_pb2
-from quorumlog.raft import Configuration, NodeId
+from quorumlog.raft import Configuration, HardState, NodeId
 
 if TYPE_CHECKING:
     from quorumlog.chaos.sim.world import World
@@ -53,6 +55,16 @@ class DiskCopy(NamedTuple):
 
     files: dict[str, bytes]
     database: Past
+
+
+class _Sync(NamedTuple):
+    """A sync that has begun, and the terms and votes that it covers."""
+
+    session_id: int
+    token: SyncToken
+    votes_token: FileSyncToken | None
+    states: Mapping[int, HardState]
+    done: Callable[[], None]
 
 
 class Losable(Protocol):
@@ -103,7 +115,7 @@ class SimNode:
         """The sessions that have opened a stream to the present process, by node."""
         self.peers: dict[int, bytes] = {}
         """Whom the present process dials and listens to: incarnations, by node."""
-        self._held: list[Callable[[], None]] = []
+        self._held: list[_Sync] = []
         self._backlog: list[Callable[[], object]] = []
         self._wake_at: float | None = None
         self._in_burst = False
@@ -434,29 +446,28 @@ class SimNode:
 
     def submit(self, *, votes: bool, done: Callable[[], None]) -> None:
         """See Syncer."""
-        storage, session_id = self.storage, self.session_id
-        token = storage.begin_sync()
+        token = self.storage.begin_sync()
         votes_token = self.files.begin_sync(VOTES_NAME) if votes else None
         states = self.opened.votes.rows() if votes and self.opened is not None else {}
-
-        def finish() -> None:
-            if self.session_id != session_id or self.broker is None:
-                return
-            if self.sync_held:
-                self._held.append(finish)
-                return
-            try:
-                storage.finish_sync(token)
-                if votes_token is not None:
-                    self.files.finish_sync(votes_token)
-                    self.votes_durable.update((group_id, (one.term, one.vote)) for group_id, one in states.items())
-            except StorageFailed as error:
-                self.exit(str(error))
-                return
-            self.enter(done, urgent=True)
-
         faults = self.world.faults
-        self.world.after(self.world.rng.uniform(faults.sync_min, faults.sync_max) * self.sync_slowness, finish)
+        seconds = self.world.rng.uniform(faults.sync_min, faults.sync_max) * self.sync_slowness
+        self.world.after(seconds, partial(self._finish_sync, _Sync(self.session_id, token, votes_token, states, done)))
+
+    def _finish_sync(self, sync: _Sync) -> None:
+        if self.session_id != sync.session_id or self.broker is None:
+            return
+        if self.sync_held:
+            self._held.append(sync)
+            return
+        try:
+            self.storage.finish_sync(sync.token)
+            if sync.votes_token is not None:
+                self.files.finish_sync(sync.votes_token)
+                self.votes_durable.update((group_id, (one.term, one.vote)) for group_id, one in sync.states.items())
+        except StorageFailed as error:
+            self.exit(str(error))
+            return
+        self.enter(sync.done, urgent=True)
 
     def hold_syncs(self) -> None:
         """Let no sync finish until `release_syncs`."""
@@ -466,8 +477,8 @@ class SimNode:
         """Let the syncs that were held finish, and the later ones in their time."""
         self.sync_held = False
         held, self._held = self._held, []
-        for finish in held:
-            finish()
+        for sync in held:
+            self._finish_sync(sync)
 
     # ------------------------------------------------------------------------------------------------ turns
 
@@ -510,8 +521,7 @@ class SimNode:
     def _wake_by(self, wake_at: float) -> None:
         if self._wake_at is None or wake_at < self._wake_at or self._wake_at <= self.world.clock.now():
             self._wake_at = wake_at
-            session_id = self.session_id
-            self.world.at(wake_at, lambda: self._wake(session_id, wake_at))
+            self.world.at(wake_at, partial(self._wake, self.session_id, wake_at))
 
     def _wake(self, session_id: int, wake_at: float) -> None:
         if self.session_id != session_id or self.broker is None or self.paused or self._wake_at != wake_at:

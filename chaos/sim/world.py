@@ -13,6 +13,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from struct import Struct
 from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim.failures import NotConverged
@@ -28,6 +29,10 @@ from quorumlog.proto import internal_pb2
 
 TOLD_MAX: Final = 4000
 """The last things told are kept, for the story of a failure."""
+
+_MOMENT: Final = Struct(">d")
+_PACKET: Final = Struct(">d4I")
+_MESSAGES: Final = Struct(">5Q")
 
 
 @dataclass(slots=True)
@@ -173,7 +178,15 @@ class World:
 
     def note(self, text: str) -> None:
         """Add to the trace."""
-        self._hash.update(f"{self.clock.now()!r} {text}\n".encode())
+        self._hash.update(_MOMENT.pack(self.clock.now()) + text.encode())
+
+    def _note_packet(self, sender: int, target: int, packet: Packet) -> None:
+        """Add enough of a packet to tell two runs apart; half of all events are packets, so without making words."""
+        gist = _PACKET.pack(self.clock.now(), sender, target, len(packet.forwarded), len(packet.forwarded_results))
+        if packet.raft:
+            group_id, last = packet.raft[-1]
+            gist += _MESSAGES.pack(len(packet.raft), group_id, last.type, last.term, last.index)
+        self._hash.update(gist)
 
     def tell(self, text: str, group_id: int = 0) -> None:
         """Add to the trace and to the story."""
@@ -214,7 +227,7 @@ class World:
             if faults.held_back and rng.random() < faults.held_back:
                 self.counts["packets_held_back"] += 1
                 seconds += rng.uniform(0.0, faults.held_back_seconds)
-            self.after(seconds, lambda: self._deliver(sender, target, sent_by, sent_to, packet))
+            self.after(seconds, partial(self._deliver, sender, target, sent_by, sent_to, packet))
 
     def _deliver(self, sender: SimNode, target: SimNode, sent_by: int, sent_to: int, packet: Packet) -> None:
         # A stream does not outlive either of its processes.
@@ -223,20 +236,20 @@ class World:
         if (sender.node_id, target.node_id) in self.cut:
             self.counts["packets_cut"] += 1
             return
-        broker, expected = target.broker, sender.peers.get(target.node_id) == target.incarnation
+        expected = sender.peers.get(target.node_id) == target.incarnation
+        target.enter(partial(self._arrive, sender, target, sent_by, packet if expected else None))
 
-        def arrive() -> None:
-            if target.heard.get(sender.node_id) != sent_by and not (
-                sender.session_id == sent_by and self._dial(sender, target)
-            ):
-                self.counts["streams_refused"] += 1
-            elif expected:
-                self.note(f"{sender.node_id}>{target.node_id} {_gist(packet)}")
-                broker.on_packet(sender.node_id, sent_by, packet)
-            else:  # another incarnation gets the hello alone, and introduces itself
-                self.after(0.0, partial(self._dial_unasked, target, sender))
-
-        target.enter(arrive)
+    def _arrive(self, sender: SimNode, target: SimNode, sent_by: int, packet: Packet | None) -> None:
+        assert target.broker is not None
+        if target.heard.get(sender.node_id) != sent_by and not (
+            sender.session_id == sent_by and self._dial(sender, target)
+        ):
+            self.counts["streams_refused"] += 1
+        elif packet is None:  # another incarnation gets the hello alone, and introduces itself
+            self.after(0.0, partial(self._dial_unasked, target, sender))
+        else:
+            self._note_packet(sender.node_id, target.node_id, packet)
+            target.broker.on_packet(sender.node_id, sent_by, packet)
 
     def _dial(self, sender: SimNode, target: SimNode) -> bool:
         """Whether a stream from one member to another begins: the one dials those it knows, the other judges."""
@@ -344,12 +357,3 @@ class World:
             if node.paused:
                 node.resume()
         self.start_all()
-
-
-def _gist(packet: Packet) -> str:
-    """Enough of a packet to tell two runs apart."""
-    raft = packet.raft
-    if not raft:
-        return f"{len(packet.forwarded)} {len(packet.forwarded_results)}"
-    group_id, last = raft[-1]
-    return f"{len(raft)} {group_id} {last.type.value} {last.term} {last.index} {len(packet.forwarded)}"
