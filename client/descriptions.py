@@ -188,6 +188,7 @@ class Recovery:
     """A group that goes on, or would go on, from what one replica has.
 
     Records from `first_offset_in_doubt` on may be gone, or may stand there although they were never acknowledged.
+    `from_folder` is the one in the node's data folder that the replica is taken from, where it was in quarantine.
     """
 
     topic: str
@@ -195,6 +196,7 @@ class Recovery:
     from_node: int
     last_index: int
     first_offset_in_doubt: int
+    from_folder: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -181,10 +181,18 @@ class ClusterFace:
         partition: int,
         *,
         from_node: int | None = None,
+        from_quarantine: bool = False,
         accept_loss: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Recovery:
         """Let a partition go on from what one replica has; without `accept_loss` only say what may be gone."""
         return self._portal.call(
-            self._cluster.recover(topic, partition, from_node=from_node, accept_loss=accept_loss, timeout=timeout)
+            self._cluster.recover(
+                topic,
+                partition,
+                from_node=from_node,
+                from_quarantine=from_quarantine,
+                accept_loss=accept_loss,
+                timeout=timeout,
+            )
         )

@@ -27,8 +27,9 @@ from quorumlog.node.greeting import Acquaintances, Greeting
 from quorumlog.node.report import member_status, waiting_status
 from quorumlog.node.rpc.links import PeerLink, PeerLinks
 from quorumlog.node.rpc.servers import Servers
-from quorumlog.node.storage.database import DatabaseFolder, StorageOpener
+from quorumlog.node.storage.database import DATABASE_NAME, DatabaseFolder, StorageOpener
 from quorumlog.node.storage.files import DataFolder
+from quorumlog.node.storage.judging import QUARANTINE_NAME
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.opening import open_node
 from quorumlog.node.storage.rocks import RocksStorage
@@ -151,6 +152,7 @@ class NodeServer:
             coordination=self._make_plane([node.node_id for node in founding.nodes]),
             syncer=driver.syncer,
             cold_reader=driver.cold_reader,
+            quarantined=self._quarantined,
             send=self._links.send,
             reclaim=driver.reclaim,
             on_synced=driver.on_synced,
@@ -176,6 +178,12 @@ class NodeServer:
         driver.carry(broker)
         self._tasks.append(asyncio.create_task(self._watch_disk(broker, driver)))
         log.info("node %d serves cluster %s", self.node_id, founding.cluster_id.hex())
+
+    def _quarantined(self) -> dict[str, DatabaseFolder]:
+        """See Quarantined."""
+        data = self.config.data
+        folders = sorted(path.parent for path in data.glob(f"{QUARANTINE_NAME}/*/{DATABASE_NAME}"))
+        return {str(one.relative_to(data)): DatabaseFolder(DataFolder(one), self._open_storage) for one in folders}
 
     async def _watch_disk(self, broker: Broker, driver: Driver) -> None:
         try:

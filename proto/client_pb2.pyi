@@ -2336,20 +2336,24 @@ class RecoverRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
     ACCEPT_LOSS_FIELD_NUMBER: _builtins.int
+    FROM_QUARANTINE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """an internal one as well"""
     partition: _builtins.int
     accept_loss: _builtins.bool
+    from_quarantine: _builtins.bool
+    """from a database that this node has set aside; takes as long as copying it"""
     def __init__(
         self,
         *,
         topic: _builtins.str = ...,
         partition: _builtins.int = ...,
         accept_loss: _builtins.bool = ...,
+        from_quarantine: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_loss", b"accept_loss", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_loss", b"accept_loss", "from_quarantine", b"from_quarantine", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2363,11 +2367,14 @@ class RecoverResponse(_message.Message):
     FROM_NODE_ID_FIELD_NUMBER: _builtins.int
     LAST_INDEX_FIELD_NUMBER: _builtins.int
     FIRST_OFFSET_IN_DOUBT_FIELD_NUMBER: _builtins.int
+    FROM_FOLDER_FIELD_NUMBER: _builtins.int
     from_node_id: _builtins.int
     last_index: _builtins.int
     """up to which that replica goes on"""
     first_offset_in_doubt: _builtins.int
     """records from here on may be gone, or may come back"""
+    from_folder: _builtins.str
+    """with from_quarantine: which one, in the node's data folder"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -2377,10 +2384,11 @@ class RecoverResponse(_message.Message):
         from_node_id: _builtins.int = ...,
         last_index: _builtins.int = ...,
         first_offset_in_doubt: _builtins.int = ...,
+        from_folder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "first_offset_in_doubt", b"first_offset_in_doubt", "from_node_id", b"from_node_id", "last_index", b"last_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "first_offset_in_doubt", b"first_offset_in_doubt", "from_folder", b"from_folder", "from_node_id", b"from_node_id", "last_index", b"last_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

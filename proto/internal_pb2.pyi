@@ -254,6 +254,7 @@ class ClusterCommand(_message.Message):
     REPORT_PLACEMENT_FIELD_NUMBER: _builtins.int
     CHANGE_VOTERS_FIELD_NUMBER: _builtins.int
     SKIP_IDS_FIELD_NUMBER: _builtins.int
+    INHERIT_REPLICA_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def found_cluster(self) -> Global___FoundCluster: ...
     @_builtins.property
@@ -280,6 +281,8 @@ class ClusterCommand(_message.Message):
     def change_voters(self) -> Global___ChangeVoters: ...
     @_builtins.property
     def skip_ids(self) -> Global___SkipIds: ...
+    @_builtins.property
+    def inherit_replica(self) -> Global___InheritReplica: ...
     def __init__(
         self,
         *,
@@ -296,12 +299,13 @@ class ClusterCommand(_message.Message):
         report_placement: Global___ReportPlacement | None = ...,
         change_voters: Global___ChangeVoters | None = ...,
         skip_ids: Global___SkipIds | None = ...,
+        inherit_replica: Global___InheritReplica | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -719,6 +723,33 @@ class SettledGroup(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SettledGroup: _TypeAlias = SettledGroup  # noqa: Y015
+
+@_typing.final
+class InheritReplica(_message.Message):
+    """A group was recovered from what an earlier incarnation of a node has left in quarantine: the present one takes its place."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_ID_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    group_id: _builtins.int
+    node_id: _builtins.int
+    incarnation: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        group_id: _builtins.int = ...,
+        node_id: _builtins.int = ...,
+        incarnation: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "incarnation", b"incarnation", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InheritReplica: _TypeAlias = InheritReplica  # noqa: Y015
 
 @_typing.final
 class ChangeVoters(_message.Message):
@@ -1409,12 +1440,15 @@ class ReplicaDescriptor(_message.Message):
     VOTERS_FIELD_NUMBER: _builtins.int
     BORN_AT_VERSION_FIELD_NUMBER: _builtins.int
     LEARNERS_FIELD_NUMBER: _builtins.int
+    ARRIVING_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     topic: _builtins.str
     topic_id: _builtins.bytes
     partition: _builtins.int
     born_at_version: _builtins.int
     """of the catalogue"""
+    arriving: _builtins.bool
+    """from quarantine, and not all there yet: a start deletes it"""
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """at birth; empty for a replica that learns from the log who votes"""
@@ -1433,10 +1467,11 @@ class ReplicaDescriptor(_message.Message):
         voters: _abc.Iterable[_builtins.int] | None = ...,
         born_at_version: _builtins.int = ...,
         learners: _abc.Iterable[_builtins.int] | None = ...,
+        arriving: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["born_at_version", b"born_at_version", "group_id", b"group_id", "learners", b"learners", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arriving", b"arriving", "born_at_version", b"born_at_version", "group_id", b"group_id", "learners", b"learners", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -298,6 +298,7 @@ class SimNode:
             coordination=world.coordination(self.node_id),
             syncer=self,
             cold_reader=_ColdReads(self),
+            quarantined=self._quarantined,
             send=self._send,
             reclaim=lambda family, start, end: None,
             on_synced=self._on_synced,
@@ -305,6 +306,13 @@ class SimNode:
             on_coordination=lambda sender, session, payload: None,
             group_settings=world.group_settings,
         )
+
+    def _quarantined(self) -> dict[str, MemoryDatabase]:
+        databases = {}
+        for folder, storage in self.database.moved.items():
+            databases[folder] = MemoryDatabase(MemoryFileSystem(), self.world.rng.randbytes)
+            databases[folder].storage = storage
+        return databases
 
     def hello(self, peer: SimNode) -> peer_pb2.Hello:
         """The first frame of a stream to a peer."""

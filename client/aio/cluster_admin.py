@@ -20,6 +20,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
 from quorumlog.status import moving_partitions, node_status, placement_changes
 
+COPYING_SECONDS_MAX = 86_400.0
+
 
 class ClusterAdmin:
     """The cluster as a whole; `client.cluster`."""
@@ -203,6 +205,7 @@ class ClusterAdmin:
         partition: int,
         *,
         from_node: int | None = None,
+        from_quarantine: bool = False,
         accept_loss: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Recovery:
@@ -214,6 +217,8 @@ class ClusterAdmin:
             partition: the number.
             from_node: whose replica it goes on from; None: one that remembers everything, and most, of those that
                 answer.
+            from_quarantine: from a database that `from_node` has set aside, as when it lost its identity. That takes
+                as long as copying the partition does, and goes on after `timeout`.
             accept_loss: do it.
             timeout: for all of it.
 
@@ -221,6 +226,8 @@ class ClusterAdmin:
             InvalidRequest: the partition has a leader, or no replica of it answers.
         """
         deadline = Deadline(limit("timeout", timeout))
+        if from_quarantine and from_node is None:
+            raise InvalidRequest("whose quarantine is to be looked at?", hint="name the node: --from NODE_ID")
         nodes = (await self.status(timeout=deadline.left())).nodes
         place = topic, partition
         named = [(node, one) for node in nodes for one in node.replicas if (one.topic, one.partition) == place]
@@ -234,20 +241,30 @@ class ClusterAdmin:
                     hint="quorumlog doctor says what heals by itself",
                 )
         held = {node: replica for node, replica in replicas.items() if from_node in (None, node.node_id)}
-        if not held:
-            who = "no node that answers" if from_node is None else f"node {from_node}"
+        if from_quarantine:
+            best = next((node for node in nodes if node.node_id == from_node), None)
+            if best is None:
+                raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status says who is")
+        elif held:
+            best = max(held, key=lambda node: (held[node].counting, held[node].leader_epoch, held[node].last_index))
+        else:
+            who = "no node that answers has a" if from_node is None else f"node {from_node} has no"
             raise InvalidRequest(
-                f"{who} has a replica of {topic}[{partition}]",
-                hint="quorumlog cluster status says which nodes are there",
+                f"{who} replica of {topic}[{partition}]",
+                hint="quorumlog cluster status says which nodes are there; --from NODE_ID --quarantine looks at what a "
+                "node has set aside",
             )
-        best = max(held, key=lambda node: (held[node].counting, held[node].leader_epoch, held[node].last_index))
-        request = pb.RecoverRequest(topic=topic, partition=partition, accept_loss=accept_loss)
+        request = pb.RecoverRequest(
+            topic=topic, partition=partition, accept_loss=accept_loss, from_quarantine=from_quarantine
+        )
 
         async def call(connection: Connection, seconds: float) -> pb.RecoverResponse:
             return await connection.admin.Recover(request, timeout=seconds)
 
-        answer = await self._cluster.ask(best.address, call, deadline.remaining(ATTEMPT_SECONDS))
-        return Recovery(topic, partition, answer.from_node_id, answer.last_index, answer.first_offset_in_doubt)
+        seconds = deadline.remaining(COPYING_SECONDS_MAX if from_quarantine else ATTEMPT_SECONDS)
+        told = await self._cluster.ask(best.address, call, seconds)
+        folder = told.from_folder or None
+        return Recovery(topic, partition, told.from_node_id, told.last_index, told.first_offset_in_doubt, folder)
 
     async def transfer(
         self,

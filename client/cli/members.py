@@ -74,6 +74,9 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     recover.add_argument("topic", help="an internal one as well: __cluster, __groups")
     recover.add_argument("partition", type=whole_32)
     recover.add_argument("--from", dest="from_node", type=positive_32, metavar="NODE_ID", help="whose replica")
+    recover.add_argument(
+        "--quarantine", action="store_true", help="with --from: the replica that the node has set aside in quarantine/"
+    )
     recover.add_argument("--accept-loss", action="store_true", help="do it")
     recover.set_defaults(run=run_recover)
     add_common(recover)
@@ -126,6 +129,7 @@ def run_recover(arguments: argparse.Namespace) -> int:
             arguments.topic,
             arguments.partition,
             from_node=arguments.from_node,
+            from_quarantine=arguments.quarantine,
             accept_loss=arguments.accept_loss,
             timeout=arguments.timeout,
         )
@@ -136,6 +140,7 @@ def run_recover(arguments: argparse.Namespace) -> int:
                 "topic": told.topic,
                 "partition": told.partition,
                 "from_node": told.from_node,
+                "from_folder": told.from_folder,
                 "last_index": told.last_index,
                 "first_offset_in_doubt": told.first_offset_in_doubt,
                 "recovered": arguments.accept_loss,
@@ -143,7 +148,8 @@ def run_recover(arguments: argparse.Namespace) -> int:
         )
         return 0
     goes_on = "goes on" if arguments.accept_loss else "would go on"
-    print(f"{name} {goes_on} from node {told.from_node}, whose log ends at index {told.last_index}")
+    folder = f"{told.from_folder} of " if told.from_folder else ""
+    print(f"{name} {goes_on} from {folder}node {told.from_node}, whose log ends at index {told.last_index}")
     print(
         f"records from offset {told.first_offset_in_doubt} on may be gone, or stand there although they were never "
         "acknowledged"

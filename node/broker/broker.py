@@ -29,9 +29,11 @@ from quorumlog.node.broker.offsets import OffsetsPath
 from quorumlog.node.broker.outbox import Lane, Outbox, Packet
 from quorumlog.node.broker.placing import Placing
 from quorumlog.node.broker.produce import ProduceGate, ProducePath
+from quorumlog.node.broker.quarantine import Quarantined
 from quorumlog.node.broker.reading import ColdReader, PartitionReader
 from quorumlog.node.broker.recovery import Recovery
 from quorumlog.node.broker.retention import Retention
+from quorumlog.node.broker.retrieval import Retrieval
 from quorumlog.node.broker.scrubbing import Scrubbing
 from quorumlog.node.broker.snapshots import Snapshots
 from quorumlog.node.broker.status import StatusPath
@@ -94,6 +96,7 @@ class Broker(ReplicaHooks):
         coordination: CoordinationView,
         syncer: Syncer,
         cold_reader: ColdReader,
+        quarantined: Quarantined,
         send: Callable[[int, Lane, Packet], None],
         reclaim: Reclaim,
         on_synced: Callable[[int, int], None],
@@ -249,10 +252,19 @@ class Broker(ReplicaHooks):
             period_seconds=config.scrub_period_seconds,
         )
         self.recovery = Recovery(
-            identity=opened.identity, directory=self.directory, multi=self.multi, hosting=self.hosting, clock=clock
+            identity=opened.identity,
+            directory=self.directory,
+            multi=self.multi,
+            hosting=self.hosting,
+            retrieval=Retrieval(quarantined=quarantined, cold=cold_reader, multi=self.multi, hosting=self.hosting),
+            clock=clock,
         )
         self.movements = Movements(
-            multi=self.multi, catalogue=self.catalogue, cluster=self.cluster, full=self.admin.full
+            incarnation=opened.identity.incarnation,
+            multi=self.multi,
+            catalogue=self.catalogue,
+            cluster=self.cluster,
+            full=self.admin.full,
         )
         self.claims = StartClaims(
             node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness

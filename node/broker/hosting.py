@@ -35,7 +35,7 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage import configurations
 from quorumlog.node.storage.group_log import GroupLog, delete_group, forget_log
 from quorumlog.node.storage.identity import FormatTooNew
-from quorumlog.node.storage.interface import Family, WriteBatch
+from quorumlog.node.storage.interface import Family, Storage, WriteBatch
 from quorumlog.node.storage.keys import (
     NODE_WIDE,
     MetaRow,
@@ -94,6 +94,8 @@ class Hosting:
         """What has to be durable for that, once it is written."""
         self._anew: dict[int, internal_pb2.ReplicaDescriptor] = {}
         """Replicas that begin anew, in REPAIR, once the deletion of what was there is written."""
+        self._arriving: set[int] = set()
+        """Groups whose rows are being copied from quarantine: nothing else may be born in their place meanwhile."""
         self._deleted: set[int] = set()
         """Groups whose deletion may not be written yet, or whose last vote may not be durable: a replica that was born
         now would take for its own what storage still shows, and would speak by a vote that may yet be forgotten."""
@@ -114,6 +116,9 @@ class Hosting:
                 assert descriptor.group_id == group_id, f"the row of group {group_id} describes {descriptor.group_id}"
                 descriptors.append(descriptor)
         for descriptor in sorted(descriptors, key=lambda one: one.group_id, reverse=True):
+            if descriptor.arriving:
+                self._delete(descriptor.group_id)
+                continue
             try:
                 self._multi.add(self._open(descriptor))
             except LogLost as error:
@@ -153,7 +158,7 @@ class Hosting:
             self._deleted.clear()
             for group_id in list(self._anew):
                 descriptor = self._anew.pop(group_id)
-                if self._keeps(group_id):
+                if self.keeps(group_id):
                     self._bear(descriptor, whole=False)
                 else:
                     self.lost.pop(group_id, None)
@@ -216,6 +221,42 @@ class Hosting:
             self._put_born_upto(1, self._multi.next_batch)
         self._anew[descriptor.group_id] = descriptor
 
+    # ----------------------------------------------------------------------------------------------- from quarantine
+
+    def remembers(self, group_id: int) -> bool:
+        """Whether this node has a replica of the group that has forgotten nothing, or is about to go on from one."""
+        replica = self._multi.replicas.get(group_id)
+        return group_id in self._recovered or (replica is not None and replica.counting)
+
+    def look_at(self, group: HostedGroup, storage: Storage) -> Replica:
+        """The replica that `storage` holds, of which nobody hears. Raises StorageCorrupt."""
+        stored, promised = GroupLog(storage, group.group_id), self._hard_state(group.group_id)
+        term = max(stored.term(stored.last_index()) or 0, promised.term if promised is not None else 0)
+        hard_state = HardState(Term(term), NO_NODE)
+        return self._replica(self._describe(group), storage, stored, hard_state, ReplicaHooks(), whole=False)
+
+    def make_way(self, group: HostedGroup) -> None:
+        """The rows of another replica of this group are about to be written; `take_in` or `give_up` ends that."""
+        self._remove(group.group_id, "one from quarantine takes its place")
+        self._put_descriptor(self._describe(group, arriving=True))
+        self._arriving.add(group.group_id)
+
+    def take_in(self, group: HostedGroup) -> Replica:
+        """They are all written. Returns their replica, to `recover` from before the next turn."""
+        self._arriving.remove(group.group_id)
+        replica = self.look_at(group, self._storage)
+        self._put_descriptor(replica.descriptor)
+        self._multi.add(replica)
+        return replica
+
+    def give_up(self, group_id: int) -> None:
+        """Delete what has arrived and was not taken in, if anything has."""
+        if group_id in self._arriving:
+            self._arriving.remove(group_id)
+            self._delete(group_id)
+            if (group := self._catalogue.group(group_id)) is not None:
+                self._bear_placed(group)
+
     # ------------------------------------------------------------------------------------------- as __cluster goes on
 
     def on_applied(self, index: int, groups: Iterable[HostedGroup]) -> list[Replica]:
@@ -247,24 +288,30 @@ class Hosting:
             replica = self._multi.replicas.get(group_id)
             unopened = self._recovered.get(group_id) or self._anew.get(group_id)
             descriptor = replica.descriptor if replica is not None else unopened
-            if descriptor is None or self._keeps(group_id):
+            if descriptor is None or self.keeps(group_id):
                 continue
             # An entry may be applied again after a restart. What was born later is none of its business.
             if descriptor.born_at_version > self._catalogue.catalogue_version:
                 continue
             if replica is not None and self._is_back(replica):
                 continue
-            self._recovered.pop(group_id, None)
-            self._anew.pop(group_id, None)
-            self._deleted.add(group_id)
-            delete_group(self._multi.next_batch, group_id)
-            self.lost.pop(group_id, None)
-            if replica is not None:
-                self._multi.remove(group_id)
-                replica.stop(reason)
-                self._on_removed(replica)
+            self._remove(group_id, reason)
             removed.append(group_id)
         return removed
+
+    def _remove(self, group_id: int, reason: str) -> None:
+        self._recovered.pop(group_id, None)
+        self._anew.pop(group_id, None)
+        self._delete(group_id)
+        self.lost.pop(group_id, None)
+        if group_id in self._multi.replicas:
+            replica = self._multi.remove(group_id)
+            replica.stop(reason)
+            self._on_removed(replica)
+
+    def _delete(self, group_id: int) -> None:
+        self._deleted.add(group_id)
+        delete_group(self._multi.next_batch, group_id)
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
         """A replica leaves REPAIR with `batch`."""
@@ -273,15 +320,15 @@ class Hosting:
             # Whatever it has learnt by now may be what it had known, and carried out, before.
             self._raise_born_upto(replica.raft.last_index, batch)
 
-    def _keeps(self, group_id: int) -> bool:
+    def keeps(self, group_id: int) -> bool:
         """Whether this node is to have the group, or the catalogue does not know of it yet. While a group is not
         settled, it may live here although no wish has named this node: the catalogue may have been recovered from a
-        replica that had missed that.
+        replica that had missed that. What was recovered from quarantine, the wish names under an earlier incarnation.
         """
         group = self._catalogue.group(group_id)
         if group is None:
             return not self._catalogue.has_ended(group_id)
-        return not group.settled or group.may_hold(self.node_id, self.incarnation)
+        return not group.settled or self.node_id in group.replicas
 
     def _is_back(self, replica: Replica) -> bool:
         """Whether a later wish than the catalogue knows here has it in its group again, which counts on what it has."""
@@ -305,21 +352,15 @@ class Hosting:
 
     def _bear_placed(self, group: HostedGroup) -> Replica | None:
         placed = group.placed_on(self.node_id, self.incarnation)
-        there = any(group.group_id in here for here in (self._multi.replicas, self._recovered, self._anew))
+        here = self._multi.replicas, self._recovered, self._anew, self._arriving
+        there = any(group.group_id in groups for groups in here)
         if placed is None or there or self._catalogue.group(group.group_id) is None:
             return None
         promised = self._hard_state(group.group_id) is not None
         lost = promised and placed.placed_at_index <= self._born_upto
         if lost:
             self.lost[group.group_id] = f"{group.topic} partition {group.partition}"
-        descriptor = internal_pb2.ReplicaDescriptor(
-            group_id=group.group_id,
-            topic=group.topic,
-            topic_id=group.topic_id,
-            partition=group.partition,
-            voters=sorted(group.replicas) if group.votes_from_birth else (),
-            born_at_version=self._catalogue.catalogue_version,
-        )
+        descriptor = self._describe(group)
         if group.group_id in self._deleted:
             self._put_descriptor(descriptor)
             self._anew[group.group_id] = descriptor
@@ -330,6 +371,17 @@ class Hosting:
         return self._bear(descriptor, whole=new and group.votes_from_birth)
 
     # -------------------------------------------------------------------------------------------------------- inside
+
+    def _describe(self, group: HostedGroup, *, arriving: bool = False) -> internal_pb2.ReplicaDescriptor:
+        return internal_pb2.ReplicaDescriptor(
+            group_id=group.group_id,
+            topic=group.topic,
+            topic_id=group.topic_id,
+            partition=group.partition,
+            voters=sorted(group.replicas) if group.votes_from_birth else (),
+            born_at_version=self._catalogue.catalogue_version,
+            arriving=arriving,
+        )
 
     def _bear(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool) -> Replica | None:
         """Make a replica; None where the rest of a lost one is in its way, which goes first."""
@@ -361,20 +413,33 @@ class Hosting:
                 whole = True
         if group_id == CLUSTER_GROUP_ID:
             self._cluster_whole = whole
+        hard_state = hard_state or HardState(Term(0), NO_NODE)
+        return self._replica(descriptor, self._storage, stored, hard_state, self._hooks, whole=whole)
+
+    def _replica(
+        self,
+        descriptor: internal_pb2.ReplicaDescriptor,
+        storage: Storage,
+        stored: GroupLog,
+        hard_state: HardState,
+        hooks: ReplicaHooks,
+        *,
+        whole: bool,
+    ) -> Replica:
         return Replica(
             descriptor,
             node_id=NodeId(self.node_id),
-            storage=self._storage,
+            storage=storage,
             log=stored,
             machine=self._machine(descriptor),
-            hard_state=hard_state or HardState(Term(0), NO_NODE),
+            hard_state=hard_state,
             # Replicas are born by applying __cluster, so there every node wants to know at once.
-            config=replace(self._raft_config, prompt_commit=group_id == CLUSTER_GROUP_ID),
+            config=replace(self._raft_config, prompt_commit=descriptor.group_id == CLUSTER_GROUP_ID),
             # Each group draws its own timeouts, and the same ones in every run of one seed.
             rng=random.Random(self._rng.getrandbits(64)),
             repair_id=self._opened.repair_id,
             whole=whole,
-            hooks=self._hooks,
+            hooks=hooks,
         )
 
     def _machine(self, descriptor: internal_pb2.ReplicaDescriptor) -> Machine:

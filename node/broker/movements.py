@@ -29,18 +29,27 @@ class Movements:
     """Moves the configurations of the groups led here towards the wish.
 
     Args:
+        incarnation: of this node.
         full: the nodes whose disks are full.
     """
 
     def __init__(
-        self, *, multi: MultiRaft, catalogue: Catalogue, cluster: ClusterGroup, full: Callable[[], Collection[int]]
+        self,
+        *,
+        incarnation: bytes,
+        multi: MultiRaft,
+        catalogue: Catalogue,
+        cluster: ClusterGroup,
+        full: Callable[[], Collection[int]],
     ) -> None:
+        self._incarnation = incarnation
         self._multi = multi
         self._catalogue = catalogue
         self._cluster = cluster
         self._full = full
         self._next_round = 0.0
         self._reporting = False
+        self._inheriting: set[int] = set()
         self._asking: set[int] = set()
         self._caught_up: dict[int, Term] = {}
         """The term in which the catalogue was found to be the latest, though a group has seen a later wish."""
@@ -61,6 +70,8 @@ class Movements:
             group = self._catalogue.group(replica.group_id)
             if group is None:
                 continue
+            if group.names_another(replica.node_id, self._incarnation):
+                self._inherit(replica)
             if group.placement_version == 0 and not group.settled:
                 # It has committed, which is all that is asked of the first wish. Its replicas may not be had any more,
                 # where the group or `__cluster` was recovered before that, and only a later wish can name new ones.
@@ -79,6 +90,17 @@ class Movements:
                 settled.append(group)
         if settled and not self._reporting:
             self._report(settled[:REPORTED_AT_ONCE_MAX])
+
+    def _inherit(self, replica: Replica) -> None:
+        """The group was recovered from quarantine: tell `__cluster` that what it takes for lost is here."""
+        group_id = replica.group_id
+        if group_id not in self._inheriting:
+            self._inheriting.add(group_id)
+            heir = internal_pb2.InheritReplica(
+                group_id=group_id, node_id=replica.node_id, incarnation=self._incarnation
+            )
+            command = internal_pb2.ClusterCommand(inherit_replica=heir)
+            self._cluster.submit(command, REPORT_SECONDS, lambda _: self._inheriting.discard(group_id))
 
     def _is_behind(self, replica: Replica, group: HostedGroup) -> bool:
         """Whether the group went towards a later wish than this node knows: an earlier leader knew more. Where a

@@ -116,9 +116,9 @@ def _lost(catalogue: CatalogueState, moving: Sequence[Found]) -> Iterator[client
                 f"node {node_id}",
                 f"the only replica of {_some(lost)} was on it before it lost its data folder and was admitted as "
                 f"incarnation {node.incarnation.hex()}",
-                "keep what is left of the former data folder; delete the topic if its records are not needed, or let "
-                "the partition go on empty: quorumlog cluster reassign it to another node, then quorumlog cluster "
-                "recover it",
+                "where its former database is in quarantine/: quorumlog cluster recover TOPIC PARTITION --from "
+                f"{node_id} --quarantine; else delete the topic if its records are not needed, or let the partition go "
+                "on empty: quorumlog cluster reassign it to another node, then quorumlog cluster recover it",
             )
 
 

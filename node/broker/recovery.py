@@ -4,18 +4,22 @@ That is for the day when a majority of a group's replicas is gone for good, or h
 can tell then what was acknowledged. The operator is told from which offset on records may be gone, or may come back
 that were never acknowledged, and takes that upon himself. The replica then makes up the group alone; from there the
 group moves to its wish like any other, and whoever held something else takes over what it has.
+
+That replica is one that runs, or one that the node has set aside in `quarantine/` (retrieval.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from quorumlog.node.broker.directory import Directory
 from quorumlog.node.broker.hosting import Hosting
+from quorumlog.node.broker.retrieval import Errand, Retrieval
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, HostedGroup, hosted_group
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.state_machine import UnknownCommand
@@ -23,7 +27,7 @@ from quorumlog.node.storage.entry import payload_of
 from quorumlog.node.storage.identity import Identity
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
-from quorumlog.raft import EntryKind, LogIndex, Term
+from quorumlog.raft import NO_NODE, EntryKind, LogIndex, Term
 
 Reply = Callable[[client_pb2.RecoverResponse], None]
 
@@ -36,51 +40,130 @@ class Recovery:
     """Recovers groups from the replicas of this node."""
 
     def __init__(
-        self, *, identity: Identity, directory: Directory, multi: MultiRaft, hosting: Hosting, clock: Clock
+        self,
+        *,
+        identity: Identity,
+        directory: Directory,
+        multi: MultiRaft,
+        hosting: Hosting,
+        retrieval: Retrieval,
+        clock: Clock,
     ) -> None:
         self._identity = identity
         self._directory = directory
         self._multi = multi
         self._hosting = hosting
+        self._retrieval = retrieval
         self._clock = clock
         self._recovering: dict[int, Callable[[], None]] = {}
         """What answers the operator, by the group that does not lead yet."""
 
     def recover(self, request: client_pb2.RecoverRequest, reply: Reply) -> None:
         """Say what may be gone or, with `accept_loss`, go on from this node's replica; answered once it leads."""
+        if request.from_quarantine:
+            self._retrieve(request, reply)
+            return
         replica = self._find(request)
         if isinstance(replica, client_pb2.Error):
             reply(client_pb2.RecoverResponse(error=replica))
             return
-        response = client_pb2.RecoverResponse(
-            from_node_id=replica.node_id,
-            last_index=replica.last_sound_index(),
-            first_offset_in_doubt=replica.high_watermark if replica.partition is not None else 0,
-        )
+        response = _outlook(replica)
         if not request.accept_loss:
             reply(response)
             return
-        term = replica.recovered_term(self._clock.wall_ms())
-        self._hosting.recover(replica, term, *self._note(replica, term, response.first_offset_in_doubt))
+        self._go_on_from(replica)
         self._recovering[replica.group_id] = lambda: reply(response)
+
+    def _go_on_from(self, replica: Replica) -> None:
+        term = replica.recovered_term(self._clock.wall_ms())
+        self._hosting.recover(replica, term, *self._note(replica, term))
+
+    def _retrieve(self, request: client_pb2.RecoverRequest, reply: Reply) -> None:
+        group = self._find_group(request)
+        if isinstance(group, client_pb2.Error):
+            reply(client_pb2.RecoverResponse(error=group))
+            return
+        response = client_pb2.RecoverResponse()
+
+        def on_salvaged(replica: Replica, folder: str) -> None:
+            response.CopyFrom(_outlook(replica))
+            response.from_folder = folder
+
+        def on_ended(error: client_pb2.Error | None) -> None:
+            if error is not None:
+                reply(client_pb2.RecoverResponse(error=error))
+            elif request.accept_loss:
+                self._recovering[group.group_id] = lambda: reply(response)
+            else:
+                reply(response)
+
+        on_arrived = self._go_on_from if request.accept_loss else None
+        self._retrieval.begin(Errand(group, partial(self._objection, group), on_salvaged, on_arrived, on_ended))
+
+    def _find_group(self, request: client_pb2.RecoverRequest) -> HostedGroup | client_pb2.Error:
+        here = self._directory.node_id
+        if request.topic == CLUSTER_TOPIC:
+            return make_error(
+                client_pb2.INVALID_REQUEST,
+                f"{CLUSTER_TOPIC} is not recovered from quarantine: node {here} may be a stranger to what is there",
+                hint="recover it from a replica that runs; quorumlog cluster status says what each node has",
+            )
+        if (errand := self._retrieval.errand) is not None:
+            return make_error(
+                client_pb2.NOT_YET_AVAILABLE,
+                f"node {here} is taking {_name(errand.group.topic, errand.group.partition)} out of its quarantine",
+                hint="it takes one at a time, and goes on when nobody waits for it; ask again later",
+            )
+        found = self._directory.find(b"", request.topic, request.partition)
+        if isinstance(found, client_pb2.Error):
+            return found
+        group = hosted_group(found.topic, found.partition)
+        objection = self._objection(group)
+        return group if objection is None else objection
+
+    def _objection(self, group: HostedGroup) -> client_pb2.Error | None:
+        """Why a replica from quarantine is not to take the place of whatever this node has of the group."""
+        here, name = self._directory.node_id, _name(group.topic, group.partition)
+        if self._directory.catalogue.group(group.group_id) is None:
+            return self._directory.no_topic(group.topic_id, group.topic, up_to_date=True)
+        if (led := self._refuse_led(group.group_id, name)) is not None:
+            return led
+        if self._hosting.remembers(group.group_id):
+            return make_error(
+                client_pb2.INVALID_REQUEST,
+                f"node {here} has a replica of {name} that has forgotten nothing",
+                hint="recover from that one: leave --quarantine out",
+            )
+        if not self._hosting.keeps(group.group_id):
+            return make_error(
+                client_pb2.INVALID_REQUEST,
+                f"{name} has settled on other nodes since, so node {here} would not keep it",
+                hint=f"first: quorumlog cluster reassign {group.topic} {group.partition} --to {here}",
+            )
+        return None
+
+    def _refuse_led(self, group_id: int, name: str) -> client_pb2.Error | None:
+        leader, replica = self._directory.leader_of(group_id), self._multi.replicas.get(group_id)
+        led_by = leader.node_id if leader is not None else replica.raft.leader_id if replica is not None else NO_NODE
+        if led_by == NO_NODE:
+            return None
+        return make_error(
+            client_pb2.INVALID_REQUEST,
+            f"{name} is led by node {led_by}: there is nothing to recover",
+            hint="quorumlog doctor says what heals by itself",
+        )
 
     def _find(self, request: client_pb2.RecoverRequest) -> Replica | client_pb2.Error:
         here = self._directory.node_id
-        name = f"topic {request.topic!r} partition {request.partition}"
+        name = _name(request.topic, request.partition)
         for replica in self._multi.replicas.values():
             descriptor = replica.descriptor
             if (descriptor.topic, descriptor.partition) != (request.topic, request.partition):
                 continue
             if self._directory.catalogue.has_ended(replica.group_id):
                 continue  # of a forgotten topic of this name; it goes at the next start
-            leader = self._directory.leader_of(replica.group_id)
-            if leader is not None or replica.raft.leader_id:
-                led_by = leader.node_id if leader is not None else replica.raft.leader_id
-                return make_error(
-                    client_pb2.INVALID_REQUEST,
-                    f"{name} is led by node {led_by}: there is nothing to recover",
-                    hint="quorumlog doctor says what heals by itself",
-                )
+            if (led := self._refuse_led(replica.group_id, name)) is not None:
+                return led
             if replica.group_id == CLUSTER_GROUP_ID and self._directory.catalogue.founding is None:
                 break
             if replica.group_id == CLUSTER_GROUP_ID and self._lacks_this_node(replica):
@@ -114,14 +197,15 @@ class Recovery:
         return catalogue
 
     def tick(self) -> None:
-        """Answer for the groups that go on."""
+        """Go on with what comes from quarantine, and answer for the groups that go on."""
+        self._retrieval.tick()
         for group_id, answer in list(self._recovering.items()):
             replica = self._multi.replicas.get(group_id)
             if replica is not None and replica.ready_to_decide:
                 del self._recovering[group_id]
                 answer()
 
-    def _note(self, replica: Replica, term: Term, first_offset_in_doubt: int) -> tuple[EntryKind, bytes]:
+    def _note(self, replica: Replica, term: Term) -> tuple[EntryKind, bytes]:
         """The entry by which a group's own log says that it was recovered."""
         if replica.group_id == CLUSTER_GROUP_ID:
             # They go on from its new `term`. That grows with the clock, so they are not those of an earlier recovery
@@ -134,5 +218,22 @@ class Recovery:
                 doubt_placements=True,
             )
             return EntryKind.COMMAND, internal_pb2.ClusterCommand(skip_ids=skip).SerializeToString()
-        recovered = internal_pb2.Recovered(first_offset_in_doubt=first_offset_in_doubt)
+        recovered = internal_pb2.Recovered(first_offset_in_doubt=_first_offset_in_doubt(replica))
         return EntryKind.CONTROL, internal_pb2.ControlRecord(recovered=recovered).SerializeToString()
+
+
+def _outlook(replica: Replica) -> client_pb2.RecoverResponse:
+    """What a group has that goes on from this replica."""
+    return client_pb2.RecoverResponse(
+        from_node_id=replica.node_id,
+        last_index=replica.last_sound_index(),
+        first_offset_in_doubt=_first_offset_in_doubt(replica),
+    )
+
+
+def _first_offset_in_doubt(replica: Replica) -> int:
+    return replica.high_watermark if replica.partition is not None else 0
+
+
+def _name(topic: str, partition: int) -> str:
+    return f"topic {topic!r} partition {partition}"

@@ -123,6 +123,18 @@ def report_placement(catalogue: CatalogueState, command: internal_pb2.ReportPlac
     return CatalogueChange(moved=tuple(moved))
 
 
+def inherit_replica(catalogue: CatalogueState, command: internal_pb2.InheritReplica) -> Result:
+    """A node leads a group that it has recovered from what its earlier incarnation left behind."""
+    if (stranger := catalogue.refuse_stranger(command.node_id, command.incarnation)) is not None:
+        return stranger
+    found = catalogue.partition_of(command.group_id)
+    if found is None:
+        return moved_on(f"group {command.group_id} belongs to no partition any more")
+    group = catalogue.set_partition(command.group_id, wishes.inherited(found[1], command.node_id, command.incarnation))
+    catalogue.catalogue_version += 1
+    return CatalogueChange(moved=(group,))
+
+
 def doubt_placements(catalogue: CatalogueState) -> None:
     """`__cluster` was recovered: no node gives up a replica, or leaves, before the group has said where it is."""
     for topic in list(catalogue.topics.values()):

@@ -137,9 +137,9 @@ class HostedGroup:
                 return one
         return None
 
-    def may_hold(self, node_id: int, incarnation: bytes) -> bool:
-        """Whether this incarnation of the node has a replica, or keeps one until the group is settled without it."""
-        return any(one.node_id == node_id and one.incarnation == incarnation for one in (*self.placed, *self.leaving))
+    def names_another(self, node_id: int, incarnation: bytes) -> bool:
+        """Whether the node has a replica, or is to give one up, under another incarnation than this."""
+        return any(one.node_id == node_id and one.incarnation != incarnation for one in (*self.placed, *self.leaving))
 
     @property
     def votes_from_birth(self) -> bool:

@@ -79,6 +79,17 @@ def without(partition: Partition, node_id: int, incarnation: bytes) -> Partition
     )
 
 
+def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partition:
+    """Return the partition with this incarnation in the place of an earlier one, from whose replica it has recovered
+    the group: whatever that one had promised counts no more.
+    """
+
+    def heirs(replicas: Sequence[PlacedReplica]) -> tuple[PlacedReplica, ...]:
+        return tuple(replace(one, incarnation=incarnation) if one.node_id == node_id else one for one in replicas)
+
+    return replace(partition, placed=heirs(partition.placed), leaving=heirs(partition.leaving))
+
+
 def doubted(partition: Partition, catalogue_version: int) -> Partition:
     """Return the partition after a recovery of `__cluster`, which has leapt to `catalogue_version`.
 

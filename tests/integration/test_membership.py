@@ -351,3 +351,33 @@ def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
     eventually("node 3 knows node 4", lambda: len((behind.status() or pb.StatusResponse()).nodes) == 4)
     program.run("cluster", "reassign", TOPIC, "0", "--to", "3")
     assert program.lines("consume", TOPIC, "-o", "start", "-n", "1") == ["only here"]
+
+
+def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its_identity(
+    cluster: LocalCluster,
+) -> None:
+    cluster.create_topic(TOPIC, replicas=1)
+    until_settled(cluster)
+    values = [b"%d " % number + b"x" * 10_000 for number in range(1000)]  # more than one slice
+    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+        producer.send_many(TOPIC, values=values)
+    node = cluster.leader(TOPIC)
+    node.kill()
+    (node.data / "identity").unlink()
+    node.start()
+    until_member(node)
+
+    program, recover = Program(cluster.bootstrap), ("cluster", "recover", TOPIC, 0)
+    assert "--quarantine looks at what a node has set aside" in program.run(*recover, code=2).stderr
+    assert "name the node: --from NODE_ID" in program.run(*recover, "--quarantine", code=2).stderr
+    assert "node 9 is not a member" in program.run(*recover, "--from", 9, "--quarantine", code=2).stderr
+    told = program.lines(*recover, "--from", node.node_id, "--quarantine")
+    assert told[0].startswith(f"{TOPIC}[0] would go on from quarantine/0001-wiped of node {node.node_id}")
+    assert program.json(*recover, "--from", node.node_id, "--quarantine", "--accept-loss")["recovered"]
+    until_settled(cluster)
+    kept = sorted(path.name for path in (node.data / "quarantine" / "0001-wiped").iterdir())
+    assert kept == ["db", "reason.txt", "votes", "watermark"]
+
+    node.kill()
+    node.start()
+    assert [record.value for record in cluster.leader(TOPIC).read(TOPIC, 0, len(values))] == values

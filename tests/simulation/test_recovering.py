@@ -41,11 +41,15 @@ from tests.simulation.test_mending import flip, lose_folds, short_log_of_one
 from tests.simulation.test_moving import ask_to_reassign, decider, group_of, hosts, reassign, settled, world_of
 
 
-def recover(node: SimNode, topic: str, *, accept_loss: bool, partition: int = 0) -> list[pb.RecoverResponse]:
+def recover(
+    node: SimNode, topic: str, *, accept_loss: bool, partition: int = 0, from_quarantine: bool = False
+) -> list[pb.RecoverResponse]:
     """Ask a node; its answer will be appended to the list returned."""
     assert node.broker is not None
     answers: list[pb.RecoverResponse] = []
-    request = pb.RecoverRequest(topic=topic, partition=partition, accept_loss=accept_loss)
+    request = pb.RecoverRequest(
+        topic=topic, partition=partition, accept_loss=accept_loss, from_quarantine=from_quarantine
+    )
     node.broker.recovery.recover(request, answers.append)
     node.pump()
     return answers

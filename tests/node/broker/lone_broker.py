@@ -70,6 +70,7 @@ class LoneBroker:
             coordination=coordination or NoCoordination(),
             syncer=self,
             cold_reader=self.cold_reads,
+            quarantined=dict,
             send=lambda peer, lane, packet: None,
             reclaim=lambda family, start, end: self.reclaimed.append((family, start, end)),
             on_synced=lambda sequence, promised: None,

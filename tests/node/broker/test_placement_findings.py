@@ -102,3 +102,4 @@ def test_the_loss_of_an_only_replica_is_a_problem() -> None:
     assert problem.subject == f"node {holder}"
     assert "only replica of orders partition 0" in problem.message
     assert ANEW.hex() in problem.message
+    assert f"quorumlog cluster recover TOPIC PARTITION --from {holder} --quarantine" in problem.fix

@@ -184,8 +184,8 @@ class TestWishes:
         assert partition(cluster).settled
         assert partition(cluster).leaving == ()
         [group] = change.moved
-        assert not group.may_hold(3, incarnation(3))
-        assert all(group.may_hold(node_id, incarnation(node_id)) for node_id in (1, 2, 4))
+        assert not may_hold(group, 3, incarnation(3))
+        assert all(may_hold(group, node_id, incarnation(node_id)) for node_id in (1, 2, 4))
 
     def test_who_comes_back_before_it_has_left_keeps_the_entry_that_placed_it(self) -> None:
         cluster = Cluster(nodes=4)
@@ -391,8 +391,12 @@ def held(cluster: Cluster, node_id: int) -> list[HostedGroup]:
         group
         for one in cluster.catalogue.topics["orders"].partitions
         if (group := cluster.catalogue.group(one.group_id)) is not None
-        and group.may_hold(node_id, cluster.catalogue.nodes[node_id].incarnation)
+        and may_hold(group, node_id, cluster.catalogue.nodes[node_id].incarnation)
     ]
+
+
+def may_hold(group: HostedGroup, node_id: int, incarnation: bytes) -> bool:
+    return any((one.node_id, one.incarnation) == (node_id, incarnation) for one in (*group.placed, *group.leaving))
 
 
 def wish(partition: Partition, replicas: list[int]) -> internal_pb2.ChangePlacement:

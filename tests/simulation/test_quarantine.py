@@ -1,0 +1,273 @@
+"""A node has lost who it is, and with that the last copy of a partition: an operator takes it out of `quarantine/`."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorumlog.chaos.sim.admission import Admission
+from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.topics import create_topic
+from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker import quarantine
+from quorumlog.node.metadata import reassigning
+from quorumlog.node.metadata.topics import GROUPS_TOPIC
+from quorumlog.node.storage.identity import IDENTITY_NAME
+from quorumlog.node.storage.interface import Family, RecoveryMode
+from quorumlog.node.storage.judging import OWNER_KEY
+from quorumlog.node.storage.keys import MetaRow, group_of_key, log_key, meta_key
+from quorumlog.node.storage.memory import MemoryStorage
+from quorumlog.proto import client_pb2 as pb
+from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, restart, values_on
+from tests.simulation.test_moving import decider, drain, group_of, hosts, reassign, settled, written
+from tests.simulation.test_recovering import recover
+
+FOLDER = "quarantine/0001-wiped"
+
+
+@pytest.fixture(autouse=True)
+def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quarantine, "SLICE_SIZE_BYTES", 1)
+
+
+def scene(
+    replicas: int = 1, nodes: int = 3, configs: dict[str, str] | None = None
+) -> tuple[World, SimNode, list[bytes]]:
+    """A topic `t` with acknowledged records, and a node that has them."""
+    world = World(1, nodes=nodes, pace=FAST, groups_partitions=1)
+    Admission(world)
+    world.found()
+    create_topic(world, "t", 1, configs, replicas=replicas)
+    values = written(world, 0, 40)
+    settled(world)
+    return world, leader(world), values
+
+
+def lose_identity(world: World, node: SimNode) -> None:
+    """The node sets all that it has aside, and is admitted as another incarnation."""
+    node.stop()
+    node.files.remove(IDENTITY_NAME)
+    node.start()
+    world.run_until(lambda: node.running, 20.0, "it is not taken in")
+    world.run(3.0)
+
+
+def retrieve(world: World, node: SimNode, topic: str = "t", *, accept_loss: bool = True) -> pb.RecoverResponse:
+    response: pb.RecoverResponse = answer(world, recover(node, topic, accept_loss=accept_loss, from_quarantine=True))
+    return response
+
+
+def set_aside(node: SimNode) -> MemoryStorage:
+    return node.database.moved[FOLDER]
+
+
+def rows_of(node: SimNode, group_id: int) -> list[bytes]:
+    """Of the log and what belongs to it."""
+    keys = [key for family in Family for key in node.storage.keys(family) if group_of_key(key) == group_id]
+    return [key for key in keys if key != meta_key(group_id, MetaRow.HARD_STATE)]
+
+
+def nothing_moves(world: World) -> bool:
+    broker = decider(world).broker
+    assert broker is not None
+    return not any(reassigning.moving(broker.catalogue))
+
+
+def test_it_is_told_first_what_there_is_and_where() -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    told = retrieve(world, node, accept_loss=False)
+    assert (told.from_node_id, told.from_folder) == (node.node_id, FOLDER)
+    assert told.last_index > len(values)
+    world.run(3.0)
+    assert not leaders(world), "nothing was done"
+    assert not rows_of(node, group_of(world).group_id)
+
+
+def test_the_only_replica_goes_on_with_all_its_records_and_is_where_it_shall_be() -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    assert not retrieve(world, node).HasField("error")
+    values += written(world, len(values))
+    world.run_until(lambda: nothing_moves(world), 10.0, "the replica is taken for lost")
+    assert group_of(world).placed_on(node.node_id, node.incarnation)
+    restart(world, node)
+    assert values_on(world, leader(world)) == values
+
+
+def test_what_was_acknowledged_since_outlives_a_start_before_the_metadata_group_has_heard_of_it() -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    for other in others(world, node):
+        other.crash()
+    assert not retrieve(world, node).HasField("error")
+    values += written(world, len(values))
+    restart(world, node)
+    assert values_on(world, leader(world)) == values
+
+
+@pytest.mark.parametrize("trimmed", [False, True])
+def test_a_group_whose_other_replicas_are_gone_gets_all_its_replicas_again(trimmed: bool) -> None:
+    configs = {"retention.bytes": "1000", "max.message.bytes": "900"} if trimmed else None
+    world, node, values = scene(replicas=2, nodes=5, configs=configs)
+    assert node.broker is not None
+    node.enter(node.broker.fold_all)
+    values += written(world, len(values), 40)
+    world.run(2.0)
+    assert (replica_of(node).log.first_index() > 1) == trimmed
+    (gone,) = set(hosts(world)) - {node.node_id}
+    world.nodes[gone].crash()
+    lose_identity(world, node)
+    assert not retrieve(world, node).HasField("error")
+    drain(world, gone)
+    world.run_until(lambda: nothing_moves(world), 60.0, "it does not heal")
+    world.run(1.0)
+    assert len(hosts(world)) == 2
+    for node_id in hosts(world):
+        start = replica_of(world.nodes[node_id]).log_start_offset
+        assert start < len(values) - 5 if trimmed else start == 0
+        assert values_on(world, world.nodes[node_id], start=start) == values[start:]
+
+
+def test_a_copy_from_before_the_group_has_moved_on_is_taken_once_the_group_is_wanted_there() -> None:
+    world, node, values = scene(replicas=3, nodes=5)
+    elsewhere = [one for one in world.nodes if one not in hosts(world)]
+    lose_identity(world, node)
+    settled(world)
+    reassign(world, elsewhere[:1])
+    settled(world)
+    world.nodes[elsewhere[0]].crash()
+    world.run(3.0)
+    refused = retrieve(world, node).error
+    assert "has settled on other nodes since" in refused.message
+    assert refused.hint == f"first: quorumlog cluster reassign t 0 --to {node.node_id}"
+    reassign(world, [node.node_id])
+    world.run(1.0)
+    assert not retrieve(world, node).HasField("error")
+    settled(world)
+    assert values_on(world, node) == values
+
+
+def test_a_database_that_there_was_no_room_to_salvage_takes_the_place_of_the_empty_replica() -> None:
+    world, node, values = scene()
+    node.stop()
+    node.database.refusing, node.database.room_for_copy = frozenset(RecoveryMode), False
+    node.start()
+    world.run(3.0)
+    assert replica_of(node).log.last_index() == 0
+    assert retrieve(world, node).from_folder.endswith("-database")
+    assert values_on(world, node) == values
+
+
+def test_the_later_of_two_copies_is_taken() -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    retrieve(world, node)
+    values += written(world, len(values))
+    world.run(1.0)
+    lose_identity(world, node)
+    assert retrieve(world, node).from_folder == "quarantine/0002-wiped"
+    assert values_on(world, node) == values
+
+
+def test_records_behind_a_damaged_entry_are_kept_where_a_fold_stands_behind_it() -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    set_aside(node).damage(Family.LOG, log_key(group_of(world).group_id, 10), b"something else")
+    assert retrieve(world, node).first_offset_in_doubt == len(values)
+    assert values_on(world, node, start=10) == values[10:]
+
+
+@pytest.mark.parametrize("after_seconds", [0.01, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.25, 0.3, 0.4])
+def test_a_power_cut_on_the_way_leaves_all_or_nothing(after_seconds: float) -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    recover(node, "t", accept_loss=True, from_quarantine=True)
+    world.run(after_seconds)
+    restart(world, node)
+    world.run(3.0)
+    if not leaders(world):
+        assert not hosts(world)
+        assert not rows_of(node, group_of(world).group_id)
+        assert not retrieve(world, node).HasField("error")
+    assert values_on(world, node) == values
+
+
+def test_it_waits_while_the_database_pushes_back() -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    answers = recover(node, "t", accept_loss=True, from_quarantine=True)
+    for _ in range(20):
+        world.run(0.03)
+        node.storage.refusing = not node.storage.refusing
+    assert not answer(world, answers).HasField("error")
+    assert values_on(world, node) == values
+
+
+def test_nothing_is_left_of_a_topic_that_is_deleted_meanwhile() -> None:
+    world, node, _ = scene()
+    lose_identity(world, node)
+    group_id = group_of(world).group_id
+    answers = recover(node, "t", accept_loss=True, from_quarantine=True)
+    world.run_until(lambda: len(rows_of(node, group_id)) > 1, 1.0, "nothing arrives")
+    broker = decider(world).broker
+    assert broker is not None
+    decider(world).enter(lambda: broker.admin.delete_topic(pb.DeleteTopicRequest(name="t"), lambda _: None))
+    assert answer(world, answers).error.code == pb.UNKNOWN_TOPIC
+    assert not rows_of(node, group_id)
+
+
+def test_a_second_operator_is_told_what_is_under_way() -> None:
+    world, node, _ = scene()
+    lose_identity(world, node)
+    recover(node, "t", accept_loss=True, from_quarantine=True)
+    assert "is taking topic 't' partition 0 out of its quarantine" in retrieve(world, node).error.message
+
+
+def test_a_replica_that_has_forgotten_nothing_is_not_replaced() -> None:
+    world, node, _ = scene(replicas=3)
+    lose_identity(world, node)
+    world.run_until(lambda: nothing_moves(world), 20.0, "it does not heal")
+    assert "there is nothing to recover" in retrieve(world, node).error.message
+    for other in others(world, node):
+        other.crash()
+    world.run(3.0)
+    refused = retrieve(world, node).error
+    assert "has a replica of topic 't' partition 0 that has forgotten nothing" in refused.message
+    assert "leave --quarantine out" in refused.hint
+
+
+def test_what_cannot_be_read_is_named_and_the_node_goes_on() -> None:
+    world, node, _ = scene()
+    lose_identity(world, node)
+    set_aside(node).damage(Family.META, meta_key(group_of(world).group_id, MetaRow.LAST), b"something else")
+    assert f"{FOLDER} cannot be read" in retrieve(world, node).error.message
+    assert not world.counts["exits"]
+
+
+def test_the_topic_of_another_cluster_is_not_taken_for_one_with_its_group_id() -> None:
+    world, node, _ = scene()
+    lose_identity(world, node)
+    strange = World(2, pace=FAST, groups_partitions=1)
+    strange.found()
+    create_topic(strange, "t", 1)
+    assert group_of(strange).group_id == group_of(world).group_id
+    node.database.moved[FOLDER] = strange.nodes[1].storage
+    assert "no database there has a replica of it" in retrieve(world, node).error.message
+
+
+@pytest.mark.parametrize("own", [True, False])
+def test_offsets_of_groups_are_taken_from_a_database_that_is_known_to_have_had_them(own: bool) -> None:
+    world, _, _ = scene(nodes=5)
+    node = leader(world, 0, GROUPS_TOPIC)
+    world.nodes[min({*replica_of(node, 0, GROUPS_TOPIC).voters} - {node.node_id})].crash()
+    lose_identity(world, node)
+    if not own:
+        set_aside(node).damage(Family.META, OWNER_KEY, b"a stranger")
+    assert retrieve(world, node, GROUPS_TOPIC).HasField("error") != own
+    assert leaders(world, 0, GROUPS_TOPIC) == ([node] if own else [])
+
+
+def test_the_metadata_group_is_not_taken_from_there() -> None:
+    world, node, _ = scene()
+    lose_identity(world, node)
+    assert "__cluster is not recovered from quarantine" in retrieve(world, node, "__cluster").error.message
