@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection
 
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.invariants import Invariants
 from quorumlog.chaos.sim.load import GROUPS, Load
 from quorumlog.chaos.sim.logs import Stored, check_fold, committed_offsets, common_log
 from quorumlog.chaos.sim.members import Delivery
+from quorumlog.chaos.sim.producers import Sent, SimProducer
 from quorumlog.chaos.sim.swarm import PARTITIONS
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, Partition, Topic
@@ -28,6 +30,8 @@ class Ending:
         self.load = load
         self.invariants = invariants
         self._group_id = 0
+        failed = (one for producer in load.producers for one in producer.sent if not one.acked)
+        self._given_up = {one.value.rpartition(b" ")[0] for one in failed}
         brokers = world.brokers()
         self.catalogue = max(brokers.values(), key=lambda broker: broker.cluster.applied).catalogue
 
@@ -36,12 +40,11 @@ class Ending:
         self.invariants.check()
         self._check_replicas()
         self._check_rows()
-        sequences: dict[bytes, int] = {}
         for name in PARTITIONS:
             topic = self.catalogue.topic(name)
             self._require(topic is not None, f"topic {name} is gone")
             assert topic is not None
-            self._check_topic(topic, sequences)
+            self._check_topic(topic)
         for group in GROUPS:
             self._check_commits(group)
         for member in self.load.everybody:
@@ -96,17 +99,24 @@ class Ending:
 
     # ------------------------------------------------------------------------------------------------ records
 
-    def _check_topic(self, topic: Topic, sequences: dict[bytes, int]) -> None:
+    def _check_topic(self, topic: Topic) -> None:
         logs: dict[int, dict[int, Stored]] = {}
         starts: dict[int, int] = {}
         for partition in topic.partitions:
             self._group_id = partition.group_id
             logs[partition.partition], starts[partition.partition] = self._read(topic, partition)
+        values = {one.value for log in logs.values() for one in log.values()}
         for producer in self.load.producers:
             for one in producer.sent:
-                if one.topic == topic.name:
-                    self._require(one.acked, f"{one.value!r} failed: {one.batch.error}")
+                if one.topic == topic.name and one.acked:
                     self._check_ack(one.value, one.offset, logs[one.partition], starts[one.partition])
+                elif one.topic == topic.name:
+                    self._check_failure(producer, one, values)
+        subscriber = self.load.subscriber
+        for read in sorted(subscriber.read) if subscriber.topic == topic.name else ():
+            stored = logs[subscriber.partition].get(read.offset)
+            trimmed = read.offset < starts[subscriber.partition]
+            self._require(trimmed or stored == read, f"{read} was pushed to a subscriber, and {stored} stands there")
         for group, topics in GROUPS.items():
             if topic.name in topics:
                 deliveries = [one for one in self.load.deliveries[group] if one.topic_id == topic.topic_id]
@@ -120,16 +130,23 @@ class Ending:
         last: dict[bytes, int] = {}
         epoch = 0
         for one in log.values():
-            producer, _, _, count, _ = one.value.split(b" ", 4)
+            name, count, _ = one.value.rsplit(b" ", 2)
             number = int(count)
-            behind = last.get(producer)
-            self._require(
-                behind is None or number == behind + 1, f"{what}: {one.value[:40]!r} stands behind number {behind}"
+            behind = last.get(name)
+            follows = behind is None or (
+                behind < number and all(b"%b %d" % (name, left) in self._given_up for left in range(behind + 1, number))
             )
-            last[producer] = number
+            self._require(follows, f"{what}: {one.value[:40]!r} stands behind number {behind}")
+            last[name] = number
             self._require(one.epoch >= epoch, f"{what}: leader epochs fall")
             epoch = one.epoch
         return log, start
+
+    def _check_failure(self, producer: SimProducer, sent: Sent, values: Collection[bytes]) -> None:
+        """Only who has a timeout gives a record up, and is told the truth about it."""
+        self._require(producer.may_give_up, f"{sent.value!r} failed: {sent.batch.error}")
+        self._require(not sent.refused or sent.value not in values, f"{sent.value!r} was refused, and is in the log")
+        self.world.count("records_given_up")
 
     def _check_ack(self, value: bytes, offset: int | None, log: dict[int, Stored], start: int) -> None:
         if offset is not None and offset >= start:

@@ -1,14 +1,16 @@
-"""What clients do in a run: they send, read in groups, commit and ask what is committed, all the time."""
+"""What clients do in a run: they send, read in groups and alone, commit and ask what is committed, all the time."""
 
 from __future__ import annotations
 
 import random
 from collections import defaultdict
+from dataclasses import replace
 from typing import Final
 
 from quorumlog.chaos.sim.members import Delivery, SimMember
 from quorumlog.chaos.sim.offset_readers import OffsetReader
-from quorumlog.chaos.sim.producers import SimProducer
+from quorumlog.chaos.sim.producers import SETTINGS, SimProducer
+from quorumlog.chaos.sim.subscribers import Subscriber
 from quorumlog.chaos.sim.swarm import BRIEF, PARTITIONS, Swarm
 from quorumlog.chaos.sim.world import World
 
@@ -30,7 +32,8 @@ class Load:
         self.swarm = swarm
         self.rng = random.Random(swarm.rng.getrandbits(64))
         self.deliveries: dict[str, list[Delivery]] = {group: [] for group in GROUPS}
-        self.producers = [SimProducer(world) for _ in range(swarm.producers)]
+        impatient = SimProducer(world, replace(SETTINGS, delivery_timeout=swarm.delivery_timeout))
+        self.producers = [impatient, *(SimProducer(world) for _ in range(swarm.producers - 1))]
         self.everybody: list[SimMember] = []
         self.members: dict[str, list[SimMember]] = {}
         for group, count in MEMBERS.items():
@@ -41,6 +44,7 @@ class Load:
         self._counts: dict[tuple[int, str, int], int] = defaultdict(int)
         self._sending = False
         self._places = [(topic, partition) for topic, count in PARTITIONS.items() for partition in range(count)]
+        self.subscriber = Subscriber(world, *self.rng.choice(self._places), self.producers)
 
     def begin(self) -> None:
         """Begin to send."""

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import random
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
 from quorumlog.backoff import full_jitter
 from quorumlog.chaos.sim.channel import Channel
 from quorumlog.chaos.sim.world import World
 from quorumlog.encoding import encode
-from quorumlog.errors import ConnectionFailed, QuorumlogError, from_wire
+from quorumlog.errors import ConnectionFailed, Outcome, QuorumlogError, from_wire
 from quorumlog.metadata import MetadataCache
 from quorumlog.partition_sender import Attempt, PartitionSender
 from quorumlog.pending import PendingBatch
 from quorumlog.producer_core import ProducerCore, ProducerSettings
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import kind_of
+
+SETTINGS: Final = ProducerSettings(batch_size=400)
 
 
 @dataclass(slots=True)
@@ -34,6 +39,11 @@ class Sent:
     def acked(self) -> bool:
         """Whether the cluster has promised to keep it."""
         return self.batch.done and self.batch.error is None
+
+    @property
+    def refused(self) -> bool:
+        """Whether its producer was told for certain that it is not in the log, and never will be."""
+        return self.batch.error is not None and self.batch.error.outcome is Outcome.NOT_APPENDED
 
     @property
     def offset(self) -> int | None:
@@ -91,8 +101,10 @@ class SimProducer:
         self.metadata = Metadata(self.channel, self.rng)
         self.core: ProducerCore | None = None
         self.sent: list[Sent] = []
+        self.acked_ends: Counter[tuple[str, int]] = Counter()
+        """By topic and partition: the offset behind the last record that was acknowledged."""
         self.producer_id = 0
-        self._settings = settings or ProducerSettings(batch_size=400)
+        self._settings = settings or SETTINGS
         self._outcomes = 0
         self._waiting: list[tuple[str, int, bytes]] = []
         self._wake_at: float | None = None
@@ -129,6 +141,11 @@ class SimProducer:
         while self._outcomes < len(self.sent) and self.sent[self._outcomes].batch.done:
             self._outcomes += 1
         return len(self._waiting) + len(self.sent) - self._outcomes
+
+    @property
+    def may_give_up(self) -> bool:
+        """Whether records of a topic that is there may fail."""
+        return self._settings.delivery_timeout < math.inf
 
     @property
     def settled(self) -> bool:
@@ -215,6 +232,8 @@ class SimProducer:
         sender = attempt.sender
         if not result.HasField("error"):
             self.world.note(f"ack {self.producer_id} {sender.partition} {result.base_offset}")
+            place = sender.topic, sender.partition
+            self.acked_ends[place] = max(self.acked_ends[place], result.base_offset + attempt.batch.count)
             core.appended(attempt, result.base_offset, append_time_ms=result.append_time_ms, duplicate=result.duplicate)
             return
         error, cache = result.error, self.metadata.cache

@@ -4,6 +4,7 @@ time, and which kinds of faults it knows. Most seeds have only some of each (swa
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass, field
 from typing import Final
@@ -42,6 +43,8 @@ class Swarm:
     retention_bytes: int = field(init=False)
     handler_seconds: float = field(init=False)
     producers: int = field(init=False)
+    delivery_timeout: float = field(init=False)
+    """Of the first producer, in seconds: it gives records up, and goes on under its next epoch."""
     lying_plane: bool = field(init=False)
     fold_seconds: float = field(init=False)
     """Between two folds of all groups of a node, on average; 0 where only what was written decides."""
@@ -82,3 +85,4 @@ class Swarm:
         self.lying_plane = rng.random() < 0.2
         self.kinds_share = rng.choice([0.3, 0.6, 1.0])
         self.fold_seconds = rng.choice([0.0, 1.0, 4.0])
+        self.delivery_timeout = rng.choice([math.inf, 0.5, 3.0])

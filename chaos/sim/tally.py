@@ -29,6 +29,7 @@ MUST_HAPPEN: Final = (
     "damage_scrubbed",
     "nodes_removed",
     "older_copies_refused",
+    "records_given_up",
 )
 
 
