@@ -181,7 +181,7 @@ class ClusterFace:
         partition: int,
         *,
         from_node: int | None = None,
-        from_quarantine: bool = False,
+        from_quarantine: bool | str = False,
         accept_loss: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Recovery:

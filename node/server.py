@@ -27,12 +27,12 @@ from quorumlog.node.greeting import Acquaintances, Greeting
 from quorumlog.node.report import member_status, waiting_status
 from quorumlog.node.rpc.links import PeerLink, PeerLinks
 from quorumlog.node.rpc.servers import Servers
-from quorumlog.node.storage.database import DATABASE_NAME, DatabaseFolder, StorageOpener
+from quorumlog.node.storage.database import DatabaseFolder, StorageOpener
 from quorumlog.node.storage.files import DataFolder
-from quorumlog.node.storage.judging import QUARANTINE_NAME
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.opening import open_node
 from quorumlog.node.storage.rocks import RocksStorage
+from quorumlog.node.twins import Twins
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import NodeId
@@ -61,6 +61,7 @@ class NodeServer:
         # No other process of this node has had it; peers tell processes apart by it, and only by equality.
         self._session_id = secrets.randbits(63) + 1
         self._disk = DiskWatch(config.node_id, config.data, config.disk_free_bytes_min)
+        self._twins = Twins(config.data, open_storage)
         self._servers = Servers(self)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
@@ -103,6 +104,7 @@ class NodeServer:
             secrets.token_bytes,
             config.cluster_id_bytes,
         )
+        await asyncio.to_thread(self._twins.drop_twins)
         for finding in opened.findings:
             log.warning("%s; %s", finding.message, finding.fix)
         await self._servers.listen(config)
@@ -152,7 +154,7 @@ class NodeServer:
             coordination=self._make_plane([node.node_id for node in founding.nodes]),
             syncer=driver.syncer,
             cold_reader=driver.cold_reader,
-            quarantined=self._quarantined,
+            quarantine=self._twins,
             send=self._links.send,
             reclaim=driver.reclaim,
             on_synced=driver.on_synced,
@@ -178,12 +180,6 @@ class NodeServer:
         driver.carry(broker)
         self._tasks.append(asyncio.create_task(self._watch_disk(broker, driver)))
         log.info("node %d serves cluster %s", self.node_id, founding.cluster_id.hex())
-
-    def _quarantined(self) -> dict[str, DatabaseFolder]:
-        """See Quarantined."""
-        data = self.config.data
-        folders = sorted(path.parent for path in data.glob(f"{QUARANTINE_NAME}/*/{DATABASE_NAME}"))
-        return {str(one.relative_to(data)): DatabaseFolder(DataFolder(one), self._open_storage) for one in folders}
 
     async def _watch_disk(self, broker: Broker, driver: Driver) -> None:
         try:

@@ -2337,12 +2337,15 @@ class RecoverRequest(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     ACCEPT_LOSS_FIELD_NUMBER: _builtins.int
     FROM_QUARANTINE_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """an internal one as well"""
     partition: _builtins.int
     accept_loss: _builtins.bool
     from_quarantine: _builtins.bool
     """from a database that this node has set aside; takes as long as copying it"""
+    folder: _builtins.str
+    """with from_quarantine: as in `from_folder`; empty where only one has the partition"""
     def __init__(
         self,
         *,
@@ -2350,10 +2353,11 @@ class RecoverRequest(_message.Message):
         partition: _builtins.int = ...,
         accept_loss: _builtins.bool = ...,
         from_quarantine: _builtins.bool = ...,
+        folder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_loss", b"accept_loss", "from_quarantine", b"from_quarantine", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_loss", b"accept_loss", "folder", b"folder", "from_quarantine", b"from_quarantine", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar, cast
 
 from quorumlog.chaos.sim.clocks import NodeClock
 from quorumlog.chaos.sim.shadow import Shadow, Step
-from quorumlog.chaos.sim.storage import Past, SimStorage
+from quorumlog.chaos.sim.storage import Past, SimQuarantine, SimStorage
 from quorumlog.chaos.sim.watching import WatchedBroker
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.outbox import Lane, Packet
@@ -298,7 +298,7 @@ class SimNode:
             coordination=world.coordination(self.node_id),
             syncer=self,
             cold_reader=_ColdReads(self),
-            quarantined=self._quarantined,
+            quarantine=SimQuarantine(self.database, world.rng.randbytes),
             send=self._send,
             reclaim=lambda family, start, end: None,
             on_synced=self._on_synced,
@@ -306,13 +306,6 @@ class SimNode:
             on_coordination=lambda sender, session, payload: None,
             group_settings=world.group_settings,
         )
-
-    def _quarantined(self) -> dict[str, MemoryDatabase]:
-        databases = {}
-        for folder, storage in self.database.moved.items():
-            databases[folder] = MemoryDatabase(MemoryFileSystem(), self.world.rng.randbytes)
-            databases[folder].storage = storage
-        return databases
 
     def hello(self, peer: SimNode) -> peer_pb2.Hello:
         """The first frame of a stream to a peer."""

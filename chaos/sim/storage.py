@@ -7,8 +7,10 @@ from typing import NamedTuple
 
 from quorumlog.chaos.sim.shadow import Did, Shadow, Step, steps_of
 from quorumlog.node.errors import StorageBusy
+from quorumlog.node.storage.database import MemoryDatabase
 from quorumlog.node.storage.interface import Family, WriteBatch
 from quorumlog.node.storage.memory import MemoryStorage, SyncToken
+from quorumlog.node.storage.memory_files import MemoryFileSystem
 
 OnWrite = Callable[[list[Step]], None]
 
@@ -78,3 +80,28 @@ class SimStorage(MemoryStorage):
         super().crash(keep)
         self.refusing = False
         self.shadow.crashed(keep)
+
+
+class SimQuarantine:
+    """What a database in memory has moved aside; see Quarantine. Reading changes nothing of that."""
+
+    def __init__(self, database: MemoryDatabase, draw: Callable[[int], bytes]) -> None:
+        self._moved = database.moved
+        self._draw = draw
+
+    def folders(self) -> list[str]:
+        """See Quarantine."""
+        return sorted(self._moved)
+
+    def twin(self, folder: str) -> MemoryDatabase:
+        """See Quarantine."""
+        twin = MemoryDatabase(MemoryFileSystem(), self._draw)
+        twin.storage = self._moved[folder]
+        return twin
+
+    def free_bytes(self) -> int:
+        """See Quarantine."""
+        return 1 << 40
+
+    def drop_twins(self) -> None:
+        """See Quarantine."""

@@ -205,7 +205,7 @@ class ClusterAdmin:
         partition: int,
         *,
         from_node: int | None = None,
-        from_quarantine: bool = False,
+        from_quarantine: bool | str = False,
         accept_loss: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Recovery:
@@ -217,8 +217,9 @@ class ClusterAdmin:
             partition: the number.
             from_node: whose replica it goes on from; None: one that remembers everything, and most, of those that
                 answer.
-            from_quarantine: from a database that `from_node` has set aside, as when it lost its identity. That takes
-                as long as copying the partition does, and goes on after `timeout`.
+            from_quarantine: from a database that `from_node` has set aside, as when it lost its identity: True for the
+                only one that has the partition, or a folder such as "quarantine/0001-wiped". That takes as long as
+                copying the partition does, and goes on after `timeout`.
             accept_loss: do it.
             timeout: for all of it.
 
@@ -255,7 +256,11 @@ class ClusterAdmin:
                 "node has set aside",
             )
         request = pb.RecoverRequest(
-            topic=topic, partition=partition, accept_loss=accept_loss, from_quarantine=from_quarantine
+            topic=topic,
+            partition=partition,
+            accept_loss=accept_loss,
+            from_quarantine=bool(from_quarantine),
+            folder=from_quarantine if isinstance(from_quarantine, str) else "",
         )
 
         async def call(connection: Connection, seconds: float) -> pb.RecoverResponse:

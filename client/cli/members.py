@@ -75,7 +75,12 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     recover.add_argument("partition", type=whole_32)
     recover.add_argument("--from", dest="from_node", type=positive_32, metavar="NODE_ID", help="whose replica")
     recover.add_argument(
-        "--quarantine", action="store_true", help="with --from: the replica that the node has set aside in quarantine/"
+        "--quarantine",
+        nargs="?",
+        const=True,
+        default=False,
+        metavar="FOLDER",
+        help="with --from: the replica that the node has set aside, in this folder where several have one",
     )
     recover.add_argument("--accept-loss", action="store_true", help="do it")
     recover.set_defaults(run=run_recover)

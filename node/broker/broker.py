@@ -29,7 +29,7 @@ from quorumlog.node.broker.offsets import OffsetsPath
 from quorumlog.node.broker.outbox import Lane, Outbox, Packet
 from quorumlog.node.broker.placing import Placing
 from quorumlog.node.broker.produce import ProduceGate, ProducePath
-from quorumlog.node.broker.quarantine import Quarantined
+from quorumlog.node.broker.quarantine import Quarantine
 from quorumlog.node.broker.reading import ColdReader, PartitionReader
 from quorumlog.node.broker.recovery import Recovery
 from quorumlog.node.broker.retention import Retention
@@ -96,7 +96,7 @@ class Broker(ReplicaHooks):
         coordination: CoordinationView,
         syncer: Syncer,
         cold_reader: ColdReader,
-        quarantined: Quarantined,
+        quarantine: Quarantine,
         send: Callable[[int, Lane, Packet], None],
         reclaim: Reclaim,
         on_synced: Callable[[int, int], None],
@@ -256,7 +256,8 @@ class Broker(ReplicaHooks):
             directory=self.directory,
             multi=self.multi,
             hosting=self.hosting,
-            retrieval=Retrieval(quarantined=quarantined, cold=cold_reader, multi=self.multi, hosting=self.hosting),
+            retrieval=Retrieval(quarantine=quarantine, cold=cold_reader, multi=self.multi, hosting=self.hosting),
+            gate=self.gate,
             clock=clock,
         )
         self.movements = Movements(

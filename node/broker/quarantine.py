@@ -1,14 +1,16 @@
 """A replica out of `quarantine/`, for a group of which nothing better is left. All of this blocks: it is for a thread.
 
 A database that was set aside may be damaged in any way, so the replica is salvaged from it like any other
-(storage/salvage.py), into a scratch database beside it. What stands there is sound, and can be taken over row by row.
+(storage/salvage.py), into a scratch database. What stands there is sound, and can be taken over row by row.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Sequence
 from contextlib import ExitStack, suppress
-from typing import Final, NamedTuple
+from typing import Final, Protocol
+
+from google.protobuf.message import DecodeError
 
 from quorumlog.node.errors import StorageCorrupt, StorageError
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, HostedGroup
@@ -20,73 +22,71 @@ from quorumlog.node.storage.keys import MetaRow, group_range, meta_key
 from quorumlog.node.storage.salvage import copy_database
 from quorumlog.proto import internal_pb2
 
-Quarantined = Callable[[], Mapping[str, Database]]
-"""The databases that were set aside, by the names of their folders in the data folder."""
-
 Row = tuple[Family, bytes, bytes]
 
 SLICE_SIZE_BYTES: Final = 4 << 20
 ROWS_PER_SCAN: Final = 16
+ROOM_TO_SPARE_BYTES: Final = 64 << 20
+
+UNREADABLE: Final = (StorageError, OSError, DecodeError)
+"""What may come of a folder in which anything may be wrong."""
+
+
+class Quarantine(Protocol):
+    """The databases that a node has set aside. Any call may raise one of UNREADABLE."""
+
+    def folders(self) -> Sequence[str]:
+        """Those that have a database, by their names in the data folder."""
+
+    def twin(self, folder: str) -> Database:
+        """A database like the one in `folder`, which stays as it is whatever happens to this."""
+
+    def free_bytes(self) -> int:
+        """Of the disk."""
+
+    def drop_twins(self) -> None:
+        """Delete them all, with the copies beside them; they must be closed. Raises nothing."""
 
 
 class NothingToTake(Exception):
     """No replica can be had; the message says why."""
 
 
-class _Held(NamedTuple):
-    """A replica in a database that was set aside; the greater one is the later, as in an election."""
-
-    last_term: int
-    last_index: int
-    folder: str
-
-
 class Salvaged:
-    """The latest replica of a group that any folder in quarantine holds, in `storage` until `close`.
+    """The replica of a group that a folder in quarantine holds, in `storage` until `close`.
 
     Args:
+        folder: empty for the only one that may hold it. Which of several yields most, only salvaging each can tell.
         owners: incarnations of this node that are known to have had the group. All clusters have the same
-            `__groups`, so nothing else tells a replica of that from a stranger's.
+            `__groups`, so a replica of that from another one may be a stranger's: its folder has to be named.
 
-    Raises NothingToTake, StorageError.
+    Raises NothingToTake, or one of UNREADABLE.
     """
 
-    def __init__(self, quarantined: Quarantined, group: HostedGroup, owners: Collection[bytes]) -> None:
+    def __init__(self, quarantine: Quarantine, group: HostedGroup, folder: str, owners: Collection[bytes]) -> None:
         self._group_id = group.group_id
         self._left = [(family, group_range(group.group_id)[0]) for family in Family]
-        databases = quarantined()
-        with ExitStack() as stack:
-            sources: dict[_Held, Storage] = {}
-            unreadable = ""
-            for folder, database in databases.items():
-                try:
-                    source = stack.enter_context(database.salvaging())
-                    if _holds(source, group, owners):
-                        log = GroupLog(source, group.group_id)
-                        sources[_Held(log.term(log.last_index()) or 0, log.last_index(), folder)] = source
-                except StorageCorrupt as error:
-                    unreadable += f"; {folder} cannot be read: {error}"
-            if not sources:
-                raise NothingToTake(f"no database there has a replica of it{unreadable}")
-            best = max(sources)
-            self.folder, self._database = best.folder, databases[best.folder]
-            self._copy(sources[best])
+        with ExitStack() as made:
+            made.callback(quarantine.drop_twins)
+            with ExitStack() as opened:
+                self.folder, twin, source = _choose(quarantine, group, folder, owners, opened)
+                # Once beside the twin, and once in the node's own database.
+                needed_bytes = 2 * GroupLog(source, group.group_id).size_bytes + ROOM_TO_SPARE_BYTES
+                if quarantine.free_bytes() < needed_bytes:
+                    raise NothingToTake(f"what {self.folder} has of it needs {needed_bytes >> 20} MiB free on the disk")
+                self.storage = twin.make_copy()
+                made.callback(self.storage.close)
+                self._copy(source)
+            self._made = made.pop_all()
 
     def _copy(self, source: Storage) -> None:
         def this_one_alone(group_id: int) -> None:
             if group_id != self._group_id:
                 raise StorageCorrupt("it is not asked for")
 
-        if not self._database.has_room_for_copy():
-            raise NothingToTake(f"the disk has no room for a copy of {self.folder}")
-        self.storage = self._database.make_copy()
-        try:
-            saved = copy_database(source, self.storage, as_whole=False, known=[self._group_id], on_group=this_one_alone)
-            if self._group_id in saved.lost:
-                raise NothingToTake(f"the replica in {self.folder} cannot be used: {saved.lost[self._group_id]}")
-        except BaseException:
-            self.close()
-            raise
+        saved = copy_database(source, self.storage, as_whole=False, known=[self._group_id], on_group=this_one_alone)
+        if self._group_id in saved.lost:
+            raise NothingToTake(f"the replica in {self.folder} cannot be used: {saved.lost[self._group_id]}")
 
     def next_rows(self) -> list[Row]:
         """The next slice of all that makes up its log; empty after the last. Raises StorageError."""
@@ -104,14 +104,37 @@ class Salvaged:
         return rows
 
     def close(self) -> None:
-        """Delete the scratch database; what is left of it goes when the next one is made."""
+        """Delete the scratch database."""
         with suppress(StorageError):
-            self.storage.close()
-            self._database.drop_copy()
+            self._made.close()
 
 
-def _holds(source: Storage, group: HostedGroup, owners: Collection[bytes]) -> bool:
-    row = source.get(Family.META, meta_key(group.group_id, MetaRow.REPLICA))
-    descriptor = internal_pb2.ReplicaDescriptor.FromString(row or b"")
-    ours = group.topic != GROUPS_TOPIC or source.get(Family.META, OWNER_KEY) in owners
-    return ours and descriptor.topic_id == group.topic_id and not descriptor.arriving
+def _choose(
+    quarantine: Quarantine, group: HostedGroup, named: str, owners: Collection[bytes], opened: ExitStack
+) -> tuple[str, Database, Storage]:
+    """The folder to take the replica from, its twin, and what can be read of that until `opened` is closed."""
+    folders = quarantine.folders()
+    if named and named not in folders:
+        raise NothingToTake(f"{named} is none of its folders with a database: {', '.join(folders) or 'it has none'}")
+    told, usable = [], []
+    for folder in [named] if named else folders:
+        try:
+            twin = quarantine.twin(folder)
+            if (gap := twin.wal_gap()) is not None:
+                twin.cut_wal(gap)
+            source = opened.enter_context(twin.salvaging())
+            row = source.get(Family.META, meta_key(group.group_id, MetaRow.REPLICA))
+            descriptor = internal_pb2.ReplicaDescriptor.FromString(row or b"")
+            if descriptor.topic_id != group.topic_id or descriptor.arriving:
+                continue
+            has = f"{folder} has it up to index {GroupLog(source, group.group_id).last_index()}"
+            if named or group.topic != GROUPS_TOPIC or source.get(Family.META, OWNER_KEY) in owners:
+                usable.append((folder, twin, source))
+                told.append(has)
+            else:
+                told.append(f"{has}, perhaps of another cluster")
+        except UNREADABLE as error:
+            told.append(f"{folder} cannot be read: {error}")
+    if len(told) == len(usable) == 1:
+        return usable[0]
+    raise NothingToTake("; ".join(told) or "no database there has a replica of it")

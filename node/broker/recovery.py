@@ -16,6 +16,7 @@ from functools import partial
 
 from quorumlog.node.broker.directory import Directory
 from quorumlog.node.broker.hosting import Hosting
+from quorumlog.node.broker.produce import ProduceGate
 from quorumlog.node.broker.retrieval import Errand, Retrieval
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import Catalogue
@@ -35,6 +36,8 @@ IDS_SKIPPED_MIN = 1 << 20
 """Ids of groups and producers, and versions of its catalogue, that a recovered `__cluster` leaves out at least: it may
 have forgotten as many."""
 
+FROM_THAT_ONE = "recover from that one: leave --quarantine out"
+
 
 class Recovery:
     """Recovers groups from the replicas of this node."""
@@ -47,6 +50,7 @@ class Recovery:
         multi: MultiRaft,
         hosting: Hosting,
         retrieval: Retrieval,
+        gate: ProduceGate,
         clock: Clock,
     ) -> None:
         self._identity = identity
@@ -54,6 +58,7 @@ class Recovery:
         self._multi = multi
         self._hosting = hosting
         self._retrieval = retrieval
+        self._gate = gate
         self._clock = clock
         self._recovering: dict[int, Callable[[], None]] = {}
         """What answers the operator, by the group that does not lead yet."""
@@ -84,21 +89,31 @@ class Recovery:
             reply(client_pb2.RecoverResponse(error=group))
             return
         response = client_pb2.RecoverResponse()
+        awaited = {"its end", "its leader"} if request.accept_loss else {"its end"}
 
-        def on_salvaged(replica: Replica, folder: str) -> None:
-            response.CopyFrom(_outlook(replica))
-            response.from_folder = folder
-
-        def on_ended(error: client_pb2.Error | None) -> None:
-            if error is not None:
-                reply(client_pb2.RecoverResponse(error=error))
-            elif request.accept_loss:
-                self._recovering[group.group_id] = lambda: reply(response)
-            else:
+        def on_came(what: str) -> None:
+            awaited.discard(what)
+            if not awaited:
                 reply(response)
 
-        on_arrived = self._go_on_from if request.accept_loss else None
-        self._retrieval.begin(Errand(group, partial(self._objection, group), on_salvaged, on_arrived, on_ended))
+        def on_salvaged(replica: Replica, folder: str) -> client_pb2.Error | None:
+            response.CopyFrom(_outlook(replica))
+            response.from_folder = folder
+            return self._refuse_worse(replica, folder)
+
+        def on_arrived(replica: Replica) -> None:
+            self._go_on_from(replica)
+            self._recovering[replica.group_id] = partial(on_came, "its leader")
+
+        def on_ended(error: client_pb2.Error | None) -> None:
+            if error is None:
+                on_came("its end")
+            else:
+                reply(client_pb2.RecoverResponse(error=error))
+
+        objection = partial(self._objection, group, in_earnest=request.accept_loss)
+        arrived = on_arrived if request.accept_loss else None
+        self._retrieval.begin(Errand(group, request.folder, objection, on_salvaged, arrived, on_ended))
 
     def _find_group(self, request: client_pb2.RecoverRequest) -> HostedGroup | client_pb2.Error:
         here = self._directory.node_id
@@ -118,10 +133,10 @@ class Recovery:
         if isinstance(found, client_pb2.Error):
             return found
         group = hosted_group(found.topic, found.partition)
-        objection = self._objection(group)
+        objection = self._objection(group, in_earnest=request.accept_loss)
         return group if objection is None else objection
 
-    def _objection(self, group: HostedGroup) -> client_pb2.Error | None:
+    def _objection(self, group: HostedGroup, *, in_earnest: bool) -> client_pb2.Error | None:
         """Why a replica from quarantine is not to take the place of whatever this node has of the group."""
         here, name = self._directory.node_id, _name(group.topic, group.partition)
         if self._directory.catalogue.group(group.group_id) is None:
@@ -132,20 +147,35 @@ class Recovery:
             return make_error(
                 client_pb2.INVALID_REQUEST,
                 f"node {here} has a replica of {name} that has forgotten nothing",
-                hint="recover from that one: leave --quarantine out",
+                hint=FROM_THAT_ONE,
             )
-        if not self._hosting.keeps(group.group_id):
+        if in_earnest and not self._hosting.keeps(group.group_id):
+            wish = ",".join(map(str, (here, *group.replicas[:-1])))
             return make_error(
                 client_pb2.INVALID_REQUEST,
                 f"{name} has settled on other nodes since, so node {here} would not keep it",
-                hint=f"first: quorumlog cluster reassign {group.topic} {group.partition} --to {here}",
+                hint=f"first: quorumlog cluster reassign {group.topic} {group.partition} --to {wish}",
             )
+        if in_earnest and self._gate.disk_full is not None:
+            return make_error(client_pb2.STORAGE_FULL, self._gate.disk_full)
         return None
+
+    def _refuse_worse(self, salvaged: Replica, folder: str) -> client_pb2.Error | None:
+        """A replica in REPAIR may have everything all the same, and would be deleted for the one from quarantine."""
+        present = self._multi.replicas.get(salvaged.group_id)
+        if present is None or _reach(present) < _reach(salvaged):
+            return None
+        name = _name(present.descriptor.topic, present.descriptor.partition)
+        return make_error(
+            client_pb2.INVALID_REQUEST,
+            f"the replica of {name} that node {present.node_id} has reaches as far as the one in {folder}, or further",
+            hint=FROM_THAT_ONE,
+        )
 
     def _refuse_led(self, group_id: int, name: str) -> client_pb2.Error | None:
         leader, replica = self._directory.leader_of(group_id), self._multi.replicas.get(group_id)
         led_by = leader.node_id if leader is not None else replica.raft.leader_id if replica is not None else NO_NODE
-        if led_by == NO_NODE:
+        if led_by == NO_NODE or (replica is None and led_by == self._directory.node_id):  # its earlier incarnation
             return None
         return make_error(
             client_pb2.INVALID_REQUEST,
@@ -229,6 +259,12 @@ def _outlook(replica: Replica) -> client_pb2.RecoverResponse:
         last_index=replica.last_sound_index(),
         first_offset_in_doubt=_first_offset_in_doubt(replica),
     )
+
+
+def _reach(replica: Replica) -> tuple[int, int]:
+    """Term and index of the last entry that it could go on from: the greater is the later, as in an election."""
+    index = replica.last_sound_index()
+    return replica.log.term(index) or 0, index
 
 
 def _first_offset_in_doubt(replica: Replica) -> int:

@@ -12,9 +12,8 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from quorumlog.node.broker.hosting import Hosting
-from quorumlog.node.broker.quarantine import NothingToTake, Quarantined, Row, Salvaged
+from quorumlog.node.broker.quarantine import UNREADABLE, NothingToTake, Quarantine, Row, Salvaged
 from quorumlog.node.broker.reading import ColdReader
-from quorumlog.node.errors import StorageCorrupt, StorageError
 from quorumlog.node.metadata.topics import HostedGroup
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
@@ -30,10 +29,12 @@ class Errand(NamedTuple):
     """What is to be retrieved, and who hears of it."""
 
     group: HostedGroup
+    folder: str
+    """Empty where there is but one."""
     objection: Callable[[], client_pb2.Error | None]
-    """Asked before anything here is changed, and again in the end: the cluster goes on meanwhile."""
-    on_salvaged: Callable[[Replica, str], None]
-    """Is shown the replica, and the folder that it comes from."""
+    """Asked before each step that changes something here: the cluster goes on meanwhile."""
+    on_salvaged: Callable[[Replica, str], client_pb2.Error | None]
+    """Is shown the replica, and the folder that it comes from. Returns why it is not wanted."""
     on_arrived: Callable[[Replica], None] | None
     """Must recover the group from it at once. None where it is only to be looked at."""
     on_ended: Callable[[client_pb2.Error | None], None]
@@ -42,8 +43,8 @@ class Errand(NamedTuple):
 class Retrieval:
     """Retrieves one replica at a time; `errand` is None in between."""
 
-    def __init__(self, *, quarantined: Quarantined, cold: ColdReader, multi: MultiRaft, hosting: Hosting) -> None:
-        self._quarantined = quarantined
+    def __init__(self, *, quarantine: Quarantine, cold: ColdReader, multi: MultiRaft, hosting: Hosting) -> None:
+        self._quarantine = quarantine
         self._cold = cold
         self._multi = multi
         self._hosting = hosting
@@ -57,23 +58,27 @@ class Retrieval:
         self.errand, group = errand, errand.group
         known = (one.incarnation for one in (*group.placed, *group.leaving) if one.node_id == self._hosting.node_id)
         owners = {self._hosting.incarnation, *known}
-        self._in_thread(partial(Salvaged, self._quarantined, group, owners), self._on_salvaged)
+        self._in_thread(partial(Salvaged, self._quarantine, group, errand.folder, owners), self._on_salvaged)
 
     def tick(self) -> None:
         """Take the next step, once the last is written. A slice in a tick leaves the database time for other groups."""
-        if self._next_step is not None and not self._multi.stalled:
-            step, self._next_step = self._next_step, None
+        if self.errand is None or self._next_step is None or self._multi.stalled:
+            return
+        step, self._next_step = self._next_step, None
+        if (objection := self.errand.objection()) is not None:
+            self._end(objection)
+        else:
             step()
 
     def _on_salvaged(self, salvaged: Salvaged) -> None:
         assert self.errand is not None
         self._salvaged, group = salvaged, self.errand.group
         try:
-            self.errand.on_salvaged(self._hosting.look_at(group, salvaged.storage), salvaged.folder)
-        except StorageCorrupt as error:
+            replica = self._hosting.look_at(group, salvaged.storage)
+        except UNREADABLE as error:
             self._fail(f"the replica in {salvaged.folder} cannot be used: {error}")
             return
-        objection = self.errand.objection()
+        objection = self.errand.objection() or self.errand.on_salvaged(replica, salvaged.folder)
         if objection is not None or self.errand.on_arrived is None:
             self._end(objection)
             return
@@ -93,21 +98,21 @@ class Retrieval:
     def _arrive(self) -> None:
         assert self.errand is not None
         assert self.errand.on_arrived is not None
-        objection = self.errand.objection()
-        if objection is None:
-            self.errand.on_arrived(self._hosting.take_in(self.errand.group))
-        self._end(objection)
+        self.errand.on_arrived(self._hosting.take_in(self.errand.group))
+        self._end(None)
 
     def _fail(self, reason: str) -> None:
         assert self.errand is not None
         group = self.errand.group
         what = f"topic {group.topic!r} partition {group.partition} from the quarantine of node {self._hosting.node_id}"
-        hint = "reason.txt in each folder of quarantine/, in the node's data folder, says what was set aside there"
+        hint = "reason.txt in a folder says why it was set aside; to choose one of several, say --quarantine FOLDER"
         self._end(make_error(client_pb2.INVALID_REQUEST, f"cannot take {what}: {reason}", hint=hint))
 
     def _end(self, error: client_pb2.Error | None) -> None:
         assert self.errand is not None
         errand, salvaged, self._salvaged = self.errand, self._salvaged, None
+        if error is not None:
+            log.warning("%s", error.message)  # whoever asked may have given up waiting
         self._hosting.give_up(errand.group.group_id)
 
         def on_closed(_: None) -> None:
@@ -122,7 +127,7 @@ class Retrieval:
         def attempt(_: object) -> Callable[[], None]:
             try:
                 return partial(done, work())
-            except (NothingToTake, StorageError) as error:
+            except (NothingToTake, *UNREADABLE) as error:
                 return partial(self._fail, str(error))
 
         self._cold.submit(attempt, lambda go_on: go_on())

@@ -130,9 +130,13 @@ def inherit_replica(catalogue: CatalogueState, command: internal_pb2.InheritRepl
     found = catalogue.partition_of(command.group_id)
     if found is None:
         return moved_on(f"group {command.group_id} belongs to no partition any more")
-    group = catalogue.set_partition(command.group_id, wishes.inherited(found[1], command.node_id, command.incarnation))
+    partition = wishes.inherited(found[1], command.node_id, command.incarnation)
+    if partition == found[1]:
+        return CatalogueChange()
+    group = catalogue.set_partition(command.group_id, partition)
     catalogue.catalogue_version += 1
-    return CatalogueChange(moved=(group,))
+    # Born: a node that applies this again after it has lost its database learns from no other entry what it had.
+    return CatalogueChange(born=(group,), moved=(group,))
 
 
 def doubt_placements(catalogue: CatalogueState) -> None:

@@ -373,10 +373,10 @@ def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its
     assert "node 9 is not a member" in program.run(*recover, "--from", 9, "--quarantine", code=2).stderr
     told = program.lines(*recover, "--from", node.node_id, "--quarantine")
     assert told[0].startswith(f"{TOPIC}[0] would go on from quarantine/0001-wiped of node {node.node_id}")
-    assert program.json(*recover, "--from", node.node_id, "--quarantine", "--accept-loss")["recovered"]
+    named = ("--from", node.node_id, "--quarantine", "quarantine/0001-wiped")
+    assert program.json(*recover, *named, "--accept-loss")["recovered"]
     until_settled(cluster)
-    kept = sorted(path.name for path in (node.data / "quarantine" / "0001-wiped").iterdir())
-    assert kept == ["db", "reason.txt", "votes", "watermark"]
+    assert not (node.data / "retrieving").exists()
 
     node.kill()
     node.start()

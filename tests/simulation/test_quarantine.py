@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from quorumlog.chaos.sim.admission import Admission
@@ -16,6 +18,7 @@ from quorumlog.node.storage.interface import Family, RecoveryMode
 from quorumlog.node.storage.judging import OWNER_KEY
 from quorumlog.node.storage.keys import MetaRow, group_of_key, log_key, meta_key
 from quorumlog.node.storage.memory import MemoryStorage
+from quorumlog.node.storage.watermark import WATERMARK_NAME
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, restart, values_on
 from tests.simulation.test_moving import decider, drain, group_of, hosts, reassign, settled, written
@@ -51,8 +54,11 @@ def lose_identity(world: World, node: SimNode) -> None:
     world.run(3.0)
 
 
-def retrieve(world: World, node: SimNode, topic: str = "t", *, accept_loss: bool = True) -> pb.RecoverResponse:
-    response: pb.RecoverResponse = answer(world, recover(node, topic, accept_loss=accept_loss, from_quarantine=True))
+def retrieve(
+    world: World, node: SimNode, topic: str = "t", *, accept_loss: bool = True, folder: str = ""
+) -> pb.RecoverResponse:
+    answers = recover(node, topic, accept_loss=accept_loss, from_quarantine=True, folder=folder)
+    response: pb.RecoverResponse = answer(world, answers)
     return response
 
 
@@ -137,6 +143,7 @@ def test_a_copy_from_before_the_group_has_moved_on_is_taken_once_the_group_is_wa
     settled(world)
     world.nodes[elsewhere[0]].crash()
     world.run(3.0)
+    assert retrieve(world, node, accept_loss=False).from_folder == FOLDER
     refused = retrieve(world, node).error
     assert "has settled on other nodes since" in refused.message
     assert refused.hint == f"first: quorumlog cluster reassign t 0 --to {node.node_id}"
@@ -158,15 +165,66 @@ def test_a_database_that_there_was_no_room_to_salvage_takes_the_place_of_the_emp
     assert values_on(world, node) == values
 
 
-def test_the_later_of_two_copies_is_taken() -> None:
+def recovered_once() -> tuple[World, SimNode, list[bytes]]:
+    """The only replica has more than the folder that it was taken from."""
     world, node, values = scene()
     lose_identity(world, node)
     retrieve(world, node)
     values += written(world, len(values))
     world.run(1.0)
+    return world, node, values
+
+
+def test_of_two_copies_the_operator_chooses() -> None:
+    world, node, values = recovered_once()
     lose_identity(world, node)
-    assert retrieve(world, node).from_folder == "quarantine/0002-wiped"
+    refused = retrieve(world, node).error
+    assert re.search(f"{FOLDER} has it up to index \\d+; quarantine/0002-wiped has it up to index", refused.message)
+    assert "say --quarantine FOLDER" in refused.hint
+    assert f"is none of its folders with a database: {FOLDER}, " in retrieve(world, node, folder="../..").error.message
+    assert retrieve(world, node, folder="quarantine/0002-wiped").from_folder == "quarantine/0002-wiped"
     assert values_on(world, node) == values
+
+
+def test_a_replica_in_repair_that_has_more_is_not_replaced() -> None:
+    world, node, values = recovered_once()
+    node.stop()
+    node.files.remove(WATERMARK_NAME)
+    node.start()
+    world.run(3.0)
+    assert f"reaches as far as the one in {FOLDER}, or further" in retrieve(world, node).error.message
+    assert replica_of(node).log_end_offset == len(values)
+
+
+def test_a_replica_that_came_from_there_and_is_lost_comes_back_in_repair() -> None:
+    world, node, _ = recovered_once()
+    node.stop()
+    node.database.refusing, node.database.room_for_copy = frozenset(RecoveryMode), False
+    node.start()
+    world.run(10.0)
+    assert not replica_of(node).counting
+
+
+def test_it_is_answered_although_the_group_moves_on_at_once() -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    reassign(world, [others(world, node)[0].node_id])
+    world.faults.read_max = 2.0
+    assert not answer(world, recover(node, "t", accept_loss=True, from_quarantine=True), 60.0).HasField("error")
+    settled(world)
+    assert values_on(world, others(world, node)[0]) == values
+
+
+def test_a_disk_that_fills_up_meanwhile_ends_it() -> None:
+    world, node, _ = scene()
+    lose_identity(world, node)
+    group_id = group_of(world).group_id
+    answers = recover(node, "t", accept_loss=True, from_quarantine=True)
+    world.run_until(lambda: len(rows_of(node, group_id)) > 1, 1.0, "nothing arrives")
+    assert node.broker is not None
+    node.broker.gate.disk_full = "full"
+    assert answer(world, answers).error.code == pb.STORAGE_FULL
+    assert not rows_of(node, group_id)
 
 
 def test_records_behind_a_damaged_entry_are_kept_where_a_fold_stands_behind_it() -> None:
@@ -236,10 +294,11 @@ def test_a_replica_that_has_forgotten_nothing_is_not_replaced() -> None:
     assert "leave --quarantine out" in refused.hint
 
 
-def test_what_cannot_be_read_is_named_and_the_node_goes_on() -> None:
+@pytest.mark.parametrize("row", [MetaRow.LAST, MetaRow.REPLICA])
+def test_what_cannot_be_read_is_named_and_the_node_goes_on(row: MetaRow) -> None:
     world, node, _ = scene()
     lose_identity(world, node)
-    set_aside(node).damage(Family.META, meta_key(group_of(world).group_id, MetaRow.LAST), b"something else")
+    set_aside(node).damage(Family.META, meta_key(group_of(world).group_id, row), b"something else")
     assert f"{FOLDER} cannot be read" in retrieve(world, node).error.message
     assert not world.counts["exits"]
 
@@ -256,15 +315,16 @@ def test_the_topic_of_another_cluster_is_not_taken_for_one_with_its_group_id() -
 
 
 @pytest.mark.parametrize("own", [True, False])
-def test_offsets_of_groups_are_taken_from_a_database_that_is_known_to_have_had_them(own: bool) -> None:
+def test_offsets_of_groups_that_may_be_a_strangers_are_taken_only_from_a_folder_that_is_named(own: bool) -> None:
     world, _, _ = scene(nodes=5)
     node = leader(world, 0, GROUPS_TOPIC)
     world.nodes[min({*replica_of(node, 0, GROUPS_TOPIC).voters} - {node.node_id})].crash()
     lose_identity(world, node)
     if not own:
         set_aside(node).damage(Family.META, OWNER_KEY, b"a stranger")
-    assert retrieve(world, node, GROUPS_TOPIC).HasField("error") != own
-    assert leaders(world, 0, GROUPS_TOPIC) == ([node] if own else [])
+        assert "perhaps of another cluster" in retrieve(world, node, GROUPS_TOPIC).error.message
+    assert not retrieve(world, node, GROUPS_TOPIC, folder="" if own else FOLDER).HasField("error")
+    assert leaders(world, 0, GROUPS_TOPIC) == [node]
 
 
 def test_the_metadata_group_is_not_taken_from_there() -> None:

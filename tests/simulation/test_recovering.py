@@ -42,13 +42,13 @@ from tests.simulation.test_moving import ask_to_reassign, decider, group_of, hos
 
 
 def recover(
-    node: SimNode, topic: str, *, accept_loss: bool, partition: int = 0, from_quarantine: bool = False
+    node: SimNode, topic: str, *, accept_loss: bool, partition: int = 0, from_quarantine: bool = False, folder: str = ""
 ) -> list[pb.RecoverResponse]:
     """Ask a node; its answer will be appended to the list returned."""
     assert node.broker is not None
     answers: list[pb.RecoverResponse] = []
     request = pb.RecoverRequest(
-        topic=topic, partition=partition, accept_loss=accept_loss, from_quarantine=from_quarantine
+        topic=topic, partition=partition, accept_loss=accept_loss, from_quarantine=from_quarantine, folder=folder
     )
     node.broker.recovery.recover(request, answers.append)
     node.pump()

@@ -43,7 +43,7 @@ NODE_LEVELS = [
     {"broker"},
     {"rpc"},
     {"telemetry"},
-    {"driver", "disk", "greeting", "founding", "admission", "coordinating"},
+    {"driver", "disk", "greeting", "founding", "admission", "coordinating", "twins"},
     {"report"},
     {"server"},
     {"dev", "commands", "__main__", "__init__"},

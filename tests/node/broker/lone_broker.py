@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from quorumlog.chaos.sim.storage import SimQuarantine
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.config import NodeConfig
@@ -70,7 +71,7 @@ class LoneBroker:
             coordination=coordination or NoCoordination(),
             syncer=self,
             cold_reader=self.cold_reads,
-            quarantined=dict,
+            quarantine=SimQuarantine(MemoryDatabase(files, rng.randbytes), rng.randbytes),
             send=lambda peer, lane, packet: None,
             reclaim=lambda family, start, end: self.reclaimed.append((family, start, end)),
             on_synced=lambda sequence, promised: None,
