@@ -16,11 +16,17 @@ from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import Outcome
 from quorumlog.chaos.sim.world import World
+from quorumlog.errors import QuorumlogError
+from quorumlog.node.broker.directory import Found
+from quorumlog.node.broker.offsets import Done, OffsetsPath
 from quorumlog.node.broker.scrubbing import Scrubbing
+from quorumlog.node.broker.subscribe import Subscription
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Family
+from quorumlog.pending import PendingBatch
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.raft import Ready
 from tests.simulation.test_recovering import admitted
@@ -157,3 +163,37 @@ def test_a_new_member_that_a_node_which_is_behind_takes_for_a_removed_one(monkey
     monkeypatch.setattr(SimNode, "hello", undated)
     with pytest.raises(Violation, match="node 3 tells node 4 that it is no member"):
         behind.start()
+
+
+def test_a_producer_that_calls_refused_whatever_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    fail = PendingBatch.fail
+
+    def sure(self: PendingBatch, cause: QuorumlogError) -> None:
+        self.maybe_appended = False
+        fail(self, cause)
+
+    monkeypatch.setattr(PendingBatch, "fail", sure)
+    assert "was refused, and is in the log" in first_failure().message
+
+
+def test_a_subscription_that_leaves_a_record_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = Subscription._answer
+
+    def careless(self: Subscription, result: pb.FetchedPartition) -> None:
+        del result.rows.records[1:2]
+        answer(self, result)
+
+    monkeypatch.setattr(Subscription, "_answer", careless)
+    assert "is pushed where" in first_failure().message
+
+
+def test_a_follower_that_tells_where_the_log_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    def anybody(self: OffsetsPath, found: Found, wanted: pb.ListOffsetsPartition, done: Done) -> None:
+        if wanted.latest and found.replica is not None:
+            done(pb.ListedOffset(offset=found.replica.high_watermark))
+        else:
+            list_at(self, found, wanted, done)
+
+    list_at = OffsetsPath._list_at
+    monkeypatch.setattr(OffsetsPath, "_list_at", anybody)
+    assert "is said to end at" in first_failure().message
