@@ -316,6 +316,8 @@ def heal(
             layout.drop(number, node_id)
         if not earlier:
             _empty(layout, number, partition, catalogue, emptied, wanted)
+            if partition.in_doubt:
+                _make_way(layout, number, set(emptied).intersection(unfit))
         # A group gets rid of lost voters before it waits for new ones, unless that might cost it copies elsewhere.
         if partition.in_doubt or (partition.settled and not earlier):
             while len(layout.sets[number]) < wanted and layout.add(number, _barred(catalogue, partition)):
@@ -340,6 +342,15 @@ def _empty(
             layout.drop(number, node_id)
         else:
             layout.evict(number, node_id, _barred(catalogue, partition))
+
+
+def _make_way(layout: Layout, number: int, gone: Collection[int]) -> None:
+    """Drop replicas on drained nodes that are gone, where only barred nodes are left to take them: these wait for the
+    group to settle, and that would wait for those that are gone.
+    """
+    for node_id in list(layout.sets[number]):
+        if node_id in gone and len(layout.sets[number]) > 1 and layout.best(layout.sets[number]) is not None:
+            layout.drop(number, node_id)
 
 
 def voters(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from quorumlog.chaos.sim.admission import Admission
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import MetaRow, meta_key
 from quorumlog.proto import client_pb2 as pb
@@ -12,7 +13,9 @@ from quorumlog.proto import internal_pb2
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, others, produce, replica_of, values_on
 from tests.simulation.test_moving import decider, drain, group_of, hosts, reassign, settled, world_of
 from tests.simulation.test_recovering import (
+    admitted,
     go_on_from,
+    left_alone,
     moved_unknown_to,
     recover,
     recovered,
@@ -41,8 +44,10 @@ def remove(world: World, node_id: int) -> pb.RemoveNodeResponse:
     return response
 
 
-def test_a_second_recovery_that_remembers_the_move_does_not_delete_what_has_moved_back() -> None:
-    world = world_of(6)
+def moved_back(world: World) -> SimNode:
+    """A group goes back to where a recovered catalogue has it, and takes a record there. Returns a node that is down
+    since before that recovery, and remembers the move.
+    """
     settled(world)
     before = group_of(world).replicas
     world.nodes[before[0]].crash()
@@ -53,7 +58,12 @@ def test_a_second_recovery_that_remembers_the_move_does_not_delete_what_has_move
     world.run(15.0)
     assert set(replica_of(leader(world)).voters) == set(before)
     acked(world, produce(leader(world), batch([b"b"])))
-    go_on_from(world, remembers)
+    return remembers
+
+
+def test_a_second_recovery_that_remembers_the_move_does_not_delete_what_has_moved_back() -> None:
+    world = world_of(6)
+    go_on_from(world, moved_back(world))
     world.start_all()
     settled(world)
     assert values_on(world, leader(world)) == [b"a", b"b"]
@@ -137,3 +147,19 @@ def test_a_node_is_neither_called_empty_nor_removed_while_it_may_have_the_only_c
     assert not remove(world, 4).HasField("error")
     assert hosts(world) == [1]
     assert values_on(world, leader(world)) == [b"a"]
+
+
+def test_one_new_node_is_enough_to_replace_a_dead_one_although_another_was_wiped() -> None:
+    world, survivor = left_alone()
+    Admission(world)
+    wiped, dead = others(world, survivor)
+    wiped.lose_disk()
+    wiped.start()
+    for topic, partition in [("__cluster", 0), ("t", 0), *((GROUPS_TOPIC, number) for number in range(16))]:
+        recovered(world, survivor, topic, partition)
+    new = admitted(world)
+    world.run(6.0)
+    drain(world, dead.node_id)
+    world.run(15.0)
+    assert not remove(world, dead.node_id).HasField("error")
+    assert [values_on(world, node) for node in (survivor, wiped, new)] == [[b"a", b"b"]] * 3
