@@ -704,17 +704,21 @@ class SettledGroup(_message.Message):
 
     GROUP_ID_FIELD_NUMBER: _builtins.int
     PLACEMENT_VERSION_FIELD_NUMBER: _builtins.int
+    ERA_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     placement_version: _builtins.int
+    era: _builtins.int
+    """of its leader: 0 until the group is recovered, higher after each recovery"""
     def __init__(
         self,
         *,
         group_id: _builtins.int = ...,
         placement_version: _builtins.int = ...,
+        era: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "placement_version", b"placement_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["era", b"era", "group_id", b"group_id", "placement_version", b"placement_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -898,6 +902,7 @@ class PartitionState(_message.Message):
     LEAVING_FIELD_NUMBER: _builtins.int
     REPLICAS_WANTED_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    SETTLED_ERA_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     group_id: _builtins.int
     placement_version: _builtins.int
@@ -908,6 +913,8 @@ class PartitionState(_message.Message):
     """more than there are replicas while nodes are missing"""
     in_doubt: _builtins.bool
     """not settled since __cluster was recovered: the group may be on any node"""
+    settled_era: _builtins.int
+    """of the last report, see SettledGroup"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacedReplica]:
         """the wish, preferred leader first"""
@@ -927,10 +934,11 @@ class PartitionState(_message.Message):
         leaving: _abc.Iterable[Global___PlacedReplica] | None = ...,
         replicas_wanted: _builtins.int = ...,
         in_doubt: _builtins.bool = ...,
+        settled_era: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "in_doubt", b"in_doubt", "leaving", b"leaving", "partition", b"partition", "placement_version", b"placement_version", "replicas", b"replicas", "replicas_wanted", b"replicas_wanted", "settled", b"settled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "in_doubt", b"in_doubt", "leaving", b"leaving", "partition", b"partition", "placement_version", b"placement_version", "replicas", b"replicas", "replicas_wanted", b"replicas_wanted", "settled", b"settled", "settled_era", b"settled_era"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -31,7 +31,7 @@ from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import CommandMachine, Machine
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
-from quorumlog.node.replica.replica import Replica
+from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
 from quorumlog.node.storage import configurations
 from quorumlog.node.storage.group_log import GroupLog, delete_group, forget_log
 from quorumlog.node.storage.identity import FormatTooNew
@@ -50,6 +50,11 @@ from quorumlog.proto import internal_pb2
 from quorumlog.raft import NO_NODE, Config, EntryKind, HardState, NodeId, Term
 
 log = logging.getLogger(__name__)
+
+
+def era_of(replica: Replica) -> int:
+    """0 until the group is recovered, and higher after each recovery: no number of elections leads to the next one."""
+    return replica.raft.term // RECOVERED_TERMS
 
 
 class Hosting:
@@ -254,6 +259,8 @@ class Hosting:
                 continue
             if replica is not None and self._is_back(replica):
                 continue
+            if group_id in self._recovered and self._catalogue.group(group_id) is not None:
+                continue  # it is back as soon as it is open
             self._recovered.pop(group_id, None)
             self._anew.pop(group_id, None)
             self._deleted.add(group_id)
@@ -284,9 +291,11 @@ class Hosting:
         return not group.settled or group.may_hold(self.node_id, self.incarnation)
 
     def _is_back(self, replica: Replica) -> bool:
-        """Whether a later wish than the catalogue knows here has it in its group again, which counts on what it has."""
+        """Whether a later wish or a later recovery than the catalogue knows here has it in its group again, which
+        counts on what it has.
+        """
         group, now = self._catalogue.group(replica.group_id), replica.configuration
-        later = group is not None and now.version > group.placement_version
+        later = group is not None and (now.version > group.placement_version or era_of(replica) > group.settled_era)
         return later and self.node_id in now.replicas and not replica.left_behind
 
     def _hard_state(self, group_id: int) -> HardState | None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from quorumlog.node.broker.cluster import ClusterGroup
+from quorumlog.node.broker.hosting import era_of
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, HostedGroup
 from quorumlog.node.replica.multi_raft import MultiRaft
@@ -50,7 +51,7 @@ class Movements:
         if now < self._next_round:
             return
         self._next_round = now + MOVE_SECONDS
-        settled: list[HostedGroup] = []
+        settled: list[tuple[Replica, HostedGroup]] = []
         for replica in self._multi.replicas.values():
             if not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
@@ -64,19 +65,20 @@ class Movements:
             if group.placement_version == 0 and not group.settled:
                 # It has committed, which is all that is asked of the first wish. Its replicas may not be had any more,
                 # where the group or `__cluster` was recovered before that, and only a later wish can name new ones.
-                settled.append(group)
+                settled.append((replica, group))
                 continue
-            # A settled group is where it shall be, unless an operator has recovered it since.
+            # One that was recovered since it settled says so again: nodes that it has passed through wait for that.
+            reported = group.settled and era_of(replica) <= group.settled_era
             there = replica.voters == tuple(sorted(group.replicas)) and not replica.configuration.learners
-            if group.settled and there:
+            if reported and there:
                 continue
             if self._is_behind(replica, group):
                 continue
             if without_room := ({*group.replicas} - {*replica.voters}) & {*self._full()}:
                 self._wait_for_room(replica, without_room)
                 continue
-            if self._move(replica, group.replicas, (), group.placement_version) and not group.settled:
-                settled.append(group)
+            if self._move(replica, group.replicas, (), group.placement_version) and not reported:
+                settled.append((replica, group))
         if settled and not self._reporting:
             self._report(settled[:REPORTED_AT_ONCE_MAX])
 
@@ -137,11 +139,11 @@ class Movements:
         self._multi.touch(replica)
         return False
 
-    def _report(self, groups: list[HostedGroup]) -> None:
+    def _report(self, groups: list[tuple[Replica, HostedGroup]]) -> None:
         self._reporting = True
         report = internal_pb2.ReportPlacement()
-        for group in groups:
-            report.groups.add(group_id=group.group_id, placement_version=group.placement_version)
+        for replica, group in groups:
+            report.groups.add(group_id=group.group_id, placement_version=group.placement_version, era=era_of(replica))
 
         def on_outcome(_: object) -> None:
             self._reporting = False

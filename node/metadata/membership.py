@@ -117,9 +117,11 @@ def report_placement(catalogue: CatalogueState, command: internal_pb2.ReportPlac
     moved: list[HostedGroup] = []
     for reported in command.groups:
         found = catalogue.partition_of(reported.group_id)
-        if found is None or found[1].placement_version != reported.placement_version or found[1].settled:
+        if found is None or found[1].placement_version != reported.placement_version:
             continue
-        moved.append(catalogue.set_partition(reported.group_id, wishes.reported(found[1], catalogue.catalogue_version)))
+        if not found[1].settled or reported.era > found[1].settled_era:
+            partition = wishes.reported(found[1], reported.era, catalogue.catalogue_version)
+            moved.append(catalogue.set_partition(reported.group_id, partition))
     return CatalogueChange(moved=tuple(moved))
 
 

@@ -21,6 +21,7 @@ def stored_topic(topic: Topic) -> internal_pb2.TopicState:
                 replicas=_stored_replicas(partition.placed),
                 placement_version=partition.placement_version,
                 settled=partition.settled,
+                settled_era=partition.settled_era,
                 in_doubt=partition.in_doubt,
                 leaving=_stored_replicas(partition.leaving),
                 replicas_wanted=partition.replicas_wanted,
@@ -46,6 +47,7 @@ def loaded_topic(state: internal_pb2.TopicState) -> Topic:
                 replicas_wanted=partition.replicas_wanted,
                 placement_version=partition.placement_version,
                 settled=partition.settled,
+                settled_era=partition.settled_era,
                 in_doubt=partition.in_doubt,
                 leaving=_loaded_replicas(partition.leaving),
             )

@@ -78,7 +78,8 @@ class Partition:
     the group's leader has reported that it committed under a configuration that is the wish. Until then `leaving` may
     still be in the group's configuration: they are out of the wish, and keep what they have. `replicas_wanted` is
     larger than the number of replicas while nodes are missing. `in_doubt`: it has not settled since `__cluster` was
-    recovered, so a forgotten wish may have taken it to any node.
+    recovered, so a forgotten wish may have taken it to any node. `settled_era`: that of the leader that has reported
+    last; what it said does not hold for a group that was recovered since.
     """
 
     partition: int
@@ -89,6 +90,7 @@ class Partition:
     settled: bool = False
     leaving: tuple[PlacedReplica, ...] = ()
     in_doubt: bool = False
+    settled_era: int = 0
 
     @property
     def replicas(self) -> tuple[int, ...]:
@@ -124,6 +126,7 @@ class HostedGroup:
     leaving: tuple[PlacedReplica, ...]
     placement_version: int
     settled: bool
+    settled_era: int
 
     @property
     def replicas(self) -> tuple[int, ...]:
@@ -162,6 +165,7 @@ def hosted_group(topic: Topic, partition: Partition) -> HostedGroup:
         leaving=partition.leaving,
         placement_version=partition.placement_version,
         settled=partition.settled,
+        settled_era=partition.settled_era,
     )
 
 
