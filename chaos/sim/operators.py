@@ -57,18 +57,19 @@ def recreate(field: Field, rng: random.Random) -> bool:
 
 def reassign(field: Field, rng: random.Random) -> bool:
     """A partition is to move to nodes of an operator's choice, or everything is to be evened out."""
-    request = pb.ReassignRequest()
-    if rng.random() < 0.8:
-        topic = rng.choice(sorted(field.topics))
-        nodes = sorted(node.node_id for node in field.nodes() if not node.dead)
-        chosen = rng.sample(nodes, min(rng.choice([field.replicas, 3, 5]), len(nodes)))
-        if not field.atlas.may_consist_of(chosen):
-            return False
-        partition = rng.randrange(field.topics[topic])
-        request.placements.add(topic=topic, partition=partition, replicas=chosen)
-        what = f"{topic}[{partition}] is to be on nodes {chosen}"
-    else:
-        what = "everything is to be evened out"
+    if rng.random() >= 0.8:
+        request, what = pb.ReassignRequest(), "everything is to be evened out"
+        return decide(field, what, lambda broker, reply: broker.members.reassign(request, reply))
+    topic = rng.choice(sorted(field.topics))
+    nodes = sorted(node.node_id for node in field.nodes() if not node.dead)
+    chosen = rng.sample(nodes, min(rng.choice([field.replicas, 3, 5]), len(nodes)))
+    return field.atlas.may_consist_of(chosen) and move(field, topic, rng.randrange(field.topics[topic]), chosen)
+
+
+def move(field: Field, topic: str, partition: int, node_ids: list[int]) -> bool:
+    """A partition is to move to these nodes."""
+    request, what = pb.ReassignRequest(), f"{topic}[{partition}] is to be on nodes {node_ids}"
+    request.placements.add(topic=topic, partition=partition, replicas=node_ids)
     return decide(field, what, lambda broker, reply: broker.members.reassign(request, reply))
 
 

@@ -6,6 +6,7 @@ import random
 from functools import partial
 from typing import Final, NamedTuple
 
+from quorumlog.chaos.sim import operators, processes
 from quorumlog.chaos.sim.field import Field
 from quorumlog.chaos.sim.losses import Losses
 from quorumlog.chaos.sim.node import SimNode
@@ -18,6 +19,9 @@ MOMENTS_SECONDS: Final = (0.0, 0.0005, 0.003, 0.01, 0.1, 0.5, 2.0)
 """Until the next thing goes wrong: within a turn, between two syncs, before and after an election."""
 
 CLUSTER_APART_SECONDS: Final = 2.0
+
+ALONE_SECONDS: Final = 0.2
+"""Between the others' end, the start of a node, its recovery, and the first of them to come back."""
 
 
 class Place(NamedTuple):
@@ -129,6 +133,30 @@ class Recoveries:
 
         self.world.after(rng.choice(MOMENTS_SECONDS), crash)
         return True
+
+    def after_a_move(self, field: Field, rng: random.Random) -> bool:
+        """`__cluster` is recovered from a node that has missed a move, and perhaps again from one that has not."""
+        nodes = [node for node in field.nodes() if node.running]
+        if len(nodes) < operators.NODES_MIN:
+            return False
+        behind, informed = rng.sample(nodes, 2)
+        # Few nodes, so that often none of them had the group before.
+        chosen = rng.sample([node.node_id for node in nodes if node is not behind], rng.randint(1, 2))
+        if not operators.move(field, rng.choice(sorted(field.topics)), 0, chosen):
+            return False
+        first, second = rng.choice([0.3, 1.5, 3.0]), rng.uniform(4.0, 9.0)
+        processes.crash(field, behind, first + ALONE_SECONDS)
+        if rng.random() < 0.5:
+            field.later(first, partial(processes.crash, field, informed, second + ALONE_SECONDS))
+            field.later(first + second, partial(self._go_on_from, informed, field, rng))
+        field.later(first, partial(self._go_on_from, behind, field, rng))
+        return True
+
+    def _go_on_from(self, node: SimNode, field: Field, rng: random.Random) -> None:
+        for other in field.nodes():
+            if other is not node:
+                processes.crash(field, other, rng.uniform(3 * ALONE_SECONDS, 3.0))
+        field.later(2 * ALONE_SECONDS, partial(self.recover, CLUSTER, node))
 
     def _choose(self, rng: random.Random) -> Place | None:
         places = self.places()

@@ -69,6 +69,8 @@ class Rescue:
             holders = {one.node_id for one in held if not _is_forgotten(one, decider.catalogue)}
             if holders != wanted.get(group_id, set()):
                 return f"group {group_id} is on nodes {holders}, and wanted on {wanted.get(group_id, 'none')}"
+            if any(one.leads and {*one.members} != holders for one in held):
+                return f"group {group_id} was recovered, and the others are still to join it"
         return "" if is_placed(self.world) else "groups are still to move"
 
     def _help(self) -> None:
@@ -176,8 +178,8 @@ def _wanted(decider: Broker) -> dict[int, set[int]]:
 
 
 def _is_forgotten(replica: Replica, catalogue: Catalogue) -> bool:
-    """A known gap: who was placed by a wish that a recovered `__cluster` has forgotten keeps what he has until the next
-    one, because that may have him back. It costs space and nothing else.
+    """A known gap: who was placed under a recovery of `__cluster` that was itself lost keeps what he has, because a
+    later wish may have him back. It costs space and nothing else.
     """
     group = catalogue.group(replica.group_id)
     if group is None or replica.node_id in group.replicas:

@@ -22,6 +22,7 @@ from typing import Final
 
 from quorumlog.chaos.sim import disks, networks, operators, processes, schedule
 from quorumlog.chaos.sim.admission import Admission
+from quorumlog.chaos.sim.copies import Copies
 from quorumlog.chaos.sim.failures import NotConverged, Verdict, Violation, verdict_of
 from quorumlog.chaos.sim.field import Field
 from quorumlog.chaos.sim.kinds import Kind
@@ -66,6 +67,7 @@ class Story:
         Admission(self.world)
         self.losses = Losses(self.world, spared=rng.randint(1, nodes))
         self.promises = Promises(self.world, self.losses)
+        Copies(self.world, self.losses)
         self.recoveries = Recoveries(self.world, self.losses)
         self.field = Field(
             self.world,
@@ -103,6 +105,7 @@ class Story:
             "recover_all": Kind(4, self.recoveries.all_there_are),
             "recover_twice": Kind(6, self.recoveries.twice),
             "recover_in_vain": Kind(4, self.recoveries.in_vain),
+            "forget_move": Kind(6, self.recoveries.after_a_move),
         }
         self.seconds = rng.choice([5.0, 15.0, 40.0])
         between = self.seconds / rng.choice([15, 30, 60])

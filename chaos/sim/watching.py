@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import product
 from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog.chaos.sim.shadow import Step
@@ -35,6 +36,9 @@ class Watcher:
 
     def on_repaired(self, node_id: int, replica: Replica, batch: WriteBatch) -> None:
         """A replica leaves REPAIR with the batch that is being made."""
+
+    def on_deleted(self, node: SimNode, group_id: int, *, ended: bool) -> None:
+        """A node deletes its replica with the batch that is being made. `ended`: with its topic."""
 
     def on_said(self, node: SimNode, group_id: int, message: Message) -> None:
         """A node lets a message of a group go."""
@@ -83,6 +87,16 @@ class WatchedBroker(Broker):
             node.world.count("damage_scrubbed", self.scrubbing.found - before)
 
         self.scrubbing._note = noted  # type: ignore[method-assign]  # as above, to hear of it
+
+        remove_all = self.hosting._remove_all
+
+        def removed(group_ids: Iterable[int], reason: str) -> list[int]:
+            gone = remove_all(group_ids, reason)
+            for group_id, watcher in product(gone, watchers):
+                watcher.on_deleted(node, group_id, ended=self.catalogue.has_ended(group_id))
+            return gone
+
+        self.hosting._remove_all = removed  # type: ignore[method-assign]  # likewise
 
     def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
         """See Watcher."""

@@ -9,21 +9,26 @@ from __future__ import annotations
 import pytest
 
 from quorumlog.chaos.sim.admission import Admission
+from quorumlog.chaos.sim.copies import Copies
 from quorumlog.chaos.sim.failures import Verdict, Violation
 from quorumlog.chaos.sim.invariants import Invariants
+from quorumlog.chaos.sim.losses import Losses
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import Outcome
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.scrubbing import Scrubbing
+from quorumlog.node.metadata import membership
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Family
 from quorumlog.proto import peer_pb2
 from quorumlog.raft import Ready
-from tests.simulation.test_recovering import admitted
+from tests.simulation.test_forgotten_moves import moved_back
+from tests.simulation.test_moving import world_of
+from tests.simulation.test_recovering import admitted, go_on_from
 
 SECONDS = 30.0
 
@@ -157,3 +162,13 @@ def test_a_new_member_that_a_node_which_is_behind_takes_for_a_removed_one(monkey
     monkeypatch.setattr(SimNode, "hello", undated)
     with pytest.raises(Violation, match="node 3 tells node 4 that it is no member"):
         behind.start()
+
+
+def test_a_recovered_catalogue_on_whose_word_the_last_copy_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(membership, "doubt_placements", lambda catalogue: None)
+    world = world_of(6)
+    Copies(world, Losses(world, spared=1))
+    go_on_from(world, moved_back(world))
+    world.start_all()
+    with pytest.raises(Violation, match="deletes the last copy"):
+        world.run(20.0)
