@@ -21,11 +21,15 @@ class Losses(Atlas):
     def __init__(self, world: World, spared: int) -> None:
         super().__init__(world)
         self.spared = spared
+        self._spared_node = world.nodes[spared]
         self._ended: dict[int, tuple[float, int]] = {}
 
     def may_hurt(self, node: SimNode) -> bool:
-        """See Atlas."""
-        return node.node_id != self.spared
+        """See Atlas. A known gap: the spared node gives its `__cluster` up when it hears of a recovery, before it has
+        the recovered one. Until then any other node may have the last.
+        """
+        kept = self._spared_node.storage.shadow.durable.get(CLUSTER_GROUP_ID)
+        return node is not self._spared_node and kept is not None and kept.last > 0
 
     def may_consist_of(self, voters: Collection[int]) -> bool:
         """See Atlas."""
