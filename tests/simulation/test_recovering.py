@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from quorumlog.chaos.sim.admission import Admission
+from quorumlog.chaos.sim.failures import NotConverged
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.producers import SimProducer
 from quorumlog.chaos.sim.topics import create_topic
@@ -1004,3 +1005,25 @@ def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says()
     recovered(world, other, "t")
     settled(world)
     acked(world, produce(other, batch([b"anew"])))
+
+
+@pytest.mark.xfail(raises=NotConverged, reason="a log is opened with entries noted as missing that lie behind its end")
+def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends_were_lost_since() -> None:
+    world = founded()
+    create_topic(world, "t", 1, replicas=1)
+    node = leader(world)
+    for value in (b"a", b"b"):
+        acked(world, produce(node, batch([value])))
+    replica = replica_of(node)
+    node.crash()
+    flip(node, replica.group_id, replica.log.last_index())
+    node.database.refusing = frozenset(RecoveryMode)
+    node.start()
+    world.run(3.0)
+    node.stop()
+    for row in (MetaRow.PREFIX, MetaRow.LAST):
+        node.storage.damage(Family.META, meta_key(replica.group_id, row), None)
+    node.start()
+    world.run(3.0)
+    recovered(world, node, "t")
+    assert values_on(world, node) == [b"a"]
