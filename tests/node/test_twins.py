@@ -38,7 +38,7 @@ def group(tmp_path: Path) -> HostedGroup:
     shutil.copytree(tmp_path / "live", tmp_path / FOLDER / "db")
     storage.close()
     shutil.rmtree(tmp_path / "live")
-    return HostedGroup(group_id, "t", TOPIC_ID, 0, (), (), 0, settled=True)
+    return HostedGroup(group_id, "t", TOPIC_ID, 0, (), (), 0, settled=True, settled_era=0)
 
 
 def files_in(folder: Path) -> dict[Path, bytes]:
