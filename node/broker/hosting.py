@@ -163,7 +163,7 @@ class Hosting:
             self._deleted.clear()
             for group_id in list(self._anew):
                 descriptor = self._anew.pop(group_id)
-                if self.keeps(group_id):
+                if self._keeps(group_id):
                     self._bear(descriptor, whole=False)
                 else:
                     self.lost.pop(group_id, None)
@@ -293,7 +293,7 @@ class Hosting:
             replica = self._multi.replicas.get(group_id)
             unopened = self._recovered.get(group_id) or self._anew.get(group_id)
             descriptor = replica.descriptor if replica is not None else unopened
-            if descriptor is None or self.keeps(group_id):
+            if descriptor is None or self._keeps(group_id):
                 continue
             # An entry may be applied again after a restart. What was born later is none of its business.
             if descriptor.born_at_version > self._catalogue.catalogue_version:
@@ -327,7 +327,7 @@ class Hosting:
             # Whatever it has learnt by now may be what it had known, and carried out, before.
             self._raise_born_upto(replica.raft.last_index, batch)
 
-    def keeps(self, group_id: int) -> bool:
+    def _keeps(self, group_id: int) -> bool:
         """Whether this node is to have the group, or the catalogue does not know of it yet. While a group is not
         settled, it may live here although no wish has named this node: the catalogue may have been recovered from a
         replica that had missed that. What was recovered from quarantine, the wish names under an earlier incarnation.

@@ -149,13 +149,6 @@ class Recovery:
                 f"node {here} has a replica of {name} that has forgotten nothing",
                 hint=FROM_THAT_ONE,
             )
-        if in_earnest and not self._hosting.keeps(group.group_id):
-            wish = ",".join(map(str, (here, *group.replicas[:-1])))
-            return make_error(
-                client_pb2.INVALID_REQUEST,
-                f"{name} has settled on other nodes since, so node {here} would not keep it",
-                hint=f"first: quorumlog cluster reassign {group.topic} {group.partition} --to {wish}",
-            )
         if in_earnest and self._gate.disk_full is not None:
             return make_error(client_pb2.STORAGE_FULL, self._gate.disk_full)
         return None

@@ -134,24 +134,23 @@ def test_a_group_whose_other_replicas_are_gone_gets_all_its_replicas_again(trimm
         assert values_on(world, world.nodes[node_id], start=start) == values[start:]
 
 
-def test_a_copy_from_before_the_group_has_moved_on_is_taken_once_the_group_is_wanted_there() -> None:
+def test_a_copy_from_before_the_group_has_moved_on_is_kept_until_the_group_is_somewhere_else() -> None:
     world, node, values = scene(replicas=3, nodes=5)
-    elsewhere = [one for one in world.nodes if one not in hosts(world)]
+    gone, other = (one for one in world.nodes if one not in hosts(world))
     lose_identity(world, node)
     settled(world)
-    reassign(world, elsewhere[:1])
+    reassign(world, [gone])
     settled(world)
-    world.nodes[elsewhere[0]].crash()
+    world.nodes[gone].crash()
     world.run(3.0)
-    assert retrieve(world, node, accept_loss=False).from_folder == FOLDER
-    refused = retrieve(world, node).error
-    assert "has settled on other nodes since" in refused.message
-    assert refused.hint == f"first: quorumlog cluster reassign t 0 --to {node.node_id}"
-    reassign(world, [node.node_id])
-    world.run(1.0)
     assert not retrieve(world, node).HasField("error")
+    values += written(world, len(values))
+    restart(world, node)
+    world.run(3.0)
+    reassign(world, [other])
     settled(world)
-    assert values_on(world, node) == values
+    assert hosts(world) == [other]
+    assert values_on(world, world.nodes[other]) == values
 
 
 def test_a_database_that_there_was_no_room_to_salvage_takes_the_place_of_the_empty_replica() -> None:
