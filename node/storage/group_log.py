@@ -196,6 +196,7 @@ class GroupLog(LogView):
         self._rows_stale_from = INDEX_MAX
         self._tail.trim(self.tail_bytes_max)  # only now is all that is cached written as well
         self._mended.clear()
+        self._put_missing(batch)  # before an entry is appended where one was missing behind the end
         if self._epochs_rebuilt:
             self._epochs.rewrite(batch)
             self._epochs_rebuilt = False

@@ -67,7 +67,8 @@ class LogView:
         self._tail = stored.tail
         self._tail.trim(tail_bytes_max)
         self._missing = stored.missing  # as the row in storage has it
-        self._damaged = stored.damaged | stored.missing
+        # Where the rows of its ends were lost, the log ends with the last entry that is there.
+        self._damaged = stored.damaged | {index for index in stored.missing if index < stored.end.next_index}
         self._mended: dict[int, Entry] = {}  # in the open batch
 
     # --- what the Raft core asks ---

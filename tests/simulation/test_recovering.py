@@ -8,7 +8,6 @@ from functools import partial
 import pytest
 
 from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.failures import NotConverged
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.producers import SimProducer
 from quorumlog.chaos.sim.topics import create_topic
@@ -1011,7 +1010,6 @@ def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says()
     acked(world, produce(other, batch([b"anew"])))
 
 
-@pytest.mark.xfail(raises=NotConverged, reason="a log is opened with entries noted as missing that lie behind its end")
 def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends_were_lost_since() -> None:
     world = founded()
     create_topic(world, "t", 1, replicas=1)
