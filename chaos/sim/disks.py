@@ -15,6 +15,7 @@ from quorumlog.node.broker.outbox import Lane
 from quorumlog.node.broker.witness import Witness
 from quorumlog.node.errors import StorageFailed
 from quorumlog.node.greeting import Greeting
+from quorumlog.node.storage.identity import IDENTITY_NAME
 from quorumlog.node.storage.interface import Family, RecoveryMode, WriteBatch
 from quorumlog.node.storage.keys import MetaRow, group_of_key, index_of_log_key, meta_key
 from quorumlog.node.storage.lineage import continue_lineage
@@ -244,6 +245,11 @@ def lost_watermark(field: Field, rng: random.Random) -> bool:
 def lost_votes(field: Field, rng: random.Random) -> bool:
     """The votes file is gone."""
     return _lose(field, rng, "the votes file", lambda node: _remove(node, VOTES_NAME))
+
+
+def lost_identity(field: Field, rng: random.Random) -> bool:
+    """The identity file is gone: the node sets all the rest aside, and comes back as a stranger."""
+    return _lose(field, rng, "the identity", lambda node: _remove(node, IDENTITY_NAME))
 
 
 def wiped(field: Field, rng: random.Random) -> bool:

@@ -10,6 +10,7 @@ from quorumlog.chaos.sim import operators, processes
 from quorumlog.chaos.sim.field import Field
 from quorumlog.chaos.sim.losses import Losses
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.metadata.topics import CLUSTER_TOPIC
 from quorumlog.node.replica.replica import Replica
@@ -34,13 +35,19 @@ class Place(NamedTuple):
 CLUSTER: Final = Place(CLUSTER_TOPIC, 0)
 
 
-class Recoveries:
+class Recoveries(Watcher):
     """What `quorumlog cluster recover` does, and the ways to get it wrong."""
 
     def __init__(self, world: World, losses: Losses) -> None:
         self.world = world
         self.losses = losses
         self._cluster_recovered = 0, 0.0
+        world.watchers.append(self)
+
+    def on_recovered(self, node: SimNode, group_id: int, term: int) -> None:
+        """See Watcher."""
+        self.losses.end(group_id, term)
+        self.world.count("recoveries")
 
     def places(self) -> list[Place]:
         """Every partition of which a running node has a replica, `__cluster` first."""
@@ -70,21 +77,14 @@ class Recoveries:
         if node not in held or (place == CLUSTER and self._is_too_soon(node)):
             return None
         assert node.broker is not None
-        replica, now = held[node], self.world.clock.now()
-        group_id, term, answers = (
-            replica.group_id,
-            replica.recovered_term(node.broker.clock.wall_ms()),
-            list[pb.RecoverResponse](),
-        )
+        answers: list[pb.RecoverResponse] = []
         request = pb.RecoverRequest(topic=place.topic, partition=place.partition, accept_loss=True)
         node.enter(partial(node.broker.recovery.recover, request, answers.append))
         if answers and answers[0].HasField("error"):
             return None
-        self.losses.end(group_id, term)
         if place == CLUSTER:
-            self._cluster_recovered = node.node_id, now
+            self._cluster_recovered = node.node_id, self.world.clock.now()
         self.world.tell(f"{place.topic}[{place.partition}] is recovered from node {node.node_id}")
-        self.world.count("recoveries")
         return node
 
     def _is_too_soon(self, node: SimNode) -> bool:
@@ -132,6 +132,26 @@ class Recoveries:
                 self.world.start_later(node, rng.uniform(0.0, 3.0))
 
         self.world.after(rng.choice(MOMENTS_SECONDS), crash)
+        return True
+
+    def from_quarantine(self, field: Field, rng: random.Random) -> bool:
+        """A partition is taken from a database that a node has set aside, whoever else has it or leads it."""
+        nodes = [node for node in field.nodes() if node.running and not node.paused and node.database.moved]
+        if not nodes:
+            return False
+        node, topic = rng.choice(nodes), rng.choice(sorted(field.topics))
+        partition, folder = rng.randrange(field.topics[topic]), rng.choice(sorted(node.database.moved))
+        request = pb.RecoverRequest(
+            topic=topic, partition=partition, accept_loss=True, from_quarantine=True, folder=folder
+        )
+
+        def answered(response: pb.RecoverResponse) -> None:
+            field.tell(response.error.message or f"{topic}[{partition}] goes on from {folder} of node {node.node_id}")
+            self.world.count("retrievals", not response.HasField("error"))
+
+        assert node.broker is not None
+        field.tell(f"{topic}[{partition}] is to be taken from {folder} of node {node.node_id}")
+        node.enter(partial(node.broker.recovery.recover, request, answered))
         return True
 
     def after_a_move(self, field: Field, rng: random.Random) -> bool:

@@ -88,12 +88,15 @@ class Story:
             "alone": Kind(2, networks.alone),
             "halves": Kind(2, networks.halves),
             "hung_syncs": Kind(2, disks.hung_syncs),
+            "write_stall": Kind(2, disks.write_stall),
+            "low_disk": Kind(1, disks.low_disk),
             "torn_log": Kind(1, disks.torn_log),
             "flipped_bit": Kind(5, disks.flipped_bit),
             "lost_rows": Kind(5, disks.lost_rows),
             "lost_database": Kind(3, disks.lost_database),
             "lost_watermark": Kind(1, disks.lost_watermark),
             "lost_votes": Kind(1, disks.lost_votes),
+            "lost_identity": Kind(3, disks.lost_identity),
             "wiped": Kind(3, disks.wiped),
             "recreate": Kind(8, recreate),
             "transfer": Kind(3, operators.transfer),
@@ -105,6 +108,7 @@ class Story:
             "recover_all": Kind(4, self.recoveries.all_there_are),
             "recover_twice": Kind(6, self.recoveries.twice),
             "recover_in_vain": Kind(4, self.recoveries.in_vain),
+            "recover_set_aside": Kind(12, self.recoveries.from_quarantine),
             "forget_move": Kind(6, self.recoveries.after_a_move),
         }
         self.seconds = rng.choice([5.0, 15.0, 40.0])
@@ -122,6 +126,7 @@ class Story:
         for name, replicas in TOPICS.items():
             create_topic(world, name, 1, configs, replicas=replicas)
         self.began = world.clock.now()
+        world.faults.burst_max, world.faults.read_max = self._rng.choice([(0.0, 0.0), (0.02, 0.02), (0.05, 0.0)])
         self._work()
         schedule.begin(self.field, self.schedule, self.kinds)
         world.run(self.seconds)

@@ -12,7 +12,7 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import EntryHeader
 from quorumlog.node.storage.interface import WriteBatch
 from quorumlog.node.storage.opened import Opened
-from quorumlog.raft import LogIndex, Message
+from quorumlog.raft import EntryKind, LogIndex, Message, Term
 
 if TYPE_CHECKING:
     from quorumlog.chaos.sim.node import SimNode
@@ -39,6 +39,9 @@ class Watcher:
 
     def on_deleted(self, node: SimNode, group_id: int, *, ended: bool) -> None:
         """A node deletes its replica with the batch that is being made. `ended`: with its topic."""
+
+    def on_recovered(self, node: SimNode, group_id: int, term: int) -> None:
+        """A group goes on from a node's replica alone, in this term."""
 
     def on_said(self, node: SimNode, group_id: int, message: Message) -> None:
         """A node lets a message of a group go."""
@@ -97,6 +100,15 @@ class WatchedBroker(Broker):
             return gone
 
         self.hosting._remove_all = removed  # type: ignore[method-assign]  # likewise
+
+        recover = self.hosting.recover
+
+        def recovered(replica: Replica, term: Term, kind: EntryKind, payload: bytes) -> None:
+            for watcher in watchers:
+                watcher.on_recovered(node, replica.group_id, term)
+            recover(replica, term, kind, payload)
+
+        self.hosting.recover = recovered  # type: ignore[method-assign]  # likewise
 
     def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
         """See Watcher."""
