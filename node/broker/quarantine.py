@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.node.errors import StorageCorrupt, StorageError
+from quorumlog.node.errors import StorageError
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, HostedGroup
 from quorumlog.node.storage.database import Database
 from quorumlog.node.storage.group_log import GroupLog
@@ -76,17 +76,10 @@ class Salvaged:
                     raise NothingToTake(f"what {self.folder} has of it needs {needed_bytes >> 20} MiB free on the disk")
                 self.storage = twin.make_copy()
                 made.callback(self.storage.close)
-                self._copy(source)
+                lost = copy_database(source, self.storage, as_whole=False, only=group.group_id).lost
+                if lost:
+                    raise NothingToTake(f"the replica in {self.folder} cannot be used: {lost[group.group_id]}")
             self._made = made.pop_all()
-
-    def _copy(self, source: Storage) -> None:
-        def this_one_alone(group_id: int) -> None:
-            if group_id != self._group_id:
-                raise StorageCorrupt("it is not asked for")
-
-        saved = copy_database(source, self.storage, as_whole=False, known=[self._group_id], on_group=this_one_alone)
-        if self._group_id in saved.lost:
-            raise NothingToTake(f"the replica in {self.folder} cannot be used: {saved.lost[self._group_id]}")
 
     def next_rows(self) -> list[Row]:
         """The next slice of all that makes up its log; empty after the last. Raises StorageError."""

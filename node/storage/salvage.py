@@ -74,6 +74,7 @@ def copy_database(
     *,
     as_whole: bool,
     known: Iterable[int] = (),
+    only: int | None = None,
     on_group: Callable[[int], None] = lambda _: None,
 ) -> Saved:
     """Copy all replicas of `source` into the new, empty `target`, synced. Blocks; memory for one slice of entries and
@@ -84,38 +85,40 @@ def copy_database(
         target: gets everything.
         as_whole: `source` is whole, apart from what cannot be read.
         known: ids of all groups that `source` may hold, where META cannot be read through. Others are left behind.
+        only: the id of the one group that is wanted.
         on_group: hears of each group before it is read; raises StorageCorrupt for one that is not to be.
 
     Raises StorageCorrupt when `as_whole` and rows of META cannot be read: what they promised is forgotten;
     StorageFailed.
     """
-    return _Copy(source, target, as_whole=as_whole, known=known, on_group=on_group).run()
+    groups = _groups_of(source, known, as_whole=as_whole) if only is None else [only]
+    return _Copy(source, target, as_whole=as_whole, on_group=on_group).run(groups)
+
+
+def _groups_of(source: Storage, known: Iterable[int], *, as_whole: bool) -> Iterable[int]:
+    try:
+        return sorted({group_of_key(key) for key, _ in source.scan(Family.META, *all_groups_range())})
+    except StorageCorrupt:
+        if as_whole:
+            raise
+        return sorted(known)
 
 
 class _Copy:
-    def __init__(
-        self,
-        source: Storage,
-        target: Storage,
-        *,
-        as_whole: bool,
-        known: Iterable[int],
-        on_group: Callable[[int], None],
-    ) -> None:
+    def __init__(self, source: Storage, target: Storage, *, as_whole: bool, on_group: Callable[[int], None]) -> None:
         self._source = source
         self._target = target
         self._as_whole = as_whole
-        self._known = known
         self._on_group = on_group
         self._batch = target.new_batch()
         self._saved = Saved()
 
-    def run(self) -> Saved:
+    def run(self, groups: Iterable[int]) -> Saved:
         self._target.begin_compaction()  # it is read again before it is complete
         for row in (MetaRow.BORN_UPTO, MetaRow.OWNER, MetaRow.PEERS, MetaRow.LINEAGE) if self._as_whole else ():
             self._copy_row(NODE_WIDE, row)
         logs: dict[int, StoredLog] = {}
-        for group_id in self._groups():
+        for group_id in groups:
             try:
                 self._on_group(group_id)
                 self._copy_row(group_id, MetaRow.HARD_STATE)
@@ -133,14 +136,6 @@ class _Copy:
         self._flush()
         self._target.flush()  # waits until it has tidied up, for the opening has more to write
         return self._saved
-
-    def _groups(self) -> Iterable[int]:
-        try:
-            return sorted({group_of_key(key) for key, _ in self._source.scan(Family.META, *all_groups_range())})
-        except StorageCorrupt:
-            if self._as_whole:
-                raise
-            return sorted(self._known)
 
     # --- one group ---
 
