@@ -82,10 +82,12 @@ class WriteBatch:
     own batch is used up by a refused write.
     """
 
-    __slots__ = ("__weakref__", "_size_bytes", "changes")
+    __slots__ = ("__weakref__", "_size_bytes", "changes", "written")
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
+        self.written = False
+        """Set by the storage that has taken it."""
         self._size_bytes = 0
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:

@@ -304,8 +304,10 @@ class LogView:
         return self._rows_stale_from - 1
 
     def _notice_written(self) -> None:
-        """Go by storage again if the open batch was written and let go: a quiet log may never begin another."""
-        if self._open_batch is not None and self._open_batch() is None:
+        """Go by storage again if the open batch was written: a quiet log may never begin another. That it is gone says
+        so, but it may live on in a traceback for as long as the collector likes.
+        """
+        if self._open_batch is not None and ((batch := self._open_batch()) is None or batch.written):
             self._rows_stale_from = INDEX_MAX
             self._mended.clear()
 

@@ -130,6 +130,7 @@ class MemoryStorage:
         self._sequence_number += len(batch.changes)
         if error is not None:
             raise error
+        batch.written = True
 
     def begin_sync(self) -> SyncToken:
         """Start a sync of everything written so far."""

@@ -137,6 +137,7 @@ class RocksStorage:
             raise self._failed("write", error) from error
         self._sequence = sequence
         self._written_since_bytes += batch.size_bytes()
+        batch.written = True
 
     def sync(self) -> None:
         """See Storage."""

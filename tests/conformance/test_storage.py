@@ -77,6 +77,14 @@ def test_a_write_is_visible_before_any_sync(storage: Storage) -> None:
     assert everything(storage, Family.LOG) == [(b"a", b"1")]
 
 
+def test_a_batch_knows_that_it_is_written(storage: Storage) -> None:
+    batch = storage.new_batch()
+    batch.put(Family.META, b"key", b"value")
+    before = batch.written
+    storage.write(batch)
+    assert (before, batch.written) == (False, True)
+
+
 def test_an_absent_key_is_none(storage: Storage) -> None:
     assert storage.get(Family.META, b"absent") is None
 

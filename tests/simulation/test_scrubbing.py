@@ -9,7 +9,7 @@ from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.node.broker.scrubbing import BURST_SECONDS, ENTRY_COST_BYTES, GROUP_COST_BYTES
 from quorumlog.node.storage import group_read
-from quorumlog.node.storage.interface import Family
+from quorumlog.node.storage.interface import Family, WriteBatch
 from quorumlog.node.storage.keys import log_key
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, with_topic
@@ -118,3 +118,19 @@ def test_the_rate_is_honoured() -> None:
     largest = (group_read._FIRST_SLICE_ENTRIES * 80_000) / rate
     assert wanted - BURST_SECONDS - largest <= done.ended_at - done.began_at <= 1.2 * wanted + 1.0
     assert wanted > 3.0, "else this says nothing"
+
+
+def test_an_entry_that_goes_bad_again_is_mended_although_the_batch_that_mended_it_is_still_around() -> None:
+    world, node = filled()
+    one = others(world, node)[0]
+    group_id = replica_of(one).group_id
+    sound, kept, write = stored(one, group_id, 4), list[WriteBatch](), one.storage.write
+
+    def keep(batch: WriteBatch) -> None:  # as the traceback of an error does, until the collector comes
+        kept.append(batch)
+        write(batch)
+
+    one.storage.write = keep  # type: ignore[method-assign]
+    for time in ("first", "second"):
+        flip(one, group_id, 4)
+        world.run_until(lambda: stored(one, group_id, 4) == sound, 5.0, f"nobody mends it the {time} time")
