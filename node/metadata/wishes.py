@@ -48,7 +48,8 @@ def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, N
         return f"{list(replicas)} is not one replica each on at least one node"
     if strangers := [node_id for node_id in replicas if node_id not in nodes]:
         return f"{list(replicas)} names unknown nodes {strangers}"
-    if partition.placement_version == 0 and not partition.settled:
+    founders_left = any(nodes[one.node_id].incarnation == one.incarnation for one in partition.placed)
+    if partition.placement_version == 0 and not partition.settled and founders_left:
         return "its group has not yet committed for the first time, so it must stay where it was created"
     for one in (*partition.placed, *partition.leaving):
         if one.node_id in replicas and nodes[one.node_id].incarnation != one.incarnation:

@@ -12,6 +12,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.producers import SimProducer
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker.movements import Movements
 from quorumlog.node.broker.recovery import IDS_SKIPPED_MIN
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import RECOVERED_TERMS
@@ -1029,3 +1030,24 @@ def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends
     world.run(3.0)
     recovered(world, node, "t")
     assert values_on(world, node) == [b"a"]
+
+
+def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_commit_was_known(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = founded()
+    Admission(world)
+    with monkeypatch.context() as patched:
+        patched.setattr(Movements, "_report", lambda *_: None)
+        create_topic(world, "t", 1, replicas=1)
+        node = leader(world)
+        node.crash()
+    node.lose_disk()
+    node.start()
+    world.run(10.0)
+    other = others(world, node)[0]
+    reassign(world, [other.node_id])
+    world.run(1.0)
+    recovered(world, other, "t")
+    settled(world)
+    acked(world, produce(other, batch([b"anew"])))
