@@ -23,7 +23,7 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from quorumlog.node.errors import LogLost
+from quorumlog.node.errors import EntryDamaged, LogLost
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, GROUPS_TOPIC, HostedGroup
@@ -33,7 +33,9 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
 from quorumlog.node.storage import configurations
+from quorumlog.node.storage.entry import payload_of
 from quorumlog.node.storage.group_log import GroupLog, delete_group, forget_log
+from quorumlog.node.storage.group_read import survey
 from quorumlog.node.storage.identity import FormatTooNew
 from quorumlog.node.storage.interface import Family, Storage, WriteBatch
 from quorumlog.node.storage.keys import (
@@ -393,17 +395,40 @@ class Hosting:
         )
 
     def _bear(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool) -> Replica | None:
-        """Make a replica; None where the rest of a lost one is in its way, which goes first."""
+        """Make a replica; None where the rest of a lost one is in its way, which is seen to first."""
         self._put_descriptor(descriptor)
         if whole:
             mark_whole(self._multi.next_batch, descriptor.group_id, self._opened.repair_id)
         try:
+            if not whole and self._restore_configurations(descriptor):
+                self._anew[descriptor.group_id] = descriptor  # once that is written
+                return None
             replica = self._open(descriptor, whole=whole)
         except LogLost as error:
             self._begin_anew(descriptor, str(error))
             return None
         self._multi.add(replica)
         return replica
+
+    def _restore_configurations(self, descriptor: internal_pb2.ReplicaDescriptor) -> bool:
+        """Where the entries of a lost replica are left and not the row of who votes, make that from them: no leader
+        sends again what is there. Returns whether that was so. Raises LogLost.
+        """
+        group_id = descriptor.group_id
+        if self._hard_state(group_id) is None or configurations.read(self._storage, group_id):
+            return False
+        left = GroupLog(self._storage, group_id)
+        found = survey(self._storage, group_id, 1, left.last_index() if left.first_index() == 1 else 0)
+        entries = (item[1] for item in found if not isinstance(item, EntryDamaged))  # these tell once they are mended
+        rows = [
+            (entry.index, internal_pb2.GroupConfiguration.FromString(payload_of(entry.data)))
+            for entry in entries
+            if entry.kind is EntryKind.CONFIGURATION
+        ]
+        if rows:
+            born = internal_pb2.GroupConfiguration(voters=descriptor.voters, learners=descriptor.learners)
+            configurations.write(self._multi.next_batch, group_id, [(0, born), *rows])
+        return bool(rows)
 
     def _put_descriptor(self, descriptor: internal_pb2.ReplicaDescriptor) -> None:
         key = meta_key(descriptor.group_id, MetaRow.REPLICA)

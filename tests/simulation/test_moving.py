@@ -15,6 +15,8 @@ from quorumlog.node.broker.movements import Movements
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, HostedGroup
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.group_log import GroupLog
+from quorumlog.node.storage.interface import Family
+from quorumlog.node.storage.keys import group_of_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import NodeId
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, leaders, produce, replica_of, values_on
@@ -354,3 +356,22 @@ def test_a_partition_whose_only_destination_is_wiped_stays_with_a_node_that_has_
     settled(world, 60.0)
     assert hosts(world) == [leader(world).node_id]
     assert values_on(world, leader(world)) == values
+
+
+def test_a_replica_of_which_only_the_entries_are_left_reads_in_them_who_votes() -> None:
+    world = world_of(4)
+    settled(world)
+    before = group_of(world).replicas
+    (new,) = set(world.nodes) - set(before)
+    reassign(world, [*before[:2], new])
+    settled(world)
+    node, group_id = world.nodes[new], group_of(world).group_id
+    node.stop()
+    for family in (Family.META, Family.INDEX, Family.STATE):
+        for key in list(node.storage.keys(family)):
+            if group_of_key(key) == group_id:
+                node.storage.damage(family, key, None)
+    node.start()
+    world.run(5.0)
+    assert replica_of(node).counting
+    assert replica_of(node).configuration == replica_of(leader(world)).configuration
