@@ -11,6 +11,7 @@ from quorumlog.chaos.sim.operators import decide
 from quorumlog.chaos.sim.recoveries import CLUSTER, Recoveries
 from quorumlog.chaos.sim.settled import is_placed, laggard
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.hosting import era_of
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import Replica
@@ -179,9 +180,11 @@ def _wanted(decider: Broker) -> dict[int, set[int]]:
 
 def _is_forgotten(replica: Replica, catalogue: Catalogue) -> bool:
     """A known gap: who was placed under a recovery of `__cluster` that was itself lost keeps what he has, because a
-    later wish may have him back. It costs space and nothing else.
+    later wish may have him back. So does one from whom a group was recovered, and who fell into REPAIR before anybody
+    heard of that: he may have the only copy of what it took meanwhile. It costs space and nothing else.
     """
     group = catalogue.group(replica.group_id)
     if group is None or replica.node_id in group.replicas:
         return False
-    return replica.configuration.version > group.placement_version
+    unheard = era_of(replica) > group.settled_era and not replica.counting
+    return unheard or replica.configuration.version > group.placement_version
