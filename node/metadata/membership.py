@@ -86,6 +86,7 @@ def drain_node(catalogue: CatalogueState, command: internal_pb2.DrainNode) -> Re
 def change_placement(catalogue: CatalogueState, index: int, command: internal_pb2.ChangePlacement) -> Result:
     """New wishes, all or none: the leader has evened them out together."""
     new: dict[int, Partition] = {}
+    bearing: set[int] = set()
     for wanted in command.groups:
         found = catalogue.partition_of(wanted.group_id)
         if found is None:
@@ -102,13 +103,16 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
         if isinstance(changed, str):
             return inconsistent(f"{name} cannot be placed: {changed}")
         new[wanted.group_id] = changed
+        # Also for one that was leaving: it has deleted its replica, if a recovery has forgotten that it had left.
+        if {*changed.placed} - {*partition.placed}:
+            bearing.add(wanted.group_id)
     if not new:
         return inconsistent("no group is named whose placement shall change")
     for group_id, partition in new.items():
         catalogue.set_partition(group_id, partition)
     catalogue.catalogue_version += 1
     moved = tuple(group for group in map(catalogue.group, new) if group is not None)
-    born = tuple(group for group in moved if any(one.placed_at_index == index for one in group.placed))
+    born = tuple(group for group in moved if group.group_id in bearing)
     return CatalogueChange(born=born, moved=moved)
 
 

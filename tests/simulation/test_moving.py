@@ -358,6 +358,14 @@ def test_a_partition_whose_only_destination_is_wiped_stays_with_a_node_that_has_
     assert values_on(world, leader(world)) == values
 
 
+def lose_rows(node: SimNode, group_id: int, families: Iterable[Family]) -> None:
+    """Stop a node, and take these rows of a group from its database."""
+    node.stop()
+    for family in families:
+        for key in [key for key in node.storage.keys(family) if group_of_key(key) == group_id]:
+            node.storage.damage(family, key, None)
+
+
 def test_a_replica_of_which_only_the_entries_are_left_reads_in_them_who_votes() -> None:
     world = world_of(4)
     settled(world)
@@ -365,13 +373,28 @@ def test_a_replica_of_which_only_the_entries_are_left_reads_in_them_who_votes() 
     (new,) = set(world.nodes) - set(before)
     reassign(world, [*before[:2], new])
     settled(world)
-    node, group_id = world.nodes[new], group_of(world).group_id
-    node.stop()
-    for family in (Family.META, Family.INDEX, Family.STATE):
-        for key in list(node.storage.keys(family)):
-            if group_of_key(key) == group_id:
-                node.storage.damage(family, key, None)
+    node = world.nodes[new]
+    lose_rows(node, group_of(world).group_id, (Family.META, Family.INDEX, Family.STATE))
     node.start()
     world.run(5.0)
     assert replica_of(node).counting
     assert replica_of(node).configuration == replica_of(leader(world)).configuration
+
+
+def test_a_node_that_is_taken_back_before_it_has_left_gets_a_replica_where_it_has_none() -> None:
+    world = world_of(4)
+    settled(world)
+    values, before = written(world, 0), group_of(world).replicas
+    (new,) = set(world.nodes) - set(before)
+    node = world.nodes[next(one for one in before if world.nodes[one] not in (leader(world), decider(world)))]
+    world.nodes[new].hold_syncs()  # so the move does not end
+    reassign(world, [*(one for one in before if one != node.node_id), new])
+    world.run(0.5)
+    lose_rows(node, group_of(world).group_id, Family)  # as by an entry that a recovery of __cluster has forgotten
+    node.start()
+    world.run(0.5)
+    assert node.node_id not in hosts(world)
+    reassign(world, before)
+    world.nodes[new].release_syncs()
+    world.run(5.0)
+    assert values_on(world, node) == values

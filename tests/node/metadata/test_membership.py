@@ -194,7 +194,7 @@ class TestWishes:
         change = good(cluster.move(partition(cluster), [1, 2, 3]))
         assert partition(cluster).placed == before.placed
         assert [one.node_id for one in partition(cluster).leaving] == [4]
-        assert not change.born
+        assert len(change.born) == 1, "it may have nothing left"
 
     def test_who_comes_back_after_it_has_left_is_born_anew(self) -> None:
         cluster = Cluster(nodes=4)
