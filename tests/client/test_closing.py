@@ -225,7 +225,9 @@ def test_a_close_in_a_callback_is_refused_and_closes_nothing(cluster: FakeCluste
             except quorumlog.InvalidRequest as error:
                 refusal.set_result(error)
 
+        cluster.hold_acks = asyncio.Event()  # the callback of a send that is done is called here, and may close
         producer.send("orders", b"a").add_done_callback(close)
+        cluster.loop.call_soon_threadsafe(cluster.hold_acks.set)
         assert "do it in another thread" in str(refusal.result(20))
         futures = [producer.send("orders", b"b") for _ in range(10)]
         producer.flush(timeout=20)
