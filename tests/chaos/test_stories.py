@@ -9,7 +9,7 @@ from quorumlog.chaos.sim.rescue import Rescue
 from quorumlog.chaos.sim.stories import main, play
 
 
-@pytest.mark.parametrize("seed", [7, 23, 28, 36])
+@pytest.mark.parametrize("seed", [11, 23, 28, 36])
 def test_a_cluster_gets_out_of_it(seed: int) -> None:
     story, error = play(seed)
     assert error is None
