@@ -227,7 +227,8 @@ def why_unread(
         return again  # the topic was deleted during the read, its rows with it
     if not replica.log.still_holds(plan):
         return make_error(client_pb2.NOT_YET_AVAILABLE, "the log was trimmed during the read")
-    if isinstance(error, EntryDamaged) and len(replica.members) > 1:
+    # One that was salvaged may know no members at all, until the entries that name them are mended as well.
+    if isinstance(error, EntryDamaged) and replica.members != (replica.node_id,):
         replica.note_damage(error.index)
         directory.touch(replica)
         return make_error(client_pb2.NOT_YET_AVAILABLE, str(error))

@@ -26,6 +26,7 @@ from tests.simulation.scenes import (
     fetch,
     fetched,
     founded,
+    isolate,
     leader,
     others,
     produce,
@@ -33,7 +34,7 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_moving import reassign
+from tests.simulation.test_moving import group_of, reassign, settled, world_of, written
 
 RECORDS = [b"%d" % number for number in range(12)]
 
@@ -542,3 +543,27 @@ def test_the_only_replica_does_not_need_a_damaged_entry_again_that_it_has_applie
     node.start()
     world.run(3.0)
     acked(world, produce(node, batch([b"after the power cut"])))
+
+
+def test_a_reader_is_not_told_that_a_record_is_lost_by_a_replica_that_does_not_know_who_else_has_it() -> None:
+    world = world_of(4)
+    settled(world)
+    written(world, 0)
+    replica, before = replica_of(leader(world)), group_of(world).replicas
+    last_record = replica.log.last_index()
+    (new,) = set(world.nodes) - set(before)
+    reassign(world, [*before[:2], new])
+    settled(world)
+    node = world.nodes[new]
+    last = replica_of(node).log.last_index()
+    assert node.broker is not None
+    node.enter(node.broker.fold_all)
+    node.storage.sync()
+    node.crash()
+    for index in range(last_record, last + 1):  # with the entries that say who votes
+        flip(node, replica.group_id, index)
+    node.database.refusing = frozenset(RecoveryMode)
+    isolate(world, node)
+    node.start()
+    assert replica_of(node).members == ()
+    assert fetched(world, fetch(node, 4, any_replica=True)).error.code == pb.NOT_YET_AVAILABLE
