@@ -113,6 +113,8 @@ class SimNode:
         """Term and vote of each group as the votes file would survive the power."""
         self.heard: dict[int, int] = {}
         """The sessions that have opened a stream to the present process, by node."""
+        self.broken: set[int] = set()
+        """Those of them whose stream has broken since. The session is not over for that."""
         self.peers: dict[int, bytes] = {}
         """Whom the present process dials and listens to: incarnations, by node."""
         self._held: list[_Sync] = []
@@ -238,6 +240,7 @@ class SimNode:
         self._wake_at = None
         self._in_burst = False
         self.heard = {}
+        self.broken = set()
         self.peers = {}
 
     def join(self, opened: Opened) -> None:

@@ -241,9 +241,8 @@ class World:
 
     def _arrive(self, sender: SimNode, target: SimNode, sent_by: int, packet: Packet | None) -> None:
         assert target.broker is not None
-        if target.heard.get(sender.node_id) != sent_by and not (
-            sender.session_id == sent_by and self._dial(sender, target)
-        ):
+        streams = target.heard.get(sender.node_id) == sent_by and sender.node_id not in target.broken
+        if not streams and not (sender.session_id == sent_by and self._dial(sender, target)):
             self.counts["streams_refused"] += 1
         elif packet is None:  # another incarnation gets the hello alone, and introduces itself
             self.after(0.0, partial(self._dial_unasked, target, sender))
@@ -258,6 +257,7 @@ class World:
         refusal = target.refuse(sender.hello(target))
         if refusal is None:
             target.heard[sender.node_id] = sender.session_id
+            target.broken.discard(sender.node_id)
             target.broker.on_connected(sender.node_id, sender.session_id)
         elif refusal.older_copy:
             sender.end_older_copy(refusal)
@@ -274,8 +274,8 @@ class World:
 
     def break_stream(self, sender: SimNode, target: SimNode) -> None:
         """Both ends notice that a stream has broken. The next packet begins another one."""
-        if target.heard.get(sender.node_id) == sender.session_id:
-            del target.heard[sender.node_id]
+        if target.heard.get(sender.node_id) == sender.session_id and sender.node_id not in target.broken:
+            target.broken.add(sender.node_id)
             for node, peer in ((sender, target), (target, sender)):
                 if node.broker is not None:
                     node.enter(partial(node.broker.on_disconnected, peer.node_id))

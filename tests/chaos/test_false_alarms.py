@@ -105,3 +105,15 @@ def test_no_second_disk_is_robbed_while_an_older_copy_takes_itself_for_whole() -
     world.heal()
     world.run(5.0)
     assert atlas.may_hurt(second)
+
+
+def test_a_match_may_fall_where_a_new_session_begins_and_its_stream_breaks_before_one_turn() -> None:
+    world, other = watched()
+    node = leader(world)
+    world.break_stream(other, node)
+    other.crash()
+    acked(world, produce(node, batch([b"b"])))
+    world.faults.burst_max = 0.05
+    other.start()
+    world.break_stream(other, node)
+    acked(world, produce(node, batch([b"c"])))
