@@ -7,12 +7,15 @@ from typing import Final
 
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.node.metadata.topics import Partition, Topic
+from quorumlog.node.metadata.topics import CLUSTER_TOPIC, Partition, Topic
 from quorumlog.proto import client_pb2
 
 EXAMPLES_MAX: Final = 3
 VOTERS_SAFE: Final = 3
 """With so many voters the metadata group bears the loss of one."""
+
+WAIT: Final = "nothing: quorumlog cluster status shows what is left"
+IN_DOUBT: Final = f"not settled since {CLUSTER_TOPIC} was recovered"
 
 Found = tuple[Topic, Partition, int]
 
@@ -31,6 +34,15 @@ def placement_findings(
     yield from _draining(catalogue, moving, {*full, *(one for one in catalogue.nodes if not is_alive(one))})
     yield from _single_voter(catalogue)
     yield from _lost(catalogue, moving)
+    if in_doubt := [one for one in moving if one[1].in_doubt]:
+        yield _finding(
+            client_pb2.WARNING,
+            "placement",
+            f"{IN_DOUBT}: {_some(in_doubt)}; any node may have the only copy, so no drain ends and no node can be "
+            "removed",
+            "recover those that have no leader (quorumlog cluster recover) or delete their topics, and drain the nodes "
+            "that are gone; the others settle by themselves",
+        )
     under_way = [one for one in moving if one[1].placement_version > 0 and not one[1].settled]
     for node_id in sorted({node_id for _, partition, _ in under_way for node_id in partition.replicas}):
         if not is_alive(node_id):
@@ -41,14 +53,9 @@ def placement_findings(
                 f"not heard of, and {_some(waiting)} cannot be settled without it",
                 f"start node {node_id} again, or send them elsewhere: quorumlog cluster reassign",
             )
-    going_on = [one for one in under_way if all(map(is_alive, one[1].replicas))]
+    going_on = [one for one in under_way if all(map(is_alive, one[1].replicas)) and not one[1].in_doubt]
     if going_on:
-        yield _finding(
-            client_pb2.INFO,
-            "placement",
-            f"on the way to other nodes: {_some(going_on)}",
-            "nothing: quorumlog cluster status shows what is left",
-        )
+        yield _finding(client_pb2.INFO, "placement", f"on the way to other nodes: {_some(going_on)}", WAIT)
     missing = [one for one in moving if len(one[1].placed) < one[2] and one[1].settled and one not in going_on]
     if missing:
         yield _finding(
@@ -80,7 +87,8 @@ def _draining(
         votes = node_id in catalogue.voters
         if left or votes:
             what = _some(left) if left else "its vote in the metadata group"
-            message, fix = f"being drained; still on it: {what}", "nothing: quorumlog cluster status shows what is left"
+            message = f"being drained; still on it: {what}"
+            fix = f"see to what has {IN_DOUBT}" if any(one[1].in_doubt for one in left) else WAIT
         else:
             message = "drained, and empty"
             fix = f"take it out with quorumlog cluster remove {node_id}, or place on it again with "

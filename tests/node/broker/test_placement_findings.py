@@ -4,6 +4,7 @@ from collections.abc import Collection
 
 from quorumlog.node.broker.placement_findings import placement_findings
 from quorumlog.node.metadata import reassigning
+from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from tests.node.metadata.founded import Cluster, descriptor, good
@@ -53,6 +54,23 @@ def test_a_drained_node_is_told_until_it_is_empty_and_then_what_to_do_with_it() 
     busy = next(finding for finding in told(cluster) if finding.subject == f"node {full}")
     assert busy.message.startswith("being drained; still on it: orders partition 0, __groups partition 0, ")
     assert busy.message.endswith(" and 14 more")
+
+
+def test_what_has_not_settled_since_a_recovery_is_told_with_what_it_holds_up() -> None:
+    cluster = settled(3, 2)
+    good(cluster.apply(admit_node=internal_pb2.AdmitNode(node=descriptor(4))))
+    good(cluster.drain(4))
+    good(cluster.apply(skip_ids=internal_pb2.SkipIds(count=1, catalogue_versions=1, doubt_placements=True)))
+    for partition in cluster.catalogue.topics[GROUPS_TOPIC].partitions:
+        cluster.report(partition)
+    drained, doubted = told(cluster)
+    assert drained.fix == "see to what has not settled since __cluster was recovered"
+    assert doubted.severity == pb.WARNING
+    assert doubted.message.startswith("not settled since __cluster was recovered: orders partition 0; ")
+    assert doubted.message.endswith("no drain ends and no node can be removed")
+    assert "recover those that have no leader" in doubted.fix
+    cluster.report(cluster.catalogue.topics["orders"].partitions[0])
+    assert [finding.message for finding in told(cluster)] == ["drained, and empty"]
 
 
 def test_a_drain_without_room_is_told_with_what_makes_room() -> None:
