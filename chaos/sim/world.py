@@ -102,6 +102,7 @@ class World:
         self.pace = pace
         self.watchers: list[Watcher] = []
         self.cut: set[tuple[int, int]] = set()
+        self._breaks: Counter[tuple[int, int]] = Counter()  # by sender and target: each loses what is on its way
         self.group_settings = group_settings
         self.counts: Counter[str] = Counter()
         self.told: deque[Told] = deque(maxlen=TOLD_MAX)
@@ -214,7 +215,7 @@ class World:
         if target is None or peer not in sender.peers:
             return
         rng, faults = self.rng, self.faults
-        sent_by, sent_to = sender.session_id, target.session_id
+        stream = self._stream(sender, target)
         copies = 1
         if faults.duplication and rng.random() < faults.duplication:
             copies = 2
@@ -227,17 +228,20 @@ class World:
             if faults.held_back and rng.random() < faults.held_back:
                 self.counts["packets_held_back"] += 1
                 seconds += rng.uniform(0.0, faults.held_back_seconds)
-            self.after(seconds, partial(self._deliver, sender, target, sent_by, sent_to, packet))
+            self.after(seconds, partial(self._deliver, sender, target, stream, packet))
 
-    def _deliver(self, sender: SimNode, target: SimNode, sent_by: int, sent_to: int, packet: Packet) -> None:
-        # A stream does not outlive either of its processes.
-        if target.broker is None or target.session_id != sent_to or sender.session_id != sent_by:
+    def _stream(self, sender: SimNode, target: SimNode) -> tuple[int, int, int]:
+        """What a packet travels on; it outlives neither of its processes, nor a break."""
+        return sender.session_id, target.session_id, self._breaks.get((sender.node_id, target.node_id), 0)
+
+    def _deliver(self, sender: SimNode, target: SimNode, stream: tuple[int, int, int], packet: Packet) -> None:
+        if target.broker is None or stream != self._stream(sender, target):
             return
         if (sender.node_id, target.node_id) in self.cut:
             self.counts["packets_cut"] += 1
             return
         expected = sender.peers.get(target.node_id) == target.incarnation
-        target.enter(partial(self._arrive, sender, target, sent_by, packet if expected else None))
+        target.enter(partial(self._arrive, sender, target, sender.session_id, packet if expected else None))
 
     def _arrive(self, sender: SimNode, target: SimNode, sent_by: int, packet: Packet | None) -> None:
         assert target.broker is not None
@@ -273,16 +277,18 @@ class World:
             target.enter(partial(self._dial, sender, target))
 
     def break_stream(self, sender: SimNode, target: SimNode) -> None:
-        """Both ends notice that a stream has broken. The next packet begins another one."""
+        """Both ends notice that a stream has broken, with what was on it. The next packet begins another one."""
         if target.heard.get(sender.node_id) == sender.session_id and sender.node_id not in target.broken:
+            self._breaks[sender.node_id, target.node_id] += 1
             target.broken.add(sender.node_id)
             for node, peer in ((sender, target), (target, sender)):
                 if node.broker is not None:
                     node.enter(partial(node.broker.on_disconnected, peer.node_id))
 
     def drop_waiting(self, sender: SimNode, target: SimNode) -> None:
-        """A sender is told that packets for a peer were dropped."""
+        """The packets on their way to a peer are dropped, and only their sender is told."""
         if sender.broker is not None:
+            self._breaks[sender.node_id, target.node_id] += 1
             sender.enter(partial(sender.broker.on_dropped, target.node_id))
 
     def connect(self, node: SimNode) -> None:
