@@ -106,6 +106,7 @@ class Tally:
             f"{counts['snapshot_installs']}, configuration changes {counts['configuration_changes']}, REPAIR entries "
             f"{counts['repair_entered']} and exits {counts['repair_exits']}, damaged entries found by scrubbing "
             f"{counts['damage_scrubbed']}, older copies turned away {counts['older_copies_refused']}, "
+            f"nodes removed {counts['nodes_removed']}, records given up {counts['records_given_up']}, "
             f"faults: {strokes}, {packets}; violations {self.violations}"
         )
         return line + (f"; INVALID, for lack of {', '.join(self.missing)}" if self.missing else "")
