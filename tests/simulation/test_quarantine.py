@@ -111,8 +111,8 @@ def test_what_was_acknowledged_since_outlives_a_start_before_the_metadata_group_
     assert values_on(world, leader(world)) == values
 
 
-@pytest.mark.parametrize("trimmed", [False, True])
-def test_a_group_whose_other_replicas_are_gone_gets_all_its_replicas_again(trimmed: bool) -> None:
+def last_of_two(*, trimmed: bool) -> tuple[World, SimNode, int, list[bytes]]:
+    """A node that has set its replica aside, the id of the one with the other replica, which is down, the records."""
     configs = {"retention.bytes": "1000", "max.message.bytes": "900"} if trimmed else None
     world, node, values = scene(replicas=2, nodes=5, configs=configs)
     assert node.broker is not None
@@ -123,6 +123,12 @@ def test_a_group_whose_other_replicas_are_gone_gets_all_its_replicas_again(trimm
     (gone,) = set(hosts(world)) - {node.node_id}
     world.nodes[gone].crash()
     lose_identity(world, node)
+    return world, node, gone, values
+
+
+@pytest.mark.parametrize("trimmed", [False, True])
+def test_a_group_whose_other_replicas_are_gone_gets_all_its_replicas_again(trimmed: bool) -> None:
+    world, node, gone, values = last_of_two(trimmed=trimmed)
     assert not retrieve(world, node).HasField("error")
     drain(world, gone)
     world.run_until(lambda: nothing_moves(world), 60.0, "it does not heal")
@@ -300,6 +306,24 @@ def test_what_cannot_be_read_is_named_and_the_node_goes_on(row: MetaRow) -> None
     set_aside(node).damage(Family.META, meta_key(group_of(world).group_id, row), b"something else")
     assert f"{FOLDER} cannot be read" in retrieve(world, node).error.message
     assert not world.counts["exits"]
+
+
+def test_a_replica_that_cannot_be_salvaged_is_named_with_what_it_lacks() -> None:
+    world, node, _ = scene()
+    lose_identity(world, node)
+    set_aside(node).damage(Family.META, meta_key(group_of(world).group_id, MetaRow.LAST), None)
+    told = retrieve(world, node).error.message
+    assert re.search(f"the replica in {FOLDER} cannot be used: .*its term table is not the one", told)
+    assert not rows_of(node, group_of(world).group_id)
+
+
+def test_a_replica_that_is_salvaged_and_cannot_be_opened_is_named_with_what_it_lacks() -> None:
+    world, node, _, _ = last_of_two(trimmed=True)
+    for key in list(set_aside(node).keys(Family.STATE)):
+        set_aside(node).damage(Family.STATE, key, None)
+    told = retrieve(world, node).error.message
+    assert re.search(f"the replica in {FOLDER} cannot be used: .*no fold of what came before", told)
+    assert not rows_of(node, group_of(world).group_id)
 
 
 def test_the_topic_of_another_cluster_is_not_taken_for_one_with_its_group_id() -> None:
