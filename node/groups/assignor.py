@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
-from heapq import heapify, heapreplace
+from heapq import heapify, heappop, heappush, heapreplace
 
 from quorumlog.node.groups.topics import TopicPartition
 
@@ -39,7 +39,10 @@ def assign(
 
 
 class _Work:
-    """An assignment in the making: `held[member][topic]` are partition numbers, `kept` is what was there before."""
+    """An assignment in the making; `kept` is what was there before.
+
+    `held[member][topic]` is a heap of (is kept, negated partition number): on top lies what it parts with first.
+    """
 
     def __init__(
         self,
@@ -48,7 +51,7 @@ class _Work:
         current: Mapping[str, Iterable[TopicPartition]],
     ) -> None:
         self.partitions = {topic_id: partitions[topic_id] for topic_id in sorted(partitions)}
-        self.held: dict[str, dict[bytes, list[int]]] = {
+        self.held: dict[str, dict[bytes, list[tuple[bool, int]]]] = {
             member_id: {topic_id: [] for topic_id in sorted(set(subscriptions[member_id])) if topic_id in partitions}
             for member_id in sorted(subscriptions)
         }
@@ -70,7 +73,8 @@ class _Work:
                     self._give(member_id, partition)
 
     def _give(self, member_id: str, partition: TopicPartition) -> None:
-        self.held[member_id][partition.topic_id].append(partition.partition)
+        kept = (member_id, partition) in self.kept
+        heappush(self.held[member_id][partition.topic_id], (kept, -partition.partition))
         self.taken.add(partition)
         self.load[member_id] += 1
 
@@ -124,18 +128,15 @@ class _Work:
 
     def move(self, topic_id: bytes, giver: str, taker: str) -> None:
         """Move a partition of the topic, rather one that the giver did not have before."""
-        numbers = self.held[giver][topic_id]
-        number = max(numbers, key=lambda number: ((giver, TopicPartition(topic_id, number)) not in self.kept, number))
-        numbers.remove(number)
-        self.held[taker][topic_id].append(number)
+        _, negated = heappop(self.held[giver][topic_id])
         self.load[giver] -= 1
-        self.load[taker] += 1
+        self._give(taker, TopicPartition(topic_id, -negated))
 
     def result(self) -> dict[str, tuple[TopicPartition, ...]]:
         """Return the assignment."""
         return {
             member_id: tuple(
-                sorted(TopicPartition(topic_id, number) for topic_id, numbers in topics.items() for number in numbers)
+                sorted(TopicPartition(topic_id, -negated) for topic_id, heap in topics.items() for _, negated in heap)
             )
             for member_id, topics in self.held.items()
         }

@@ -181,6 +181,19 @@ def test_a_member_that_can_be_given_nothing_does_not_make_the_others_dearer(topi
     assert lookups_to_grow(idle) < 2 * lookups_to_grow({})
 
 
+def test_to_hand_partitions_over_costs_in_proportion_to_their_number() -> None:
+    """All of it happens on the node's loop: what takes a second costs the coordinator its leadership."""
+
+    def lookups_to_share(count: int) -> int:
+        x, first, second = TOPICS[0], Counted("first"), Counted("second")
+        before = assign({first: [x]}, {x: count}, {})
+        Counted.lookups = 0
+        assign({first: [x], second: [x]}, {x: count}, before)
+        return Counted.lookups
+
+    assert lookups_to_share(1000) < 11 * lookups_to_share(100)
+
+
 def test_a_hundred_members_share_a_thousand_partitions_after_one_had_them_all() -> None:
     x = TOPICS[0]
     everything = {"m0": tuple(TopicPartition(x, number) for number in range(1000))}
