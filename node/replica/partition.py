@@ -66,6 +66,9 @@ class PartitionMachine:
                 self._producers[batch.producer_id] = fold(
                     known, batch.producer_epoch, _produced(header, batch, 0), self.producer_time_ms
                 )
+                ahead = self._overlay.get(batch.producer_id)
+                if ahead is not None and ahead.batches[-1].index == header.index:
+                    del self._overlay[batch.producer_id]
             self.next_offset = header.next_offset
         elif header.kind is EntryKind.CONTROL:
             result = self._apply_control(internal_pb2.ControlRecord.FromString(payload_of(data)))
@@ -99,7 +102,7 @@ class PartitionMachine:
             )
 
     def drop_tail(self) -> None:
-        """Forget everything after the applied entries: leadership is lost, or nothing is left after them."""
+        """Forget everything after the applied entries: leadership is lost."""
         if self._overlay:
             self._overlay = {}
 

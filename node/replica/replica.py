@@ -638,8 +638,6 @@ class Replica:
             self._hooks.on_applied(self, header, value)
             for reply in self._waiting.pop(entry.index, ()):
                 reply(Committed(header, value))
-        if self.partition is not None and self.raft.applied == self.raft.last_index:
-            self.partition.drop_tail()
         if trim is not None and next_batch is not None:
             self._drop_prefix(next_batch, trim)
 
