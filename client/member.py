@@ -92,6 +92,7 @@ class Member:
         self._owned: dict[TopicPartition, bytes] = {}
         self._releasing: dict[TopicPartition, bytes] = {}
         self._commit_id = 0
+        self._attempt = 0
         self._heard_at = 0.0
 
     @property
@@ -112,6 +113,7 @@ class Member:
     def connected(self) -> None:
         """A stream to the coordinator is open: join, or come back."""
         self.joined = False
+        self._attempt += 1
         timeout_ms = 0 if self._asked_timeout is None else max(1, round(self._asked_timeout * 1000))
         join = pb.GroupJoin(
             group=self.group,
@@ -123,6 +125,7 @@ class Member:
             session_timeout_ms=timeout_ms,
             owned=[_wire(tp, topic_id) for tp, topic_id in (self._owned | self._releasing).items()],
             was_member=self.was_member,
+            attempt=self._attempt,
         )
         # What was meant for the lost stream was meant for an epoch that may be over.
         self.outbox = [pb.GroupRequest(join=join)]

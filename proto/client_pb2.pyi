@@ -1541,6 +1541,7 @@ class GroupJoin(_message.Message):
     SESSION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     OWNED_FIELD_NUMBER: _builtins.int
     WAS_MEMBER_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     member_id: _builtins.str
     """empty: a new member; otherwise one that comes back"""
@@ -1551,11 +1552,13 @@ class GroupJoin(_message.Message):
     """0: the node's default"""
     was_member: _builtins.bool
     """it was let in with these topics before: one that is not there was deleted, not misspelt"""
+    attempt: _builtins.int
+    """counts a member's joins, so that one which comes late does not replace a later one"""
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def owned(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]:
-        """what a member that comes back still works on"""
+        """what a member that comes back still works on, as of `member_epoch`"""
 
     def __init__(
         self,
@@ -1569,10 +1572,11 @@ class GroupJoin(_message.Message):
         session_timeout_ms: _builtins.int = ...,
         owned: _abc.Iterable[Global___TopicPartition] | None = ...,
         was_member: _builtins.bool = ...,
+        attempt: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "group", b"group", "member_epoch", b"member_epoch", "member_id", b"member_id", "mode", b"mode", "owned", b"owned", "session_timeout_ms", b"session_timeout_ms", "topics", b"topics", "was_member", b"was_member"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client_id", b"client_id", "group", b"group", "member_epoch", b"member_epoch", "member_id", b"member_id", "mode", b"mode", "owned", b"owned", "session_timeout_ms", b"session_timeout_ms", "topics", b"topics", "was_member", b"was_member"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1711,7 +1715,9 @@ Global___GroupJoined: _TypeAlias = GroupJoined  # noqa: Y015
 
 @_typing.final
 class GroupAssignment(_message.Message):
-    """The whole truth for this member at `member_epoch`: work on `assigned`, give `revoked` back with a release."""
+    """The whole truth for this member at `member_epoch`: work on `assigned`, give `revoked` back with a release,
+    also what it does not work on.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

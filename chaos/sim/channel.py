@@ -14,6 +14,9 @@ from quorumlog.proto import client_pb2 as pb
 PATIENCE_SECONDS = 0.4
 """After this long a client learns that something it sent, or the answer, went missing."""
 
+LATE_JOINS = 10
+"""Joins are rare, so they are late so many times as often as other requests."""
+
 CLIENTS = 0
 """Stands for all clients in `World.cut`: (CLIENTS, node) and (node, CLIENTS)."""
 
@@ -151,12 +154,21 @@ class GroupStream:
         if world.rng.random() < world.faults.client_loss or (CLIENTS, self.node.node_id) in world.cut:
             self.break_off()
             return
+        if request.HasField("join") and world.rng.random() < LATE_JOINS * world.faults.late:
+            self.break_off()
+            world.after(world.rng.uniform(0.0, 10 * PATIENCE_SECONDS), lambda: self._arrive_late(request))
+            return
         self._up = max(self._up, world.clock.now() + delay(world))
-        world.at(self._up, lambda: self._arrive(request))
+        world.at(self._up, lambda: self._arrive(request) if self.open else None)
+
+    def _arrive_late(self, join: pb.GroupRequest) -> None:
+        """The member has given the stream up long ago, and the node learns of that after the join."""
+        self._arrive(join)
+        self.world.after(self.world.rng.uniform(0.0, PATIENCE_SECONDS), self._tell_node)
 
     def _arrive(self, request: pb.GroupRequest) -> None:
         broker = self._broker()
-        if broker is None or not self.open:
+        if broker is None:
             return
         if self._session is None:
             self._session = MemberStream(self._send, self._close)

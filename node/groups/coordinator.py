@@ -16,7 +16,7 @@ from quorumlog.node.groups.commits import forget_command, prepare_commit
 from quorumlog.node.groups.freshness import CatchUp, Freshness
 from quorumlog.node.groups.group import Group, Member
 from quorumlog.node.groups.queries import assignment
-from quorumlog.node.groups.requests import is_subscribed, refuse_commit_size, refuse_join, session_timeout_ms
+from quorumlog.node.groups.requests import is_subscribed, refuse_join, refuse_size, session_timeout_ms
 from quorumlog.node.groups.session import Liveness, Session, SessionState
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState, Result, unknown_member
@@ -279,9 +279,11 @@ class GroupCoordinator(UnaryCalls):
             return
         session.member_id = join.member_id
         self._vouch(join.group, member)
-        # Its release may have been lost with the former stream. What it does not work on it has released.
+        # Its release may have been lost with the former stream. What it does not work on it has released - unless the
+        # join is of an earlier epoch: that may have come late, from before the member was given these partitions.
         owned = {resolve(self._topics, wire) for wire in join.owned}
-        if lost := [partition for partition in member.releasing() if partition not in owned]:
+        lost = [partition for partition in member.releasing() if partition not in owned]
+        if lost and join.member_epoch == member.member_epoch:
             release = internal_pb2.ReleasePartitions(
                 member_id=member.member_id,
                 member_epoch=member.member_epoch,
@@ -327,10 +329,14 @@ class GroupCoordinator(UnaryCalls):
         self._propose(internal_pb2.GroupCommand(group=join.group, add_member=command), added)
 
     def _welcome(self, session: Session, member: Member) -> None:
-        replaced = self._liveness.attach(session)
-        if replaced is not None:
+        present = self._liveness.session(session.group, member.member_id)
+        if present is not None:
             message = f"another session of member {member.member_id!r} of group {session.group!r} has taken over"
-            self._end(replaced, make_error(pb.INVALID_REQUEST, message, hint="run one session per member"))
+            loser = session if session.attempt < present.attempt else present
+            self._end(loser, make_error(pb.INVALID_REQUEST, message, hint="run one session per member"))
+            if loser is session:
+                return
+        self._liveness.attach(session)
         session.state = SessionState.JOINED
         joined = pb.GroupJoined(
             member_id=member.member_id, member_epoch=member.member_epoch, session_timeout_ms=member.session_timeout_ms
@@ -341,7 +347,7 @@ class GroupCoordinator(UnaryCalls):
     # -- what joined members say --------------------------------------------------------------------------------------
 
     def _on_commit(self, session: Session, commit: pb.GroupCommit) -> None:
-        if (refusal := refuse_commit_size(len(commit.offsets), self._settings)) is not None:
+        if (refusal := refuse_size("commit", len(commit.offsets), self._settings)) is not None:
             self._end(session, refusal)
             return
         member = self._member(session)

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container, Iterable
 
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, resolve
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.names import NameInvalid, check_group_name
+from quorumlog.proto.names import NameInvalid, check_group_name, check_topic_name
 
 
 def refuse_group_name(name: str) -> pb.Error | None:
     """Return INVALID_NAME for a name that no group may have, else None."""
+    return _refuse_names(check_group_name, [name])
+
+
+def _refuse_names(check: Callable[[str], None], names: Iterable[str]) -> pb.Error | None:
     try:
-        check_group_name(name)
+        for name in names:
+            check(name)
     except NameInvalid as invalid:
         return make_error(pb.INVALID_NAME, invalid.message, hint=invalid.hint)
     return None
@@ -55,7 +60,8 @@ def _refuse_subscription(join: pb.GroupJoin, topics: TopicDirectory, settings: G
             hint=f"name at most {settings.topics_max}",
         )
     missing = [name for name in sorted(set(join.topics)) if topics.by_name(name) is None]
-    return unknown_topic(missing[0]) if missing else None
+    # Who was a member is let in with topics that are not there, and their names are kept in the state.
+    return _refuse_names(check_topic_name, missing) or (unknown_topic(missing[0]) if missing else None)
 
 
 def _refuse_timeout(join: pb.GroupJoin, settings: GroupSettings) -> pb.Error | None:
@@ -94,14 +100,14 @@ def session_timeout_ms(join: pb.GroupJoin, settings: GroupSettings) -> int:
     return join.session_timeout_ms or round(settings.session_timeout_default_seconds * 1000)
 
 
-def refuse_commit_size(count: int, settings: GroupSettings) -> pb.Error | None:
-    """Return INVALID_REQUEST for a commit of more partitions than one command may carry, else None."""
+def refuse_size(what: str, count: int, settings: GroupSettings) -> pb.Error | None:
+    """Return INVALID_REQUEST where one `what` names more partitions than a command may carry, else None."""
     if count <= settings.commit_partitions_max:
         return None
     return make_error(
         pb.INVALID_REQUEST,
-        f"one commit names {count} partitions",
-        hint=f"commit at most {settings.commit_partitions_max} at a time",
+        f"one {what} names {count} partitions",
+        hint=f"name at most {settings.commit_partitions_max} at a time",
     )
 
 

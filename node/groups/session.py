@@ -41,6 +41,11 @@ class Session:
     deadline: float | None = None
     asked_at: float = 0.0
 
+    @property
+    def attempt(self) -> int:
+        """Which of its member's joins this one is, where the member counts them."""
+        return self.join.attempt if self.join is not None else 0
+
     def end(self, error: pb.Error | None) -> None:
         """Say why, where there is a reason to say, and close."""
         if self.state is SessionState.CLOSED:
@@ -83,12 +88,12 @@ class Liveness:
             life.next_ping_at = min(life.next_ping_at, now + timeout_seconds / self._pings_per_timeout)
             life.heard_at = now
 
-    def attach(self, session: Session) -> Session | None:
-        """Let pings go out on this session; return the one that it replaces, if any."""
+    def attach(self, session: Session) -> None:
+        """Let pings go out on this session."""
         life = self._lives[session.group, session.member_id]
-        replaced, life.session = life.session, session
+        assert life.session is None, "a member has one session at a time"
+        life.session = session
         life.nonces.clear()
-        return replaced if replaced is not session else None
 
     def detach(self, session: Session) -> None:
         """The session is gone; the member's time runs on."""

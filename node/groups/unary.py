@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from quorumlog.node.groups.commits import prepare_commit
 from quorumlog.node.groups.freshness import CatchUp, once_certain
 from quorumlog.node.groups.queries import describe_group, fetch_offsets, list_groups
-from quorumlog.node.groups.requests import refuse_commit_size, refuse_group_name
+from quorumlog.node.groups.requests import refuse_group_name, refuse_size
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState, Result
 from quorumlog.node.groups.targets import unheard_of
@@ -55,7 +55,7 @@ class UnaryCalls:
         self, request: pb.CommitOffsetsRequest, reply: Callable[[pb.CommitOffsetsResponse], None]
     ) -> None:
         """Commit without membership: only while the group has no members (GROUP_NOT_EMPTY). Creates the group."""
-        refusal = self._refuse(request.group) or refuse_commit_size(len(request.offsets), self._settings)
+        refusal = self._refuse(request.group) or refuse_size("commit", len(request.offsets), self._settings)
         if refusal is not None:
             reply(pb.CommitOffsetsResponse(error=refusal))
             return
@@ -82,7 +82,9 @@ class UnaryCalls:
 
     def fetch_offsets(self, request: pb.FetchOffsetsRequest, reply: Callable[[pb.FetchOffsetsResponse], None]) -> None:
         """Answer the committed offsets of a group."""
-        refusal = self._refuse(request.group)
+        # Each may be answered with kilobytes of metadata, however often it is named.
+        too_many = refuse_size("question for offsets", len(request.partitions), self._settings)
+        refusal = self._refuse(request.group) or too_many
         if refusal is not None:
             reply(pb.FetchOffsetsResponse(error=refusal))
             return

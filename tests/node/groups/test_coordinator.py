@@ -211,6 +211,30 @@ def test_a_second_stream_of_a_member_replaces_the_first(world: World) -> None:
     assert twin.session is not None
 
 
+def test_a_late_join_takes_nothing_from_a_member_at_work(world: World) -> None:
+    first, late = FakeMember(world).join(), FakeMember(world)
+    late.member_id, late.member_epoch = first.member_id, first.member_epoch  # it has nothing yet
+    first.releases = late.releases = False
+    world.pass_time(ROUND)
+    second = FakeMember(world).join()
+    world.pass_time(ROUND)
+    late.join()
+    assert shares(first, second) == [6, 0]
+
+
+def test_a_late_join_does_not_replace_the_stream_of_a_later_attempt(world: World) -> None:
+    (member,) = members(world, 1)
+    late = FakeMember(world)
+    late.member_id, late.member_epoch = member.member_id, member.member_epoch
+    member.break_stream()
+    member.join(attempt=3)
+    late.join(attempt=2)
+    assert "has taken over" in last_error(late).message
+    world.pass_time(60)
+    assert not member.errors
+    assert shares(member) == [6]
+
+
 def test_a_member_that_was_never_told_its_id_leaves_no_ghost() -> None:
     world = World(apply_at_once=False)
     world.directory.create("orders", 6)
@@ -512,6 +536,7 @@ def test_an_unknown_topic_is_named(world: World) -> None:
         ({"session_timeout_ms": 1_800_001}, pb.INVALID_REQUEST, "session timeout"),
         ({"client_id": "c" * 250}, pb.INVALID_REQUEST, "250 characters"),
         ({"topics": ["t"] * 1000}, pb.INVALID_REQUEST, "1001 topics"),
+        ({"topics": ["t" * 250], "was_member": True}, pb.INVALID_NAME, "250 characters"),
         ({"member_id": "nobody"}, pb.UNKNOWN_MEMBER, "'nobody'"),
     ],
 )
@@ -609,6 +634,16 @@ def test_limits_of_a_commit_are_named() -> None:
     assert "4 bytes" in member.committed[-1].results[0].error.message
     member.commit(*((partition, 1) for partition in partitions[:3]))
     assert "3 partitions" in last_error(member).message
+
+
+def test_the_limit_of_a_question_for_offsets_is_named() -> None:
+    world = World(settings=GroupSettings(commit_partitions_max=2))
+    world.directory.create("orders", 6)
+    answers: list[pb.FetchOffsetsResponse] = []
+    request = pb.FetchOffsetsRequest(group="billing", partitions=[pb.TopicPartition(topic="orders")] * 3)
+    world.coordinator.fetch_offsets(request, answers.append)
+    assert answers[0].error.message == "one question for offsets names 3 partitions"
+    assert answers[0].error.hint == "name at most 2 at a time"
 
 
 def test_a_commit_that_the_log_loses_is_not_acknowledged() -> None:
