@@ -140,7 +140,6 @@ class NodeServer:
             on_down=self._on_peer_down,
             on_waiting_peer=self._on_waiting_peer,
             on_older_copy=driver.end_older_copy,
-            on_dropped=self._on_dropped,
         )
         broker = Broker(
             config=self.config,
@@ -311,15 +310,6 @@ class NodeServer:
         if self._plane is not None:
             self._plane.on_peer_down(NodeId(peer))
         self.on_disconnected(peer)
-
-    def _on_dropped(self, peer: int) -> None:
-        # The broker is in the middle of its turn when a packet is dropped.
-        asyncio.get_running_loop().call_soon(self._report_dropped, peer)
-
-    def _report_dropped(self, peer: int) -> None:
-        if self._broker is not None:
-            self._broker.on_dropped(peer)
-            self.wake()
 
     def _on_nodes_changed(self) -> None:
         if self._broker is None or self._links is None or self._acquaintances is None:

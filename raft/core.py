@@ -27,6 +27,11 @@ from quorumlog.raft.types import (
     Term,
 )
 
+PATIENCE = (1, 1, 1, 2, 4, 8)
+"""By how many terms in a row have had no leader: election timeouts that the latest one is given. An election takes two
+syncs, one after the other; where these take longer than a timeout, each term would be ended by the next. Two terms may
+well be lost to split votes."""
+
 
 class Core:
     """Everything a replica knows.
@@ -53,6 +58,7 @@ class Core:
         "handed_hard_state",
         "leader_heard",
         "leader_id",
+        "leaderless_terms",
         "leadership",
         "log",
         "node_id",
@@ -115,6 +121,7 @@ class Core:
         self.leader_heard = False  # the leader's session is whole: stickiness holds
         self.election_elapsed = 0  # ticks since the leader was heard, a vote granted or a campaign begun
         self.election_timeout = 0
+        self.leaderless_terms = 0  # entered since a leader was known, as far as PATIENCE goes
         self.quiesced = False
         self.verified_index = LogIndex(0)  # the log is that of this term's leader through here, by its own APPENDs
         self.repair_target = LogIndex(0)  # in repair: holding all through here of this term's leader ends it
@@ -192,9 +199,10 @@ class Core:
         if self.configurations.compact(upto):
             self.configurations_changed = True
 
-    def learn_configuration(self, index: LogIndex, configuration: Configuration) -> None:
+    def learn_configuration(self, index: LogIndex, term: Term, configuration: Configuration) -> None:
         """What was in force at `index` had been forgotten, or is known already."""
-        if self.configurations.learn(index, configuration):
+        # The shell's log may still have an entry that was cut off here since the last Ready.
+        if self.log.holds(index, term) and self.configurations.learn(index, configuration):
             self._configure()
 
     def _configure(self) -> None:
@@ -236,31 +244,29 @@ class Core:
 
     def become_follower(self, term: Term, leader_id: NodeId) -> None:
         """Follows `leader_id` in `term`, or waits for a leader when it is `NO_NODE`."""
-        self._enter_term(term)
         self.leave_leadership()
-        self._become(Role.FOLLOWER, leader_id)
+        self._become(Role.FOLLOWER, term, leader_id)
         self.leader_heard = leader_id != NO_NODE
 
     def become_pre_candidate(self) -> None:
         """Asks whether a campaign could be won, without touching the term (thesis 9.6)."""
         assert self.promotable, "a replica campaigns that may not lead"
         assert self.role is not Role.LEADER, "a leader campaigns"
-        self._become(Role.PRE_CANDIDATE, NO_NODE)
+        self._become(Role.PRE_CANDIDATE, self.term, NO_NODE)
 
     def become_candidate(self) -> None:
         """Opens a new term with a vote for itself, which counts once it is durable."""
         assert self.promotable, "a replica campaigns that may not lead"
         assert self.role is not Role.LEADER, "a leader campaigns"
-        self._enter_term(Term(self.term + 1))
+        self._become(Role.CANDIDATE, Term(self.term + 1), NO_NODE)
         self.vote = self.node_id
-        self._become(Role.CANDIDATE, NO_NODE)
 
     def become_leader(self) -> None:
         """Leads the present term, which starts with a no-op: only its commit commits what came before (Raft 5.4.2)."""
         assert self.role is Role.CANDIDATE, f"a {self.role.value} wins an election"
         next_index = LogIndex(self.log.last_index + 1)
         self.leadership = Leadership(self.config, self.configuration, next_index, self.log.stable_index)
-        self._become(Role.LEADER, self.node_id)
+        self._become(Role.LEADER, self.term, self.node_id)
         self.append([Entry(next_index, self.term, EntryKind.NOOP, self.codec.noop(next_index, self.term))])
 
     def leave_leadership(self) -> None:
@@ -269,7 +275,10 @@ class Core:
             self.reads_lost.extend(self.leadership.reads.abandon())
             self.leadership = None
 
-    def _become(self, role: Role, leader_id: NodeId) -> None:
+    def _become(self, role: Role, term: Term, leader_id: NodeId) -> None:
+        entered = term != self.term
+        if entered:
+            self._enter_term(term)
         self.wake()
         self.role = role
         self.leader_id = leader_id
@@ -277,6 +286,11 @@ class Core:
         self.votes = {}
         self.election_elapsed = 0
         self.draw_election_timeout()
+        if leader_id != NO_NODE:
+            self.leaderless_terms = 0
+        elif entered:
+            self.leaderless_terms = min(self.leaderless_terms + 1, len(PATIENCE) - 1)
+            self.election_timeout *= PATIENCE[self.leaderless_terms]
         self.tracer.on_role(role, self.term, leader_id)
 
     def _enter_term(self, term: Term) -> None:
@@ -285,8 +299,6 @@ class Core:
         The network may lose any message, so dropping is always allowed; it keeps an acknowledgement of the old term
         from leaving after the entry it speaks of has been truncated in the new one.
         """
-        if term == self.term:
-            return
         if term < self.term:
             raise InvariantViolation(f"term falls from {self.term} to {term}")
         self.term = term

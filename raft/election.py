@@ -17,6 +17,17 @@ def campaign(core: Core) -> None:
     _count(core)
 
 
+def ask_for_leader(core: Core) -> None:
+    """The election timeout of one that may not campaign has expired: it gives its leader up, and asks for pre-votes
+    that it will not count. They wake a leader that sleeps, which would never speak to it again by itself.
+    """
+    if core.leader_id != NO_NODE:
+        core.become_follower(core.term, NO_NODE)
+    core.election_elapsed = 0
+    if core.node_id in core.configuration.replicas:
+        _request_votes(core, MessageType.PRE_VOTE, Term(core.term + 1), force=False)
+
+
 def campaign_for_real(core: Core, *, force: bool) -> None:
     """Opens a new term. `force` asks voters to forget their stickiness: the leader itself has asked for this."""
     core.become_candidate()

@@ -17,7 +17,7 @@ class ProgressState(Enum):
     """
 
     PROBE = "probe"
-    """Where the logs part is not known: one APPEND, then wait for its answer (or for a heartbeat's)."""
+    """Where the logs part is not known: one APPEND, then empty ones at the same place until one is answered."""
 
     REPLICATE = "replicate"
     """The logs match through `match_index`: APPENDs are pipelined up to the inflight limits."""

@@ -180,11 +180,11 @@ class RawNode:
         """The stream to `peer` broke. A leader probes again; a follower of `peer` campaigns sooner."""
         ticking.report_unreachable(self._core, peer)
 
-    def learn_configuration(self, index: LogIndex, configuration: Configuration) -> None:
-        """`configuration` is in force at `index`, as an entry says that was missing, or a snapshot that stands for
-        missing ones.
+    def learn_configuration(self, index: LogIndex, term: Term, configuration: Configuration) -> None:
+        """`configuration` is in force at the entry of this index and term, as a mended entry says, or a snapshot that
+        stands for missing ones.
         """
-        self._core.learn_configuration(index, configuration)
+        self._core.learn_configuration(index, term, configuration)
 
     def on_entries_loaded(self) -> None:
         """Entries for which `LogReader.entries` had answered None are in memory now."""

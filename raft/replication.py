@@ -119,8 +119,11 @@ def handle_heartbeat_response(core: Core, message: Message) -> None:
         return
     _heard(core, leadership, progress, message)
     if progress.state is ProgressState.PROBE:
-        progress.probe_sent = False
-        progress.send_due = leadership.appends_due = True
+        if progress.probe_sent and progress.next_index >= core.log.first_index:
+            nudge(core, message.sender, progress)  # asks the same as the probe, which may be large and still on its way
+        else:
+            progress.probe_sent = False
+            progress.send_due = leadership.appends_due = True
     elif progress.state is ProgressState.REPLICATE and len(progress.inflights):
         if progress.stalled:
             # Nothing acknowledged for a whole heartbeat: if the last APPENDs were lost, no answer would ever say so.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorumlog.raft.core import Core
-from quorumlog.raft.election import campaign
+from quorumlog.raft.election import ask_for_leader, campaign
 from quorumlog.raft.leadership import Leadership
 from quorumlog.raft.progress import Progress, ProgressState
 from quorumlog.raft.quorum import has_quorum
@@ -22,8 +22,8 @@ def tick(core: Core) -> None:
     if core.election_elapsed >= core.election_timeout:
         if core.promotable:
             campaign(core)
-        elif core.leader_id != NO_NODE:
-            core.become_follower(core.term, NO_NODE)  # whoever may not campaign notices as well that nobody leads
+        else:
+            ask_for_leader(core)
 
 
 def report_unreachable(core: Core, peer: NodeId) -> None:

@@ -14,7 +14,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.node.broker.leadership import BALANCE_SECONDS
-from quorumlog.node.broker.outbox import Packet
+from quorumlog.node.broker.outbox import Lane, Packet
 
 PARTITIONS_PER_TOPIC: Final = 1000
 FALLING_ASLEEP_SECONDS: Final = 300.0
@@ -50,11 +50,11 @@ class CountingWorld(World):
         self.messages_sent = 0
         super().__init__(1, nodes, pace=Pace())
 
-    def send(self, sender: SimNode, peer: int, packet: Packet) -> None:
+    def send(self, sender: SimNode, peer: int, lane: Lane, packet: Packet) -> None:
         """See World."""
         self.packets_sent += 1
         self.messages_sent += len(packet.raft)
-        super().send(sender, peer, packet)
+        super().send(sender, peer, lane, packet)
 
 
 def idle(nodes: int, groups: int) -> Idle:

@@ -73,15 +73,14 @@ def flapping(field: Field, rng: random.Random) -> bool:
 
 
 def broken_streams(field: Field, rng: random.Random) -> bool:
-    """Streams to a node break and begin again, between processes that live on; or their senders drop what waits."""
+    """Streams to a node break and begin again, between processes that live on."""
     target = field.running(rng)
     senders = [node for node in field.nodes() if target is not None and node.node_id in target.heard]
     if target is None or not senders:
         return False
     field.tell(f"streams to node {target.node_id} break now and then")
     for _ in range(rng.randint(1, 8)):
-        lose = rng.choice([field.world.break_stream, field.world.drop_waiting])
-        field.later(rng.uniform(0.0, 3.0), partial(lose, rng.choice(senders), target))
+        field.later(rng.uniform(0.0, 3.0), partial(field.world.break_stream, rng.choice(senders), target))
     return True
 
 

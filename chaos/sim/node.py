@@ -539,7 +539,7 @@ class SimNode:
         self.pump()
 
     def _send(self, peer: int, lane: Lane, packet: Packet) -> None:
-        self.world.send(self, peer, packet)
+        self.world.send(self, peer, lane, packet)
 
     def _on_write(self, steps: list[Step]) -> None:
         for watcher in self.world.watchers:

@@ -71,6 +71,8 @@ class Swarm:
             sync_max=rng.choice([0.002, 0.01, 0.05, 0.2]),
             read_max=rng.choice([0.0, 0.01, 0.1]),
             burst_max=rng.choice([0.0, 0.005, 0.02, 0.05, 0.05]),
+            bulk_bytes_per_second=rng.choice([0.0, 0.0, 10_000.0, 50_000.0]),
+            bulk_queue_size_bytes=rng.choice([2_000, 20_000]),
         )
         self.pace = Pace(
             tick_seconds=rng.choice([0.1, 0.1, 0.1, 0.05]),

@@ -16,7 +16,7 @@ ENOUGH_SEEDS: Final = 200
 ACKS_PER_SECOND_MIN: Final = 2.0
 """Records acknowledged per simulated second, over all; less would mean that the clusters mostly stood still."""
 
-ALWAYS: Final = ("packets_lost", "packets_doubled", "packets_held_back", "packets_cut", "exits")
+ALWAYS: Final = ("packets_lost", "packets_doubled", "packets_held_back", "packets_cut", "packets_dropped", "exits")
 """Faults that are no strokes."""
 
 MUST_HAPPEN: Final = (

@@ -20,7 +20,7 @@ from quorumlog.chaos.sim.failures import NotConverged
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.outbox import Packet
+from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.groups.settings import GroupSettings
@@ -29,6 +29,9 @@ from quorumlog.proto import internal_pb2
 
 TOLD_MAX: Final = 4000
 """The last things told are kept, for the story of a failure."""
+
+FRAME_SIZE_BYTES: Final = 50
+"""What a packet weighs besides its entries."""
 
 _MOMENT: Final = Struct(">d")
 _PACKET: Final = Struct(">d4I")
@@ -43,6 +46,8 @@ class Faults:
     share of packets that take up to `held_back_seconds`, so that many others overtake them. `silent_deaths` is the
     share of processes whose peers are not told that they have ended. For up to `burst_max` a node goes on taking inputs
     in before it makes one turn for them all; with 0 each has its own. A cold read may be `read_max` late, twice.
+    Where `bulk_bytes_per_second` is not 0, packets of the bulk lane wait for each other, and are dropped when
+    `bulk_queue_size_bytes` wait.
     """
 
     loss: float = 0.0
@@ -58,6 +63,8 @@ class Faults:
     sync_max: float = 0.003
     read_max: float = 0.0
     burst_max: float = 0.0
+    bulk_bytes_per_second: float = 0.0
+    bulk_queue_size_bytes: int = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +110,7 @@ class World:
         self.watchers: list[Watcher] = []
         self.cut: set[tuple[int, int]] = set()
         self._breaks: Counter[tuple[int, int]] = Counter()  # by sender and target: each loses what is on its way
+        self._bulk_free_at: dict[tuple[int, int], float] = {}
         self.group_settings = group_settings
         self.counts: Counter[str] = Counter()
         self.told: deque[Told] = deque(maxlen=TOLD_MAX)
@@ -209,13 +217,22 @@ class World:
         """The node that clients reach at an address."""
         return self.nodes[int(address.removeprefix("node").split(":")[0])]
 
-    def send(self, sender: SimNode, peer: int, packet: Packet) -> None:
+    def send(self, sender: SimNode, peer: int, lane: Lane, packet: Packet) -> None:
         """Carry a packet to another node, once, twice, late or never."""
         target = self.nodes.get(peer)
         if target is None or peer not in sender.peers:
             return
         rng, faults = self.rng, self.faults
         stream = self._stream(sender, target)
+        queued = 0.0
+        if faults.bulk_bytes_per_second and lane is Lane.BULK:
+            now, link = self.clock.now(), (sender.node_id, peer)
+            queued = max(self._bulk_free_at.get(link, now) - now, 0.0)
+            if queued * faults.bulk_bytes_per_second >= faults.bulk_queue_size_bytes:
+                self.counts["packets_dropped"] += 1
+                return
+            queued += (FRAME_SIZE_BYTES + packet.size_bytes) / faults.bulk_bytes_per_second
+            self._bulk_free_at[link] = now + queued
         copies = 1
         if faults.duplication and rng.random() < faults.duplication:
             copies = 2
@@ -224,7 +241,7 @@ class World:
             if faults.loss and rng.random() < faults.loss:
                 self.counts["packets_lost"] += 1
                 continue
-            seconds = rng.uniform(faults.delay_min, faults.delay_max)
+            seconds = queued + rng.uniform(faults.delay_min, faults.delay_max)
             if faults.held_back and rng.random() < faults.held_back:
                 self.counts["packets_held_back"] += 1
                 seconds += rng.uniform(0.0, faults.held_back_seconds)
@@ -284,12 +301,6 @@ class World:
             for node, peer in ((sender, target), (target, sender)):
                 if node.broker is not None:
                     node.enter(partial(node.broker.on_disconnected, peer.node_id))
-
-    def drop_waiting(self, sender: SimNode, target: SimNode) -> None:
-        """The packets on their way to a peer are dropped, and only their sender is told."""
-        if sender.broker is not None:
-            self._breaks[sender.node_id, target.node_id] += 1
-            sender.enter(partial(sender.broker.on_dropped, target.node_id))
 
     def connect(self, node: SimNode) -> None:
         """A process has started: streams are opened where the network lets them; others when it does."""

@@ -76,7 +76,7 @@ class Broker(ReplicaHooks):
         descriptor: this node as it wants to be known, for registration.
         session_id: of this process.
         clock: of this machine.
-        send: hands a packet to the transport; it may be dropped, then `on_dropped` is to be called.
+        send: hands a packet to the transport; it may be dropped.
         reclaim: gives the space of deleted keys back, off the loop.
         on_synced: hears of every finished sync and what it covers, see `MultiRaft`.
         on_nodes_changed: hears that addresses of nodes may have changed.
@@ -349,10 +349,6 @@ class Broker(ReplicaHooks):
         """A stream from or to a peer broke."""
         self.liveness.on_disconnected(peer)
         self.succession.on_lost(peer)
-
-    def on_dropped(self, peer: int) -> None:
-        """The transport dropped packets for a peer."""
-        self.liveness.on_dropped(peer)
 
     def pump(self) -> bool:
         """Do what there is to do. Returns whether to call again soon. Raises StorageFailed: the node must exit."""

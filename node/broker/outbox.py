@@ -58,8 +58,10 @@ class Outbox:
         self._bulk: defaultdict[int, Packet] = defaultdict(Packet)
 
     def raft(self, group_id: int, message: Message) -> None:
-        """Add a message of a group; appends that carry entries take the bulk lane."""
-        if message.type is not MessageType.APPEND or not message.entries:
+        """Add a message of a group. Appends take the bulk lane, the empty ones as well: one that overtook entries would
+        be refused, and the leader would take these for lost.
+        """
+        if message.type is not MessageType.APPEND:
             self._control[message.to].raft.append((group_id, message))
             return
         packet = self._bulk[message.to]

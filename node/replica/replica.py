@@ -548,7 +548,7 @@ class Replica:
         mended = self.log.mend(batch, entries)
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION and entry.index in mended:
-                self.raft.learn_configuration(entry.index, self.tail.read_configuration(entry))
+                self.raft.learn_configuration(entry.index, entry.term, self.tail.read_configuration(entry))
         if mended:
             self.raft.on_entries_loaded()
             self._withhold()
@@ -581,7 +581,9 @@ class Replica:
         elif self.partition is not None and snapshot.next_offset > self.partition.log_start_offset:
             return 0
         self.log.begin_behind(batch, snapshot)
-        self.raft.learn_configuration(index, configurations.to_configuration(snapshot.configuration))
+        self.raft.learn_configuration(
+            index, Term(snapshot.term), configurations.to_configuration(snapshot.configuration)
+        )
         self.raft.compact(index)
         self.folds.begin_with(batch, snapshot)
         self._withhold()

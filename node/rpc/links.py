@@ -41,15 +41,14 @@ class _Lane:
         self._filled = asyncio.Event()
         self._connected = False
 
-    def send(self, packet: Packet) -> bool:
-        """Queue a packet; False when it was dropped because the lane is down or full."""
+    def send(self, packet: Packet) -> None:
+        """Queue a packet, or drop it because the lane is down or full."""
         full = len(self._queue) >= QUEUE_PACKETS_MAX or self._queue_bytes >= QUEUE_SIZE_BYTES_MAX
         if full or not self._connected:
-            return False
+            return
         self._queue.append(packet)
         self._queue_bytes += packet.size_bytes
         self._filled.set()
-        return True
 
     async def run(self) -> None:
         """Keep the stream open until cancelled."""
@@ -145,9 +144,9 @@ class PeerLink:
         if self._channel is not None:
             await self._channel.close()
 
-    def send(self, lane: Lane, packet: Packet) -> bool:
-        """Queue a packet; False when it was dropped."""
-        return self._lanes[lane].send(packet)
+    def send(self, lane: Lane, packet: Packet) -> None:
+        """Queue a packet, or drop it."""
+        self._lanes[lane].send(packet)
 
     def channel(self) -> grpc.aio.Channel:
         """The channel to the peer's present address."""
@@ -211,7 +210,6 @@ class PeerLinks:
         on_up, on_down: hear of lanes coming and going, with the session of the peer's process.
         on_waiting_peer: a peer is not founded yet; whoever holds the founding record hands it over.
         on_older_copy: a peer has known more of this node's data folder than there is.
-        on_dropped: a packet for this peer was dropped.
     """
 
     def __init__(
@@ -223,7 +221,6 @@ class PeerLinks:
         on_down: Callable[[int], None],
         on_waiting_peer: Callable[[PeerLink], Awaitable[None]],
         on_older_copy: Callable[[peer_pb2.Refusal], None],
-        on_dropped: Callable[[int], None],
     ) -> None:
         self.incarnation = incarnation
         self.hello = hello
@@ -231,7 +228,6 @@ class PeerLinks:
         self.on_down = on_down
         self.on_waiting_peer = on_waiting_peer
         self.on_older_copy = on_older_copy
-        self._on_dropped = on_dropped
         self._links: dict[int, PeerLink] = {}
         self._stopping: set[asyncio.Task[None]] = set()
 
@@ -257,10 +253,10 @@ class PeerLinks:
         self.on_down(link.node_id)
 
     def send(self, peer: int, lane: Lane, packet: Packet) -> None:
-        """Send a packet, or drop it: the groups are told and probe again."""
+        """Send a packet, or drop it. The groups in it find that out; all others have lost nothing."""
         link = self._links.get(peer)
-        if link is not None and not link.send(lane, packet) and lane is Lane.BULK:
-            self._on_dropped(peer)
+        if link is not None:
+            link.send(lane, packet)
 
     @property
     def all(self) -> Iterable[PeerLink]:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.watching import Watcher
-from quorumlog.chaos.sim.world import World
 from quorumlog.node.storage.interface import Storage
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
 
@@ -63,17 +60,14 @@ def test_a_stream_that_broke_begins_again_within_the_same_session() -> None:
     acked(world, produce(leader(world), batch([b"a"])))
 
 
-@pytest.mark.parametrize("lose", [World.break_stream, World.drop_waiting])
-def test_what_is_on_its_way_is_lost_with_its_stream_and_sent_again(
-    lose: Callable[[World, SimNode, SimNode], None],
-) -> None:
+def test_what_is_on_its_way_is_lost_with_its_stream_and_sent_again() -> None:
     world, _ = with_topic()
     node = leader(world)
     before = replica_of(node).raft.last_index
     results = produce(node, batch([b"a"]))
     world.faults.delay_min = world.faults.delay_max = 0.05  # so that nothing else comes in the place of what is lost
     for other in others(world, node):
-        lose(world, node, other)
+        world.break_stream(node, other)
     world.run(0.04)
     assert [replica_of(other).raft.last_index for other in others(world, node)] == [before, before]
     acked(world, results)

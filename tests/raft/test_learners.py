@@ -45,7 +45,9 @@ def test_a_learner_never_campaigns() -> None:
     for _ in range(100):
         pair.shells[9].node.tick()
     assert pair.shells[9].node.role is Role.FOLLOWER
-    assert not pair.shells[9].node.has_ready()
+    ready = pair.shells[9].node.ready()
+    assert ready.hard_state is None
+    assert {message.type for message in ready.messages} == {MessageType.PRE_VOTE}, "it only asks for its leader"
 
 
 def test_a_voter_alone_commits_whether_its_learner_answers_or_not() -> None:

@@ -76,7 +76,7 @@ def test_another_stream_of_the_same_session_changes_nothing(rig: Rig, led: Repli
     assert match_index(led, 2) > 0
 
 
-@pytest.mark.parametrize("how", ["broken", "silent", "dropped"])
+@pytest.mark.parametrize("how", ["broken", "silent"])
 def test_what_may_be_lost_on_the_way_to_a_peer_is_probed_for(
     rig: Rig, led: Replica, liveness: Liveness, how: str
 ) -> None:
@@ -90,10 +90,8 @@ def test_what_may_be_lost_on_the_way_to_a_peer_is_probed_for(
     rig.sent.clear()
     if how == "broken":
         liveness.on_disconnected(2)
-    elif how == "silent":
-        liveness.tick(SILENT_SECONDS + 0.1)
     else:
-        liveness.on_dropped(2)
+        liveness.tick(SILENT_SECONDS + 0.1)
     assert state(led, 2) == "probe"
     assert state(led, 3) == "replicate"
     rig.settle()
@@ -101,37 +99,19 @@ def test_what_may_be_lost_on_the_way_to_a_peer_is_probed_for(
     assert len(again) == 1
 
 
-def test_dropping_to_a_dead_peer_again_and_again_ends_by_itself(rig: Rig, led: Replica, liveness: Liveness) -> None:
-    rounds = 0
-    append(rig, led, Answers())
-    while True:
-        rig.settle()
-        lost: list[Message] = [message for _, message in rig.sent if message.to == 2 and message.entries]
-        rig.sent.clear()
-        if not lost:
-            break
-        rounds += 1
-        assert rounds < 5, "a leader must not spin for a peer that is down"
-        liveness.on_dropped(2)
-
-
-@pytest.mark.parametrize(("how", "asks"), [("dropped", False), ("broken", True)])
-def test_a_leader_that_reads_slowly_is_not_voted_out_and_one_whose_stream_breaks_is(
-    rig: Rig, liveness: Liveness, how: str, asks: bool
-) -> None:
+@pytest.mark.parametrize("broken", [False, True])
+def test_a_leader_whose_stream_breaks_is_voted_out_sooner(rig: Rig, liveness: Liveness, broken: bool) -> None:
     rig.add(7, voters=(1, 2, 3))
     liveness.on_connected(2, 11, 0.0)
     rig.step(7, Message(MessageType.HEARTBEAT, NodeId(2), NodeId(1), Term(1)))
     rig.settle()
     rig.sent.clear()
-    if how == "dropped":
-        liveness.on_dropped(2)
-    else:
+    if broken:
         liveness.on_disconnected(2)
     for _ in range(8):
         rig.multi.tick()
         rig.settle()
-    assert (MessageType.PRE_VOTE in rig.sent_types(7)) == asks
+    assert (MessageType.PRE_VOTE in rig.sent_types(7)) == broken
 
 
 def test_a_node_that_was_just_added_is_not_gone_before_it_could_be_heard(liveness: Liveness) -> None:

@@ -42,13 +42,13 @@ def test_one_turn_is_one_packet_for_each_peer_and_lane() -> None:
     assert len(sent.packets) == 3, "nothing is sent twice"
 
 
-def test_only_entries_take_the_bulk_lane() -> None:
+def test_only_appends_take_the_bulk_lane_and_the_empty_ones_as_well() -> None:
     sent = Sent()
     outbox = Outbox(sent)
     for kind in MessageType:
         outbox.raft(7, message(2, kind))
     outbox.flush()
-    assert not sent.of(2, Lane.BULK)
+    assert [one.type for packet in sent.of(2, Lane.BULK) for _, one in packet.raft] == [MessageType.APPEND]
 
 
 def test_a_packet_of_entries_leaves_when_it_is_large_and_says_how_large() -> None:

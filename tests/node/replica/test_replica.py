@@ -438,3 +438,22 @@ def test_a_node_that_stops_calls_no_entry_committed_that_is_still_to_be_replaced
         rig.pump()
     rig.restart()
     assert rig.add(7, voters=(1, 2, 3)).high_watermark == 0, "the record was never committed"
+
+
+def test_a_configuration_that_was_cut_off_in_this_turn_does_not_come_back_by_mending(rig: Rig) -> None:
+    def entry(index: int, term: int, kind: EntryKind = EntryKind.NOOP, payload: bytes = b"") -> Entry:
+        data = encode_entry(kind, 7, index, term, 0, 0, 0, payload, crc32c(payload))
+        return Entry(LogIndex(index), Term(term), kind, data)
+
+    replica = rig.add(7, voters=(1, 2, 3))
+    joint = internal_pb2.GroupConfiguration(voters=(1, 2, 4), outgoing=(1, 2, 3))
+    stale = entry(2, 1, EntryKind.CONFIGURATION, joint.SerializeToString())
+    rig.step(7, Message(MessageType.APPEND, NodeId(2), NodeId(1), Term(1), entries=(entry(1, 1), stale)))
+    rig.settle()
+    replica.note_damage(stale.index)
+    behind_first = Message(MessageType.APPEND, NodeId(3), NodeId(1), Term(2), LogIndex(1), Term(1), (entry(2, 2),))
+    rig.step(7, behind_first)
+    replica.mend(rig.multi.next_batch, [stale])
+    rig.settle()
+    assert replica.log.term(stale.index) == 2
+    assert (replica.voters, replica.configuration.joint) == ((1, 2, 3), False)

@@ -29,7 +29,6 @@ def test_a_peer_is_reached_whose_every_answer_takes_more_than_a_second() -> None
             on_down=lambda peer: None,
             on_waiting_peer=lambda link: asyncio.sleep(0),
             on_older_copy=lambda refusal: None,
-            on_dropped=lambda peer: None,
         )
         async with Proxy(lambda own, remote: 2, random.Random(1)) as proxy:
             proxy.way(1, 2).delay_seconds = 1.3
