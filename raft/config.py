@@ -16,7 +16,7 @@ class Config:
     election_ticks: int = 10
     """Ticks without a leader before a campaign, redrawn each time from [election_ticks, 2 * election_ticks).
 
-    Also the window of check-quorum and of leader stickiness, and the time after which a transfer is given up.
+    Also the window of check-quorum and of leader stickiness, and the time for each of the two steps of a transfer.
     """
 
     heartbeat_ticks: int = 2

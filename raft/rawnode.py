@@ -105,7 +105,7 @@ class RawNode:
         leading.read_index(self._core, context)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Hands leadership to `target` (thesis 3.10); given up after an election timeout.
+        """Hands leadership to `target` (thesis 3.10). It has an election timeout to catch up, and one to take over.
 
         Raises NotLeader, or ValueError when `target` is not another voter.
         """

@@ -35,6 +35,7 @@ def flush(core: Core, leadership: Leadership) -> None:
         and leadership.progress[target].match_index == core.log.last_index
     ):
         leadership.timeout_now_sent = True
+        leadership.transfer_elapsed = 0  # an entry appended while the target campaigns would make it lose
         core.outbox.append(Message(MessageType.TIMEOUT_NOW, core.node_id, target, core.term))
 
 
@@ -214,9 +215,10 @@ def _send_appends(core: Core, leadership: Leadership, peer: NodeId, progress: Pr
 def _append_message(core: Core, peer: NodeId, progress: Progress, entries: tuple[Entry, ...]) -> None:
     previous = LogIndex(max(progress.next_index, core.log.first_index) - 1)
     progress.commit_sent = max(progress.commit_sent, min(core.commit_index, LogIndex(previous + len(entries))))
-    if progress.answered:
+    assert core.leadership is not None, "only a leader appends"
+    if progress.answered and progress.counting and not core.leadership.reads.open:
         # An APPEND stands for a heartbeat only while the peer answers: the answer to an APPEND waits for a disk,
-        # and a slow disk must not look like a dead peer.
+        # and a slow disk must not look like a dead peer. Nor does it tell of reads, or of the end of a repair.
         progress.answered = False
         progress.quiet_ticks = 0
     core.outbox.append(

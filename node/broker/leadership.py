@@ -13,6 +13,9 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import NodeId, NotLeader
 
 BALANCE_SECONDS: Final = 5.0
+OFFER_AGAIN_SECONDS: Final = 120.0
+"""A preferred leader that fails to take over, as with a slow disk, may have deposed the leader by trying."""
+
 TRANSFERS_PER_ROUND_MAX: Final = 8
 """Each transfer stops a group's writes for a moment; not all groups at once."""
 
@@ -26,6 +29,8 @@ class LeaderBalance:
         self._liveness = liveness
         self._next_round = 0.0
         self._offered: dict[int, set[int]] = {}
+        self._given_back: dict[int, tuple[int, float]] = {}
+        """By group: to whom and when, until that one is seen to lead."""
 
     def tick(self, now: float) -> None:
         """Give groups back to preferred leaders that are alive, whole and hold everything."""
@@ -34,13 +39,19 @@ class LeaderBalance:
         first, self._next_round = self._next_round == 0.0, now + BALANCE_SECONDS
         if first:
             return
+        for group_id, (node_id, at) in list(self._given_back.items()):
+            here = self._multi.replicas.get(group_id)
+            if here is None or here.raft.leader_id == node_id or now >= at + OFFER_AGAIN_SECONDS:
+                del self._given_back[group_id]
         moved = 0
         for replica in self._multi.replicas.values():
             group = self._catalogue.group(replica.group_id)
             if group is None or not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
             preferred = group.replicas[0]
-            if preferred != replica.node_id and self._may_lead(replica, preferred):
+            failed = replica.group_id in self._given_back
+            if preferred != replica.node_id and not failed and self._may_lead(replica, preferred):
+                self._given_back[replica.group_id] = preferred, now
                 self._transfer(replica, preferred)
                 moved += 1
                 if moved == TRANSFERS_PER_ROUND_MAX:

@@ -32,7 +32,7 @@ class Transfers:
     """Hands partitions to other replicas.
 
     Args:
-        election_timeout_seconds: after as long the core gives a transfer up and leads on.
+        election_timeout_seconds: after twice as long at most the core gives a transfer up and leads on.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class Transfers:
         self._clock = clock
         self._timers = timers
         # The target may need an election of its own once the core here has let go.
-        self._timeout_seconds = 2 * election_timeout_seconds
+        self._timeout_seconds = 3 * election_timeout_seconds
         self._under_way: list[_Transfer] = []
 
     def transfer(self, request: client_pb2.TransferLeadershipRequest, reply: Reply) -> None:

@@ -1,12 +1,18 @@
-"""Links that are full and disks that are slow cost what they must, and no more."""
+"""Links that are full or long, disks that are slow and load that never ends cost what they must, and no more."""
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
+from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.scenes import acked, batch, leader, leaders, others, produce, replica_of, with_topic
+from quorumlog.raft import Message, MessageType
+from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, with_topic
+from tests.simulation.test_repair import lose_database
 
 BATCH_SIZE_BYTES = 9000
 BATCHES_PER_SECOND = 1.5
@@ -57,3 +63,74 @@ def test_a_leader_is_elected_on_disks_whose_syncs_take_as_long_as_an_election_ti
     world.faults.sync_min = world.faults.sync_max = sync_seconds
     leader(world).crash()
     world.run_until(lambda: bool(leaders(world)), 30 * sync_seconds, "nobody is elected")
+
+
+def under_load(round_trip_seconds: float, pause_seconds: float) -> World:
+    """A world in which whoever leads is given a batch after each pause."""
+    world, _ = with_topic(pace=Pace())
+    world.run(11.0)
+    world.faults.delay_min = world.faults.delay_max = round_trip_seconds / 2
+
+    def write() -> None:
+        world.after(pause_seconds, write)
+        for node in leaders(world):
+            produce(node, batch([b"x"]))
+
+    write()
+    world.run(2.0)
+    return world
+
+
+def test_a_read_whose_heartbeats_were_lost_is_confirmed_under_load() -> None:
+    world = under_load(0.03, 0.02)
+    node, answers = leader(world), list[bool]()
+    assert node.broker is not None
+    replica_of(node).read_index(answers.append)
+    node.broker.multi.touch(replica_of(node))
+    node.pump()
+    for peer in others(world, node):
+        world.break_stream(node, peer)
+    assert answer(world, answers)
+
+
+def test_a_replica_leaves_repair_under_load_though_the_heartbeat_that_lets_it_was_lost() -> None:
+    world = under_load(0.03, 0.02)
+    node = leader(world)
+    peer = others(world, node)[0]
+
+    class Loses(Watcher):
+        def on_said(self, _: SimNode, group_id: int, message: Message) -> None:
+            if group_id == replica_of(node).group_id and message.type is MessageType.HEARTBEAT and message.nonce:
+                world.watchers.remove(self)
+                world.after(0.001, partial(world.break_stream, node, peer))
+
+    loses = Loses()
+    world.watchers.append(loses)
+    lose_database(peer)
+    world.run_until(lambda: loses not in world.watchers, 10.0, "no leader is confirmed for it")
+    world.run_until(lambda: replica_of(peer).counting, 10.0, "it stays in repair")
+
+
+def test_the_preferred_leader_gets_its_group_back_under_load_on_long_links() -> None:
+    world = under_load(0.7, 0.05)
+    preferred = leader(world)
+    preferred.crash()
+    world.run(10.0)
+    term = replica_of(leader(world)).raft.term
+    preferred.start()
+    world.run(20.0)
+    assert leader(world) is preferred
+    assert replica_of(preferred).raft.term == term + 1
+
+
+def test_a_preferred_leader_whose_disk_is_too_slow_to_take_over_does_not_depose_the_leader_again_and_again() -> None:
+    world = under_load(0.002, 4.0)
+    preferred = leader(world)
+    preferred.crash()
+    world.run(3.0)
+    world.faults.sync_min = world.faults.sync_max = 0.002
+    preferred.sync_slowness = 750.0
+    preferred.start()
+    term = replica_of(leader(world)).raft.term
+    world.run(100.0)
+    assert replica_of(leader(world)).raft.term <= term + 4
