@@ -21,6 +21,9 @@ from quorumlog.raft import LogIndex
 FOLD_SIZE_BYTES_MIN: Final = 4 << 20
 """Applied bytes between two folds; a prefix can be cut only where there is one, and a start replays what came after."""
 
+FOLD_ENTRIES_MIN: Final = 4096
+"""Or as many entries: to replay small ones costs by their number, about 15 microseconds each."""
+
 FOLD_AMPLIFICATION_MIN: Final = 16
 """A fold is not written before this many times its own size has been applied."""
 
@@ -35,7 +38,7 @@ class Folds:
         self._storage = storage
         self._group_id = group_id
         self._size_bytes = 0
-        self._applied_bytes = 0
+        self._applied_bytes = self._applied_entries = 0
         self._put_index = 0  # of what was put last: its batch may not be written yet
         self.unreadable = ""
         """Why it cannot be told which folds there are: then they are passed over, like a single one that is damaged."""
@@ -73,13 +76,15 @@ class Folds:
         return None
 
     def note_applied(self, size_bytes: int) -> None:
-        """Entries of this size were applied since."""
+        """An entry of this size was applied."""
+        self._applied_entries += 1
         self._applied_bytes += size_bytes
 
     @property
     def due(self) -> bool:
         """Whether enough was applied since the newest fold to write another one."""
-        return self._applied_bytes >= max(FOLD_SIZE_BYTES_MIN, FOLD_AMPLIFICATION_MIN * self._size_bytes)
+        enough = self._applied_bytes >= FOLD_SIZE_BYTES_MIN or self._applied_entries >= FOLD_ENTRIES_MIN
+        return enough and self._applied_bytes >= FOLD_AMPLIFICATION_MIN * self._size_bytes
 
     def put(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
         """Keep one more; the most dispensable one goes where they become too many."""
@@ -91,7 +96,7 @@ class Folds:
             spare = min(range(1, FOLDS_MAX), key=lambda place: self.indexes[place + 1] - self.indexes[place - 1])
             batch.delete(Family.STATE, state_key(self._group_id, self.indexes.pop(spare)))
         self._size_bytes = len(stored)
-        self._applied_bytes = 0
+        self._applied_bytes = self._applied_entries = 0
         self._put_index = snapshot.index
 
     def last_at_or_below(self, upto: int) -> LogIndex | None:
@@ -112,13 +117,13 @@ class Folds:
     def begin_with(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
         """Forget the folds before a snapshot that another replica sent, and keep that one."""
         later = [index for index in self.indexes if index > snapshot.index]
-        size_bytes, applied_bytes = self._size_bytes, self._applied_bytes
+        since_newest = self._size_bytes, self._applied_bytes, self._applied_entries
         self.drop_before(batch, snapshot.index)
         self.indexes = []
         self.put(batch, snapshot)
         if later:
             self.indexes += later
-            self._size_bytes, self._applied_bytes = size_bytes, applied_bytes
+            self._size_bytes, self._applied_bytes, self._applied_entries = since_newest
 
     def replace_all(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
         """Forget every fold for the one that was installed."""

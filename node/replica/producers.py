@@ -31,6 +31,9 @@ PRODUCERS_MAX = 100_000
 PRODUCER_TTL_MS_MIN = 24 * 3600 * 1000
 """But none before this time is over: clients rely on it."""
 
+RECENT_MAX = 2048
+"""Producers kept decoded. Encoding one takes 13 microseconds, and whoever folds encodes all of them at a stroke."""
+
 PURGE_PERIOD_MS = 3600 * 1000
 """Expired producers are looked for when the partition's time enters another period of this length."""
 
@@ -138,6 +141,8 @@ class Producers(MutableMapping[int, Producer]):
     def __setitem__(self, producer_id: int, producer: Producer) -> None:
         self._quiet.pop(producer_id, None)
         self._recent[producer_id] = producer
+        if len(self._recent) > RECENT_MAX:
+            self._encode_recent()
 
     def __delitem__(self, producer_id: int) -> None:
         del (self._quiet if producer_id in self._quiet else self._recent)[producer_id]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorumlog.node.replica import producers as module
 from quorumlog.node.replica.producers import (
     SEQUENCE_MODULUS,
     ProducedBatch,
@@ -126,3 +129,14 @@ def test_a_fold_is_given_what_an_earlier_one_had_of_the_producers_that_were_sile
     assert [new is old for new, old in zip(after, before, strict=True)] == [True, False, True]
     assert [new is old for new, old in zip(Producers(after).stored(), after, strict=True)] == [True, True, True]
     assert dict(Producers(after)) == dict(producers)
+
+
+def test_a_fold_has_few_producers_to_encode_however_many_have_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is made on the node's loop, and 100,000 of them take more than an election timeout."""
+    monkeypatch.setattr(module, "RECENT_MAX", 10)
+    producers, encoded = Producers(), Mock(wraps=module._encode)
+    for producer_id in range(1, 101):
+        producers[producer_id] = producer(0, (0, 1))
+    monkeypatch.setattr(module, "_encode", encoded)
+    assert len(producers.stored()) == 100
+    assert encoded.call_count <= 10

@@ -457,3 +457,14 @@ def test_a_configuration_that_was_cut_off_in_this_turn_does_not_come_back_by_men
     rig.settle()
     assert replica.log.term(stale.index) == 2
     assert (replica.voters, replica.configuration.joint) == ((1, 2, 3), False)
+
+
+def test_small_entries_are_folded_by_their_number_so_that_a_start_has_few_to_replay(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(folds_module, "FOLD_ENTRIES_MIN", 100)
+    replica, answers = rig.leader(7), Answers()
+    for _ in range(250):
+        append(rig, replica, answers)
+        rig.settle()
+    assert replica.folds.indexes == [100, 200]
