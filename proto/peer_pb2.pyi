@@ -283,6 +283,7 @@ class SnapshotChunk(_message.Message):
     CRC_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     term: _builtins.int
     """of the leader; none in an EntriesAnswer"""
@@ -294,6 +295,8 @@ class SnapshotChunk(_message.Message):
     """of `data` in the whole"""
     data: _builtins.bytes
     """of an internal.GroupSnapshot"""
+    serial: _builtins.int
+    """counts the pieces sent; a question has that of the last one"""
     def __init__(
         self,
         *,
@@ -304,10 +307,11 @@ class SnapshotChunk(_message.Message):
         crc: _builtins.int = ...,
         position: _builtins.int = ...,
         data: _builtins.bytes = ...,
+        serial: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc", b"crc", "data", b"data", "group_id", b"group_id", "index", b"index", "position", b"position", "size_bytes", b"size_bytes", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc", b"crc", "data", b"data", "group_id", b"group_id", "index", b"index", "position", b"position", "serial", b"serial", "size_bytes", b"size_bytes", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -323,6 +327,7 @@ class SnapshotAnswer(_message.Message):
     CRC_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     term: _builtins.int
     """of the leader that is answered"""
@@ -332,6 +337,8 @@ class SnapshotAnswer(_message.Message):
     """this much of the whole is here"""
     refused: _builtins.bool
     """it did not fit its checksum, or cannot be read: begin anew"""
+    serial: _builtins.int
+    """of the chunk that this answers"""
     def __init__(
         self,
         *,
@@ -341,10 +348,11 @@ class SnapshotAnswer(_message.Message):
         crc: _builtins.int = ...,
         position: _builtins.int = ...,
         refused: _builtins.bool = ...,
+        serial: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc", b"crc", "group_id", b"group_id", "index", b"index", "position", b"position", "refused", b"refused", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc", b"crc", "group_id", b"group_id", "index", b"index", "position", b"position", "refused", b"refused", "serial", b"serial", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

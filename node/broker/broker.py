@@ -231,16 +231,21 @@ class Broker(ReplicaHooks):
             settings=group_settings or GroupSettings(retention_seconds=config.group_retention_seconds),
             catch_up=self.cluster.catch_up,
         )
+        self.snapshots = Snapshots(
+            multi=self.multi,
+            outbox=self.outbox,
+            liveness=self.liveness,
+            clock=clock,
+            bytes_per_second=config.snapshot_bytes_per_second,
+        )
         self.retention = Retention(
+            snapshots=self.snapshots,
             multi=self.multi,
             catalogue=self.catalogue,
             liveness=self.liveness,
             clock=clock,
             catch_up=self.cluster.catch_up,
             check_seconds=config.retention_check_seconds,
-        )
-        self.snapshots = Snapshots(
-            multi=self.multi, outbox=self.outbox, clock=clock, bytes_per_second=config.snapshot_bytes_per_second
         )
         self.balance = LeaderBalance(multi=self.multi, catalogue=self.catalogue, liveness=self.liveness)
         self.mending = Mending(multi=self.multi, storage=opened.storage, outbox=self.outbox, liveness=self.liveness)

@@ -34,15 +34,15 @@ class LeaderBalance:
 
     def tick(self, now: float) -> None:
         """Give groups back to preferred leaders that are alive, whole and hold everything."""
+        for group_id, (node_id, at) in list(self._given_back.items()):
+            here = self._multi.replicas.get(group_id)
+            if here is None or here.raft.leader_id == node_id or now >= at + OFFER_AGAIN_SECONDS:
+                del self._given_back[group_id]
         if now < self._next_round:
             return
         first, self._next_round = self._next_round == 0.0, now + BALANCE_SECONDS
         if first:
             return
-        for group_id, (node_id, at) in list(self._given_back.items()):
-            here = self._multi.replicas.get(group_id)
-            if here is None or here.raft.leader_id == node_id or now >= at + OFFER_AGAIN_SECONDS:
-                del self._given_back[group_id]
         moved = 0
         for replica in self._multi.replicas.values():
             group = self._catalogue.group(replica.group_id)

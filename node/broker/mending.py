@@ -31,6 +31,9 @@ from quorumlog.raft import NO_NODE, Entry, LogIndex, Term
 ASK_SECONDS: Final = 0.5
 """Between two questions for the same group, to one replica after the other."""
 
+ASK_SECONDS_MAX: Final = 16.0
+"""A replica that has not helped is asked after twice as long each time, up to this: its answer may be on its way."""
+
 RANGES_AT_ONCE_MAX: Final = 16
 """Ranges of consecutive entries that one question names."""
 
@@ -47,6 +50,7 @@ class Mending:
         self._liveness = liveness
         self._next_round = 0.0
         self._turns: dict[int, int] = {}
+        self._asked: dict[tuple[int, int], tuple[float, float]] = {}  # by group and peer: not before, and the wait
         self._incoming: dict[tuple[int, int], IncomingSnapshot] = {}  # by group and sender: their logs may differ in it
         self.answer_size_bytes_max = ANSWER_SIZE_BYTES_MAX
         self.mended = 0
@@ -59,15 +63,16 @@ class Mending:
         self._next_round = now + ASK_SECONDS
         damaged = {group_id: replica for group_id, replica in self._multi.replicas.items() if replica.log.has_damage}
         self._incoming = {key: one for key, one in self._incoming.items() if key[0] in damaged}
+        self._asked = {key: one for key, one in self._asked.items() if key[0] in damaged}
         for replica in damaged.values():
             if replica.stopped is None:
-                self._ask(replica)
+                self._ask(replica, now)
             if replica.leads and replica.folds.newest_index < max(replica.log.damaged):
                 replica.fold(self._multi.next_batch)
                 # Asking makes it so: on an idle node no other sync may come before the power goes.
                 self._multi.is_durable(self._storage.sequence_number() + 1)
 
-    def _ask(self, replica: Replica) -> None:
+    def _ask(self, replica: Replica, now: float) -> None:
         # What says who the members are may be among what is damaged; the leader is one.
         members = sorted({*replica.members, replica.raft.leader_id} - {NO_NODE, replica.node_id})
         others = [one for one in members if self._liveness.is_alive(one)]
@@ -75,6 +80,10 @@ class Mending:
             return
         turn = self._turns[replica.group_id] = self._turns.get(replica.group_id, -1) + 1
         peer = others[turn % len(others)]
+        due_at, wait = self._asked.get((replica.group_id, peer), (now, ASK_SECONDS))
+        if now < due_at:
+            return
+        self._asked[replica.group_id, peer] = now + wait, min(2 * wait, ASK_SECONDS_MAX)
         runs = groupby(enumerate(sorted(replica.log.damaged)), key=lambda place: place[1] - place[0])
         requests = []
         for _, (_, run) in zip(range(RANGES_AT_ONCE_MAX), runs, strict=False):
@@ -146,7 +155,13 @@ class Mending:
         if mended:
             self.mended += mended
             self._multi.touch(replica)
-            self._next_round = 0.0  # there may be more
+            self._ask_again(replica, sender)  # there may be more
+
+    def _ask_again(self, replica: Replica, peer: int) -> None:
+        """A peer has helped. It is asked at once, and given as long to answer as it has needed."""
+        _, wait = self._asked.get((replica.group_id, peer), (0.0, ASK_SECONDS))
+        self._asked[replica.group_id, peer] = 0.0, max(wait / 2, ASK_SECONDS)
+        self._next_round = 0.0
 
     def _take(self, replica: Replica, sender: int, chunk: peer_pb2.SnapshotChunk) -> int:
         """Add a piece of the snapshot that the sender's log begins with, and begin there as well once it is whole.
@@ -157,7 +172,8 @@ class Mending:
         key = (replica.group_id, sender)
         incoming = take_chunk(self._incoming, key, chunk)
         if not incoming.whole:
-            self._next_round = 0.0  # the next piece
+            if chunk.position + len(chunk.data) == incoming.position:
+                self._ask_again(replica, sender)  # the next piece
             return 0
         snapshot = incoming.read(replica.group_id)
         return replica.begin_behind(self._multi.next_batch, snapshot) if snapshot is not None else 0

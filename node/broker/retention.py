@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from quorumlog.node.broker.liveness import Liveness
+from quorumlog.node.broker.snapshots import Snapshots
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.errors import EntryDamaged, ReplicaStopped
 from quorumlog.node.groups.freshness import CatchUp
@@ -43,6 +44,7 @@ class Retention:
     def __init__(
         self,
         *,
+        snapshots: Snapshots,
         multi: MultiRaft,
         catalogue: Catalogue,
         liveness: Liveness,
@@ -50,6 +52,7 @@ class Retention:
         catch_up: CatchUp,
         check_seconds: float,
     ) -> None:
+        self._snapshots = snapshots
         self._multi = multi
         self._liveness = liveness
         self._catalogue = catalogue
@@ -152,16 +155,19 @@ class Retention:
             self.held[replica.group_id] = Held(replica.group_id, slowest, match_index, replica.log.size_bytes)
 
     def _slowest(self, replica: Replica) -> tuple[int, int]:
-        """(node id, match index) of the living replica that holds least and that entries can help; (0, last index) when
-        there is no other.
+        """(node id, match index) of the living replica that holds least and that entries can help, now or once the
+        snapshot has come that it is being sent; (0, last index) when there is no other.
         """
         slowest = (0, int(replica.raft.stable_index))
         for member in replica.members:
             progress = replica.raft.progress(member)
-            if progress is None or progress.needs_snapshot or not self._liveness.is_alive(member):
+            if progress is None or not self._liveness.is_alive(member):
                 continue
-            if replica.log.is_damaged(progress.next_index):
-                continue  # nothing that is kept can be sent to it; once that is cut it gets a snapshot
-            if progress.match_index < slowest[1]:
-                slowest = (member, int(progress.match_index))
+            held: int | None = progress.match_index
+            if progress.needs_snapshot:
+                held = self._snapshots.under_way(replica.group_id, member)  # or that is of no help once it has come
+            elif replica.log.is_damaged(progress.next_index):
+                held = None  # nothing that is kept can be sent to it; once that is cut it gets a snapshot
+            if held is not None and held < slowest[1]:
+                slowest = (member, held)
         return slowest

@@ -13,6 +13,7 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.broker.incoming_snapshot import SNAPSHOT_SIZE_BYTES_MAX, IncomingSnapshot, take_chunk
+from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.outbox import Outbox
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import StorageCorrupt
@@ -31,6 +32,9 @@ SENT_AT_ONCE_MAX: Final = 4
 RESEND_SECONDS: Final = 1.0
 """After as long without an answer the receiver is asked again how far it has come."""
 
+TURN_SECONDS: Final = 30.0
+"""A peer that lives keeps its turn for as long without an answer: a question waits behind all else on the bulk lane."""
+
 HAND_OVER_SECONDS: Final = 15.0
 """A group is handed over no more often for want of a snapshot: where no replica can read what its log begins with, it
 would wander without end. Not once and for all either, for its preferred leader is given it back."""
@@ -39,7 +43,7 @@ would wander without end. Not once and for all either, for its preferred leader 
 class _Sending:
     """A snapshot for one peer. `data` is None until its turn comes."""
 
-    __slots__ = ("answered", "crc", "data", "due_at", "index", "peer", "position", "replica")
+    __slots__ = ("answered", "crc", "data", "due_at", "heard_at", "index", "peer", "position", "replica", "serial")
 
     def __init__(self, replica: Replica, peer: NodeId) -> None:
         self.replica = replica
@@ -48,6 +52,8 @@ class _Sending:
         self.data: bytes | None = None
         self.crc = 0
         self.position = 0  # this much the peer has
+        self.serial = 0  # of the last piece
+        self.heard_at = 0.0  # when the peer answered last, or its turn began
         self.answered = True  # the peer has spoken since it was sent something
         self.due_at: float | None = None  # when the next chunk may leave, or the peer is asked again
 
@@ -67,9 +73,12 @@ class Snapshots:
         bytes_per_second: what all transfers from this node together may take.
     """
 
-    def __init__(self, *, multi: MultiRaft, outbox: Outbox, clock: Clock, bytes_per_second: float) -> None:
+    def __init__(
+        self, *, multi: MultiRaft, outbox: Outbox, liveness: Liveness, clock: Clock, bytes_per_second: float
+    ) -> None:
         self._multi = multi
         self._outbox = outbox
+        self._liveness = liveness
         self._clock = clock
         self._bytes_per_second = bytes_per_second
         self._sending: dict[tuple[int, int], _Sending] = {}
@@ -91,6 +100,13 @@ class Snapshots:
             return None
         return sending.position, len(sending.data)
 
+    def under_way(self, group_id: int, peer: int) -> int | None:
+        """The index of the snapshot that a peer is taking; None without one."""
+        sending = self._sending.get((group_id, peer))
+        if sending is None or sending.data is None or self._is_silent(sending, self._clock.now()):
+            return None
+        return sending.index
+
     def tick(self, now: float) -> None:
         """Begin, go on, ask again, and let go of what is not needed any more."""
         for key in [key for key, sending in self._sending.items() if not sending.needed]:
@@ -98,15 +114,21 @@ class Snapshots:
         for group_id in [group_id for group_id in self._receiving if group_id not in self._multi.replicas]:
             del self._receiving[group_id]
         for key, sending in list(self._sending.items())[:SENT_AT_ONCE_MAX]:
-            if self._is_due(sending, now) and not sending.answered and len(self._sending) > SENT_AT_ONCE_MAX:
+            if self._is_due(sending, now) and self._is_silent(sending, now) and len(self._sending) > SENT_AT_ONCE_MAX:
                 sending.data, sending.due_at, sending.answered = None, None, True  # nobody may be there any more
             elif sending.data is None or (sending.position == len(sending.data) and self._is_due(sending, now)):
                 # Not begun, or here for a while and yet of no help: the log was cut beyond it meanwhile.
                 self._begin(sending, now)
-            elif self._is_due(sending, now):
+            elif self._is_due(sending, now) and sending.answered:
                 self._send(sending, now)
+            elif self._is_due(sending, now):
+                self._ask(sending, now)  # the piece may be on its way still
             if sending.data is None:  # it takes its turn again behind those who wait
                 self._sending[key] = self._sending.pop(key)
+
+    def _is_silent(self, sending: _Sending, now: float) -> bool:
+        waited_for = self._liveness.is_alive(sending.peer) and now < sending.heard_at + TURN_SECONDS
+        return not (sending.answered or waited_for)
 
     def _is_due(self, sending: _Sending, now: float) -> bool:
         return sending.due_at is not None and now >= sending.due_at
@@ -121,7 +143,7 @@ class Snapshots:
             return
         sending.index, sending.data = found
         sending.crc = crc32c(sending.data)
-        sending.position = 0
+        sending.position, sending.heard_at = 0, now
         self._ask(sending, now)
 
     def _hand_over(self, replica: Replica, error: StorageCorrupt, now: float) -> None:
@@ -151,6 +173,7 @@ class Snapshots:
         self._free_at = max(self._free_at, now) + len(data) / self._bytes_per_second
         sending.due_at = max(self._free_at, now + RESEND_SECONDS)
         sending.answered = False
+        sending.serial += 1
         self._outbox.snapshot_chunk(sending.peer, self._chunk(sending, data))
 
     def _chunk(self, sending: _Sending, data: bytes = b"") -> peer_pb2.SnapshotChunk:
@@ -163,6 +186,7 @@ class Snapshots:
             crc=sending.crc,
             position=sending.position,
             data=data,
+            serial=sending.serial,
         )
 
     def on_answer(self, sender: int, answer: peer_pb2.SnapshotAnswer) -> None:
@@ -172,7 +196,9 @@ class Snapshots:
             return
         if (answer.index, answer.crc) != (sending.index, sending.crc) or answer.term != sending.replica.raft.term:
             return
-        now = self._clock.now()
+        if answer.serial != sending.serial:
+            return  # it left before the last piece came
+        now = sending.heard_at = self._clock.now()
         sending.answered = True
         if answer.refused:
             sending.data = None
@@ -227,5 +253,6 @@ class Snapshots:
                 crc=chunk.crc,
                 position=position,
                 refused=refused,
+                serial=chunk.serial,
             )
         )

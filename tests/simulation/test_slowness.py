@@ -10,7 +10,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.raft import Message, MessageType
+from quorumlog.raft import LogIndex, Message, MessageType
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, with_topic
 from tests.simulation.test_repair import lose_database
 
@@ -134,3 +134,16 @@ def test_a_preferred_leader_whose_disk_is_too_slow_to_take_over_does_not_depose_
     term = replica_of(leader(world)).raft.term
     world.run(100.0)
     assert replica_of(leader(world)).raft.term <= term + 4
+
+
+def test_a_slow_link_carries_mended_entries_and_not_copies_of_them() -> None:
+    world, count, seconds_each = slow_links(1), 10, 4.0
+    node = leader(world)
+    for _ in range(count):
+        acked(world, produce(node, batch([bytes(BATCH_SIZE_BYTES)])))
+    world.run(1.0)
+    world.faults.bulk_bytes_per_second = BATCH_SIZE_BYTES / seconds_each
+    hurt = replica_of(others(world, node)[0])
+    for back in range(count):
+        hurt.note_damage(LogIndex(hurt.raft.last_index - back))
+    world.run_until(lambda: not hurt.log.has_damage, 2 * count * seconds_each, "they are not mended")

@@ -11,6 +11,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker import snapshots
+from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.broker.retention import Retention
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.replica import folds
@@ -351,3 +352,55 @@ def test_the_only_replica_is_copied_whole_though_the_fold_that_its_log_begins_wi
     settled(world)
     assert leader(world) is not node
     assert values_on(world, leader(world), start=start) == values
+
+
+def has_caught_up(node: SimNode, partitions: int = 1) -> bool:
+    return all(replica_of(node, partition).raft.first_index > 20 for partition in range(partitions))
+
+
+def keep_full(world: World, node: SimNode, seconds: float) -> None:
+    """From now on other groups keep the bulk lanes to a node so full that everything waits this long."""
+    world.faults.delay_min = world.faults.delay_max
+    world.faults.bulk_bytes_per_second = 1e6
+
+    def fill(size_bytes: float) -> None:
+        for other in others(world, node):
+            world.send(other, node.node_id, Lane.BULK, Packet(size_bytes=int(size_bytes)))
+        world.after(0.1, partial(fill, 0.1e6))
+
+    fill(seconds * 1e6)
+
+
+@pytest.mark.usefixtures("small")
+def test_a_piece_that_waits_longer_than_its_sender_is_not_sent_again() -> None:
+    world, node, dead = behind()
+    sent = pieces_sent(node)
+    dead.start()
+    keep_full(world, dead, 1.5 * snapshots.RESEND_SECONDS)
+    world.run_until(lambda: has_caught_up(dead), 60.0, "no snapshot comes")
+    assert len(sent) == len({one.position for one in sent}) > 5
+
+
+@pytest.mark.usefixtures("small")
+def test_more_snapshots_than_are_sent_at_once_come_over_a_link_that_is_never_empty(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(snapshots, "SENT_AT_ONCE_MAX", 1)
+    monkeypatch.setattr(watching, "PIECE_SIZE_BYTES", 1000)
+    world, _, dead = behind(6)
+    dead.start()
+    keep_full(world, dead, 1.5 * snapshots.RESEND_SECONDS)
+    world.run_until(lambda: has_caught_up(dead, 6), 40.0, "not all snapshots come")
+
+
+@pytest.mark.usefixtures("small")
+def test_a_log_is_not_cut_beyond_a_snapshot_that_is_on_its_way() -> None:
+    world, node, dead = behind()
+    dead.start()
+    keep_full(world, dead, 0.3)
+    for _ in range(100):
+        acked(world, produce(node, batch([bytes(100)])))
+        world.run(0.1)
+    assert dead.broker is not None
+    assert dead.broker.snapshots.installed == 1
+    assert replica_of(node).applied - replica_of(dead).applied < 20
