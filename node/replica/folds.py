@@ -14,7 +14,8 @@ from google.protobuf.message import DecodeError
 
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.storage.interface import Family, Storage, WriteBatch
-from quorumlog.node.storage.keys import INDEX_MAX, index_of_log_key, state_key
+from quorumlog.node.storage.keys import INDEX_MAX, state_key
+from quorumlog.node.storage.stored_folds import find_folds
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import LogIndex
 
@@ -32,23 +33,18 @@ FOLDS_MAX: Final = 32
 
 
 class Folds:
-    """The folds of one group, oldest first, none beyond `last_index`."""
+    """The folds of one group, oldest first: of its log from `first_index` to `last_index`, and of the state before.
 
-    def __init__(self, storage: Storage, group_id: int, last_index: int) -> None:
+    Those that cannot be read are passed over, and `unreadable` says why.
+    """
+
+    def __init__(self, storage: Storage, group_id: int, first_index: int, last_index: int) -> None:
         self._storage = storage
         self._group_id = group_id
         self._size_bytes = 0
         self._applied_bytes = self._applied_entries = 0
         self._put_index = 0  # of what was put last: its batch may not be written yet
-        self.unreadable = ""
-        """Why it cannot be told which folds there are: then they are passed over, like a single one that is damaged."""
-        start, end = state_key(group_id, 0), state_key(group_id, INDEX_MAX)
-        try:
-            self.indexes = sorted({index_of_log_key(key) for key, _ in storage.scan(Family.STATE, start, end)})
-        except StorageCorrupt as error:
-            self.indexes = []
-            self.unreadable = str(error)
-        del self.indexes[bisect_right(self.indexes, last_index) :]
+        self.indexes, self.unreadable = find_folds(storage, group_id, first_index - 1, last_index)
 
     @property
     def newest_index(self) -> int:

@@ -137,7 +137,7 @@ class Replica:
         self._incoming: internal_pb2.GroupSnapshot | None = None
         self._installed = False
 
-        self.folds = Folds(storage, self.group_id, log.last_index())
+        self.folds = Folds(storage, self.group_id, log.first_index(), log.last_index())
         self.applied = self._restore()
         """The index that the machine's state is of. To the core a snapshot is applied as soon as it is stepped; the
         machine has it a turn later, or many where the database pushes back."""

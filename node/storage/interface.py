@@ -158,8 +158,8 @@ class Storage(Protocol):
         """Pairs with start <= key < end_exclusive in key order, or from the last one down with `reverse`; at most
         `limit`.
 
-        Raises StorageCorrupt when the database cannot be read through: a scan never just ends early. Raises
-        StorageFailed.
+        Raises StorageCorrupt when the database cannot be read through: a scan never just ends early. The damage may
+        be outside the range, in what other groups have: only `get` tells that a key is lost. Raises StorageFailed.
         """
 
     def sequence_number(self) -> int:

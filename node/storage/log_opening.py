@@ -71,8 +71,12 @@ def _find_last(
     """The end of a log without a row for it. Raises StorageCorrupt where anything is damaged there."""
     last_index, term = prefix.next_index - 1, prefix_term
     start, end = log_key(group_id, prefix.next_index), group_range(group_id)[1]
-    for key, _ in storage.scan(Family.LOG, start, end, reverse=True, limit=1):
-        last_index = index_of_log_key(key)
+    try:
+        for key, _ in storage.scan(Family.LOG, start, end, reverse=True, limit=1):
+            last_index = index_of_log_key(key)
+    except StorageCorrupt:
+        if storage.get(Family.LOG, start) is not None:  # otherwise the log is empty, and the block of other groups
+            raise
     milestone = _last_sound_row(storage, group_id, prefix, last_index)
     for header, entry in walk(storage, group_id, milestone.next_index, last_index):
         milestone = milestone.after(

@@ -9,7 +9,8 @@ How rocksdict behaves, and what follows (rocksdict 0.3.29, measured):
 - The lower bound of ReadOptions is ignored, so a scan compares keys itself.
 - A failed sync or write is latched: everything fails until the next opening, and the failed write may be there then.
 - A damaged block fails the reads of the keys in it, also those of other groups, and scans across it even after
-  the keys were written again: a scan reads old versions too. Everything else is served.
+  the keys were written again: a scan reads old versions too. So it does scans beside it: an iterator reads a block of
+  every table to begin with, and one beyond its last key. By key everything else is served, given a filter.
 - Compaction across a damaged block fails, and with it every later write until the next opening, and soon the same
   again: such a database has to be copied into a new one. `compact_range` itself says nothing. Hence DAMAGED_NAME.
   An opening that writes is not to be refused for that, nor for many tables that wait. Hence COMPACTION_OFF_OPTION.

@@ -37,6 +37,8 @@ _MANIFEST_BYTES: Final = 4 << 20
 _OPEN_FILES_MAX: Final = 512
 _SMOOTHING_BYTES: Final = 1 << 20
 _BACKGROUND_JOBS: Final = 2
+_FILTER_BITS_PER_KEY: Final = 24
+"""One in 100,000 keys that a table does not have is looked for in it all the same."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,5 +117,10 @@ def family_options(family: Family, memory: MemoryBudget, cache: Cache) -> Option
     tables.set_block_cache(cache)
     tables.set_cache_index_and_filter_blocks(True)
     tables.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    if family in (Family.LOG, Family.STATE):
+        # Not for speed: without a filter a damaged block hides the sound keys of older tables that sort between its
+        # own, which may be all that a quiet group has. The last level, most of the database, has nothing to hide.
+        tables.set_bloom_filter(_FILTER_BITS_PER_KEY, False)
+        options.set_optimize_filters_for_hits(is_log)
     options.set_block_based_table_factory(tables)
     return options

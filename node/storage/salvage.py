@@ -38,6 +38,7 @@ from quorumlog.node.storage.keys import (
 from quorumlog.node.storage.log_ends import LastRow
 from quorumlog.node.storage.log_opening import StoredLog, belongs, open_log
 from quorumlog.node.storage.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, TIME_MIN, Milestone
+from quorumlog.node.storage.stored_folds import find_folds
 from quorumlog.node.storage.timestamps import max_timestamp_of
 from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import EntryKind
@@ -78,7 +79,7 @@ def copy_database(
     on_group: Callable[[int], None] = lambda _: None,
 ) -> Saved:
     """Copy all replicas of `source` into the new, empty `target`, synced. Blocks; memory for one slice of entries and
-    one fold.
+    the folds of one group.
 
     Args:
         source: what is left; reads of it may fail.
@@ -183,22 +184,19 @@ class _Copy:
         configurations.write(self._batch, group_id, [(0, configuration)])
 
     def _copy_folds(self, group_id: int, log: StoredLog) -> internal_pb2.GroupSnapshot | None:
-        """Copy the folds of this log, newest first as far as they can be read. Returns the oldest of these."""
+        """Copy the folds of this log that can be read. Returns the oldest of these."""
         before = log.prefix.next_index - 1
-        start, end = state_key(group_id, before), state_key(group_id, log.end.next_index)
+        indexes, _ = find_folds(self._source, group_id, before, log.end.next_index - 1)
         oldest = None
-        while True:
-            found = []
-            with suppress(StorageCorrupt):
-                found = self._source.scan(Family.STATE, start, end, reverse=True, limit=1)
-            if not found:
-                return oldest
-            end, value = found[0]
-            with suppress(DecodeError):
+        for index in reversed(indexes):
+            key = state_key(group_id, index)
+            with suppress(DecodeError, StorageCorrupt):
+                value = self._source.get(Family.STATE, key) or b""
                 fold = internal_pb2.GroupSnapshot.FromString(value)
                 if fold.term == (log.prefix_term if fold.index == before else log.epochs.term_at(fold.index)):
-                    self._put(Family.STATE, end, value)
+                    self._put(Family.STATE, key, value)
                     oldest = fold
+        return oldest
 
     def _finish_log(self, group_id: int, log: StoredLog) -> None:
         """Count what has arrived, make milestones along it, and write where the log begins and ends."""

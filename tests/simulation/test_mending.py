@@ -496,11 +496,11 @@ def damage_folds(monkeypatch: pytest.MonkeyPatch, group_id: int) -> None:
     make = folds.Folds.__init__
     unreadable = [group_id]
 
-    def fail(self: folds.Folds, storage: Storage, group: int, last_index: int) -> None:
+    def fail(self: folds.Folds, storage: Storage, group: int, *ends: int) -> None:
         damaged = group in unreadable
         if damaged:
             unreadable.remove(group)
-        make(self, Unreadable() if damaged else storage, group, last_index)  # type: ignore[arg-type]
+        make(self, Unreadable() if damaged else storage, group, *ends)  # type: ignore[arg-type]
         self._storage = storage
 
     monkeypatch.setattr(folds.Folds, "__init__", fail)
@@ -527,6 +527,8 @@ class Unreadable:
 
     def scan(self, *_: object) -> None:
         raise StorageCorrupt("a block does not fit its checksum")
+
+    get = scan
 
 
 def test_the_only_replica_does_not_need_a_damaged_entry_again_that_it_has_applied() -> None:

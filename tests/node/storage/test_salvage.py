@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog.node.errors import StorageCorrupt, StorageFailed
+from quorumlog.node.replica.folds import Folds
 from quorumlog.node.storage import configurations
 from quorumlog.node.storage.attempts import ATTEMPTS_MAX
 from quorumlog.node.storage.database import COPY_NAME, DATABASE_NAME, DatabaseFolder, MemoryDatabase, StorageOpener
@@ -709,6 +710,48 @@ def test_a_damaged_table_is_left_behind_at_the_next_start_and_the_node_stays_who
     again = open_folder(folder)
     assert (again.state, again.findings) == (NodeState.WHOLE, ())
     again.close()
+
+
+def write_damaged_table(folder: Path, family: Family, keys: Sequence[bytes]) -> None:
+    """Put the keys into one block of a new table, and flip a bit there."""
+    value = random.Random(0).randbytes(100)
+    opened = open_folder(folder)
+    batch = opened.storage.new_batch()
+    for key in keys:
+        batch.put(family, key, value)
+    opened.storage.write(batch)
+    opened.storage.flush()
+    opened.close()
+    (table,) = (table for table in tables(folder) if value[40:60] in table.read_bytes())
+    flip(table, table.read_bytes().index(value[40:60]))
+
+
+@pytest.mark.parametrize("copied", [False, True])
+@pytest.mark.parametrize("damaged", [[SMALL], [CUT], [SMALL, CUT]], ids=["before", "behind", "around"])
+def test_a_damaged_fold_costs_no_other_fold(folder: Path, damaged: list[int], copied: bool) -> None:
+    write_damaged_table(folder, Family.STATE, [state_key(group_id, 350) for group_id in damaged])
+    if copied:
+        (folder / DATABASE_NAME / DAMAGED_NAME).write_text("Corruption: block checksum mismatch")
+    opened = open_folder(folder)
+    for group_id in GROUPS:
+        folds = Folds(opened.storage, group_id, GroupLog(opened.storage, group_id).first_index(), LAST)
+        assert [folds.read(index) for index in folds.indexes] == [fold_at(100), fold_at(300)]
+    opened.close()
+
+
+def test_damaged_entries_of_the_groups_around_it_cost_a_log_nothing(folder: Path) -> None:
+    write_damaged_table(folder, Family.LOG, [log_key(SMALL, LAST), log_key(CUT, LAST)])
+    opened = open_folder(folder)
+    check_copy(opened.storage, LARGE)
+    opened.close()
+
+
+@pytest.mark.parametrize("group_id", [LARGE + 1, CUT + 1], ids=["amid", "behind"])
+def test_a_new_log_opens_beside_damaged_entries_of_other_groups(folder: Path, group_id: int) -> None:
+    write_damaged_table(folder, Family.LOG, [log_key(SMALL, LAST), log_key(CUT, LAST)])
+    opened = open_folder(folder)
+    assert GroupLog(opened.storage, group_id).last_index() == 0
+    opened.close()
 
 
 @pytest.mark.parametrize("met_before", [False, True])
