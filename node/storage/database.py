@@ -14,8 +14,8 @@ from quorumlog.node.storage.files import DataFolder
 from quorumlog.node.storage.interface import RecoveryMode, Storage
 from quorumlog.node.storage.memory import MemoryStorage
 from quorumlog.node.storage.memory_files import MemoryFileSystem
-from quorumlog.node.storage.rocks import DAMAGED_NAME, live_wal, repair_files
-from quorumlog.node.storage.wal_files import find_gap
+from quorumlog.node.storage.rocks import DAMAGED_NAME, read_listing, repair_files
+from quorumlog.node.storage.wal_files import find_gap, follow
 
 DATABASE_NAME = "db"
 COPY_NAME = "db.copy"
@@ -40,6 +40,14 @@ class WalGap(NamedTuple):
     """The younger files."""
 
 
+class Remainder(NamedTuple):
+    """What a database is without the tables that its manifest does not list."""
+
+    database_id: bytes | None
+    """None where nothing says."""
+    sequence: int
+
+
 class Database(Protocol):
     """A database that is not open yet."""
 
@@ -51,6 +59,11 @@ class Database(Protocol):
 
         Raises StorageCorrupt (this mode refuses what is there; nothing was changed that matters), StorageLocked,
         StorageFailed.
+        """
+
+    def remainder(self) -> Remainder | None:
+        """What would be left where opening would delete tables; None where it would not. The database must not be open.
+        Blocks.
         """
 
     def wal_gap(self) -> WalGap | None:
@@ -140,14 +153,30 @@ class DatabaseFolder:
         if manifest not in names:
             raise StorageCorrupt(f"database {self.path} lacks its manifest: CURRENT says {manifest!r}")
 
-    def wal_gap(self) -> WalGap | None:
-        """Read the `*.log` files; see Database."""
+    def remainder(self) -> Remainder | None:
+        """Compare the `*.sst` files with the manifest; see Database."""
+        tables = {name for name in self._files.list_names(DATABASE_NAME) if name.endswith(".sst")}
+        try:
+            listing = read_listing(self.path)
+            following = listing.following if listing.tables else 1
+            if tables <= listing.tables or following is None:
+                return None
+            logs = (self._files.read(name) or b"" for name in self._logs_from(listing.oldest_log))
+            return Remainder(listing.database_id, follow(logs, following) - 1)
+        except (StorageCorrupt, StorageFailed):
+            return None  # what does not open deletes nothing
+
+    def _logs_from(self, oldest: int) -> list[str]:
         stems = [name.removesuffix(".log") for name in self._files.list_names(DATABASE_NAME) if name.endswith(".log")]
         numbers = sorted(int(stem) for stem in stems if stem.isdecimal())
+        return [f"{DATABASE_NAME}/{number:06d}.log" for number in numbers if number >= oldest]
+
+    def wal_gap(self) -> WalGap | None:
+        """Read the `*.log` files; see Database."""
         try:
-            oldest, reached = live_wal(self.path)
-            names = [f"{DATABASE_NAME}/{number:06d}.log" for number in numbers if number >= oldest]
-            gap = find_gap((self._files.read(name) or b"" for name in names), reached)
+            listing = read_listing(self.path)
+            names = self._logs_from(listing.oldest_log)
+            gap = find_gap((self._files.read(name) or b"" for name in names), listing.following)
         except (StorageCorrupt, StorageFailed):
             return None  # opening meets what cannot be read as well, and judges it
         return None if gap is None else WalGap(names[gap.position], gap.size_bytes, names[gap.position + 1 :])
@@ -185,14 +214,7 @@ class DatabaseFolder:
         """Open it, or a copy of it that RocksDB has repaired; see Database. The files themselves are not repaired."""
         copy = self.path / _REPAIRED_NAME
         try:
-            try:
-                self._check_manifest(self._files.list_names(DATABASE_NAME))
-                storage = self._opener(self.path, RecoveryMode.POINT_IN_TIME)
-            except StorageCorrupt:
-                shutil.rmtree(copy, ignore_errors=True)  # of a start that was cut off
-                _link_files(self.path, copy)
-                repair_files(copy)
-                storage = self._opener(copy, RecoveryMode.POINT_IN_TIME)
+            storage = self._open_what_is_left(copy)
             try:
                 yield storage
             finally:
@@ -200,6 +222,24 @@ class DatabaseFolder:
                     storage.close()
         finally:
             shutil.rmtree(copy, ignore_errors=True)
+
+    def _open_what_is_left(self, copy: Path) -> Storage:
+        if (remainder := self.remainder()) is not None:
+            repaired = self._open_repaired(copy)
+            if repaired.sequence_number() > remainder.sequence:
+                return repaired
+            repaired.close()  # they are what a flush or a compaction has left, and may bring old rows back
+        try:
+            self._check_manifest(self._files.list_names(DATABASE_NAME))
+            return self._opener(self.path, RecoveryMode.POINT_IN_TIME)
+        except StorageCorrupt:
+            return self._open_repaired(copy)
+
+    def _open_repaired(self, copy: Path) -> Storage:
+        shutil.rmtree(copy, ignore_errors=True)  # of a start that was cut off
+        _link_files(self.path, copy)
+        repair_files(copy)
+        return self._opener(copy, RecoveryMode.POINT_IN_TIME)
 
     def make_copy(self) -> Storage:
         """Make the folder `db.copy`; see Database."""
@@ -290,6 +330,10 @@ class MemoryDatabase:
             self.storage.reopen()
         self._open = True
         return self.storage
+
+    def remainder(self) -> Remainder | None:
+        """None: there are no tables; see Database."""
+        return None
 
     def wal_gap(self) -> WalGap | None:
         """None: a crash keeps a prefix of what was written; see Database."""

@@ -67,7 +67,7 @@ class Judging:
             finish_copy(self._database, self._watermark, self._quarantine)
         if not self._database.exists():
             return "the database is missing"
-        refusal = self._open_database()
+        refusal = self._spare_tables(mark) or self._open_database()
         if self._storage is None:
             return refusal
         unreadable = self._check_meta(self._storage)
@@ -85,6 +85,18 @@ class Judging:
                 "nothing to do after a power cut; otherwise check the disk (dmesg, smartctl)",
             )
         return self._compare(self._storage, mark, identity)
+
+    def _spare_tables(self, mark: Mark | None) -> str | None:
+        """Say why the database is not to be opened, where that would delete tables that it cannot do without.
+
+        Any crash may leave tables that the manifest does not list, but then the log has what is in them.
+        """
+        remainder = self._database.remainder()
+        if remainder is None or mark is None or remainder.sequence >= mark.sequence:
+            return None
+        if mark.database_id != NO_DATABASE and remainder.database_id not in (None, mark.database_id):
+            return None  # that of a stranger is not to be salvaged
+        return f"the database has tables that its manifest does not list, and ends at {remainder.sequence} without them"
 
     def _refuse_owner(self, storage: Storage, identity: Identity) -> str | None:
         """Put away a database that another incarnation made, and say so; None for one's own."""

@@ -21,6 +21,7 @@ How rocksdict behaves, and what follows (rocksdict 0.3.29, measured):
 - Under atomic_flush all families are flushed at one point, except by `flush` of one: then its table is ahead of the
   others, for which the log before stays alive beside the new one. `compact_range` begins with a flush of all, also
   where there is nothing to compact.
+- A manifest that has lost its end opens as it was before, and the tables that it does not list are deleted then.
 - `Rdict.repair` leaves out a table with one bad block, and does not miss a table that is gone.
 - A database stays open (and locked) as long as any handle of it lives, a column family's too.
 """
@@ -30,10 +31,11 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from rocksdict import AccessType, Cache, DBRecoveryMode, Rdict, WriteOptions
+from rocksdict import AccessType, Cache, DBRecoveryMode, Options, Rdict, WriteOptions
 from rocksdict import WriteBatch as RocksBatch
 
 from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
@@ -341,26 +343,41 @@ class RocksStorage:
         )
 
 
-def live_wal(path: Path) -> tuple[int, int | None]:
-    """Of the write-ahead log that the closed database in `path` replays: the number of its oldest file (older ones are
-    only waiting to be deleted), and the sequence number that follows what is in tables, None where they do not say.
+class Listing(NamedTuple):
+    """A closed database as its manifest has it, without the write-ahead log."""
 
-    Changes nothing. Raises StorageCorrupt, StorageFailed.
-    """
+    tables: frozenset[str]
+    """Names of the files."""
+    oldest_log: int
+    """Number of the oldest file of the log that is replayed; older ones are only waiting to be deleted."""
+    following: int | None
+    """The sequence number that follows what is in the tables; None where they do not say."""
+    database_id: bytes | None
+    """None where the tables do not say."""
+
+
+def read_listing(path: Path) -> Listing:
+    """Look at the closed database in `path`, and change nothing. Raises StorageCorrupt, StorageFailed."""
     options = database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time())
     options.set_wal_dir(str(path.parent))  # which has none: nothing is replayed
     try:
-        database = Rdict(str(path), options, access_type=AccessType.read_only())
+        families = {name: Options(raw_mode=True) for name in Rdict.list_cf(str(path), options)}
+        database = Rdict(str(path), options, families, access_type=AccessType.read_only())
     except Exception as error:
         raise _opening_error(error, path) from error
     try:
+        tables = frozenset(Path(file["name"]).name for file in database.live_files())
         oldest = _property(database, "rocksdb.min-log-number-to-keep")
         opened, written = (database.get(key) for key in (_OPENED_KEY, _SEQUENCE_KEY))
+        database_id = None
+        with suppress(Exception), closing(database.get_column_family(_FAMILY_NAMES[Family.META])) as meta:
+            database_id = meta.get(_DATABASE_ID_KEY)
     except Exception as error:
         raise _opening_error(error, path) from error
     finally:
         database.close()
-    return oldest, None if opened is None else int.from_bytes(max(opened, written or b""), "big") + 1
+    following = None if opened is None else int.from_bytes(max(opened, written or b""), "big") + 1
+    return Listing(tables, oldest, following, database_id)
 
 
 def repair_files(path: Path) -> None:

@@ -44,6 +44,16 @@ def find_gap(files: Iterable[bytes], reached: int | None) -> Gap | None:
     return None
 
 
+def follow(files: Iterable[bytes], reached: int) -> int:
+    """The sequence number that follows what the log has before its first gap; the arguments as of `find_gap`."""
+    for data in files:
+        for first, following, _ in _batches(data):
+            if first > reached:
+                return reached
+            reached = max(reached, following)
+    return reached
+
+
 def _batches(data: bytes) -> Iterator[tuple[int, int, int]]:
     """Of each whole batch the sequence numbers of its first change and of the one to follow its last, and where it ends
     in the file.

@@ -587,6 +587,79 @@ def test_a_database_without_its_manifest_is_salvaged_entirely_and_nothing_of_it_
     again.close()
 
 
+def write_one_more(opened: Opened) -> None:
+    """An entry of SMALL that is synced, and below the watermark."""
+    batch = opened.storage.new_batch()
+    GroupLog(opened.storage, SMALL).append(batch, [entry(SMALL, LAST + 1)])
+    opened.storage.write(batch)
+    opened.storage.sync()
+    opened.watermark.publish(opened.storage.sequence_number())
+
+
+@pytest.mark.parametrize("end", [-1, -900, 200])
+def test_a_manifest_that_has_lost_its_end_costs_no_table(folder: Path, end: int) -> None:
+    before = {table.name for table in tables(folder)}
+    manifest(folder).write_bytes(manifest(folder).read_bytes()[:end])
+    opened = open_folder(folder)
+    assert opened.state is NodeState.REPAIR
+    for group_id in GROUPS:
+        check_copy(opened.storage, group_id)
+    opened.close()
+    (kept,) = (folder / "quarantine").glob("*-database")
+    assert {table.name for table in tables(kept)} == before
+
+
+def test_a_manifest_that_has_lost_its_end_costs_nothing_of_the_write_ahead_log(folder: Path, tmp_path: Path) -> None:
+    opened = open_folder(folder)
+    batch = opened.storage.new_batch()
+    batch.put(Family.STATE, state_key(SMALL, 350), fold_at(350))
+    opened.storage.write(batch)
+    opened.storage.flush()
+    write_one_more(opened)
+    killed = shutil.copytree(folder, tmp_path / "killed")
+    opened.close()
+    os.truncate(manifest(killed), manifest(killed).stat().st_size - 1)
+    opened = open_folder(killed)
+    assert opened.state is NodeState.REPAIR
+    assert opened.storage.get(Family.STATE, state_key(SMALL, 350)) == fold_at(350)
+    assert GroupLog(opened.storage, SMALL).last_index() == LAST + 1
+    opened.close()
+
+
+def test_tables_that_no_manifest_lists_outlast_a_start_that_fails_to_salvage_them(folder: Path) -> None:
+    def refuse(path: Path, mode: RecoveryMode) -> Storage:
+        if path.name == "repaired":
+            raise StorageFailed("IO error: Too many open files")
+        return RocksStorage(path, mode)
+
+    os.truncate(manifest(folder), manifest(folder).stat().st_size - 1)
+    with pytest.raises(StorageFailed):
+        open_folder(folder, open_storage=refuse)
+    opened = open_folder(folder)
+    check_copy(opened.storage, LARGE)
+    opened.close()
+
+
+def cut_off_in_a_flush(folder: Path, cut: Path) -> bytes:
+    """Let `cut` have the tables of a flush beside the log that they replace; returns what its manifest is to get."""
+    opened = open_folder(folder)
+    write_one_more(opened)
+    shutil.copytree(folder, cut)
+    opened.storage.flush()
+    for table in tables(folder):
+        shutil.copyfile(table, cut / DATABASE_NAME / table.name)
+    appended = manifest(folder).read_bytes()[manifest(cut).stat().st_size :]
+    opened.close()
+    return appended
+
+
+def test_tables_of_a_flush_that_was_cut_off_bring_no_repair(folder: Path, tmp_path: Path) -> None:
+    cut_off_in_a_flush(folder, tmp_path / "cut")
+    opened = open_folder(tmp_path / "cut")
+    assert (opened.state, opened.findings) == (NodeState.WHOLE, ())
+    opened.close()
+
+
 def spoil(file: Path) -> None:
     """Let reading a file fail with EIO, as a bad sector does."""
     file.unlink()
