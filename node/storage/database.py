@@ -24,6 +24,8 @@ COPY_NAME = "db.copy"
 _COPY_ID_NAME = f"{COPY_NAME}/ID"
 _REPAIRED_NAME = "repaired"
 _ROOM_TO_SPARE_BYTES = 64 << 20
+_UNWRITTEN = bytes(4)
+"""More zeros than a record of the manifest ends with: a flipped bit is not to pass for a power cut."""
 
 StorageOpener = Callable[[Path, RecoveryMode], Storage]
 """Opens the database in a folder, or makes one in an empty or missing folder."""
@@ -58,6 +60,14 @@ class Database(Protocol):
         """Open the database, or make an empty one, durably, when nothing is there. Blocks.
 
         Raises StorageCorrupt (this mode refuses what is there; nothing was changed that matters), StorageLocked,
+        StorageFailed.
+        """
+
+    def manifest_is_torn(self) -> bool:
+        """Whether the manifest is refused, and ends as an append does that the power cut off. Blocks."""
+
+    def cut_manifest(self, folder: str) -> None:
+        """Put the torn manifest into `folder` of the data folder as well, and drop its last record, durably. Raises
         StorageFailed.
         """
 
@@ -134,14 +144,14 @@ class DatabaseFolder:
         """Open or make the database; see Database."""
         names = self._files.list_names(DATABASE_NAME)
         if names:
-            self._check_manifest(names)
+            self._find_manifest()
         storage = self._opener(self.path, mode)
         if not names:
             self._files.sync_folder()
         return storage
 
-    def _check_manifest(self, names: list[str]) -> None:
-        """Raise StorageCorrupt unless CURRENT names a manifest that is there.
+    def _find_manifest(self) -> str:
+        """The name that CURRENT holds. Raises StorageCorrupt unless that manifest is there.
 
         Without CURRENT RocksDB would take the folder for an empty one, make a new database in it and delete the tables
         of the old. A missing manifest it reports like any failure of the file system, as if trying again could help.
@@ -150,8 +160,27 @@ class DatabaseFolder:
         if current is None:
             raise StorageCorrupt(f"database {self.path} has files but no CURRENT among them")
         manifest = current.decode("utf-8", "replace").strip()
-        if manifest not in names:
+        if manifest not in self._files.list_names(DATABASE_NAME):
             raise StorageCorrupt(f"database {self.path} lacks its manifest: CURRENT says {manifest!r}")
+        return manifest
+
+    def manifest_is_torn(self) -> bool:
+        """Look for zeros at its end, which RocksDB takes only behind a whole record; see Database."""
+        zeros = False
+        try:
+            zeros = (self._files.read(f"{DATABASE_NAME}/{self._find_manifest()}") or b"").endswith(_UNWRITTEN)
+            if zeros:
+                read_listing(self.path)
+        except StorageCorrupt:
+            return zeros
+        return False
+
+    def cut_manifest(self, folder: str) -> None:
+        """Cut the zeros off: a record that ends early RocksDB drops by itself; see Database."""
+        name = self._find_manifest()
+        torn = self._files.read(f"{DATABASE_NAME}/{name}") or b""
+        self._files.replace(f"{folder}/{name}", torn)
+        self._files.replace(f"{DATABASE_NAME}/{name}", torn.rstrip(b"\0"))
 
     def remainder(self) -> Remainder | None:
         """Compare the `*.sst` files with the manifest; see Database."""
@@ -230,7 +259,7 @@ class DatabaseFolder:
                 return repaired
             repaired.close()  # they are what a flush or a compaction has left, and may bring old rows back
         try:
-            self._check_manifest(self._files.list_names(DATABASE_NAME))
+            self._find_manifest()
             return self._opener(self.path, RecoveryMode.POINT_IN_TIME)
         except StorageCorrupt:
             return self._open_repaired(copy)
@@ -330,6 +359,14 @@ class MemoryDatabase:
             self.storage.reopen()
         self._open = True
         return self.storage
+
+    def manifest_is_torn(self) -> bool:
+        """False: there is none; see Database."""
+        return False
+
+    def cut_manifest(self, folder: str) -> None:
+        """Never called; see Database."""
+        raise AssertionError("a database in memory has no manifest")
 
     def remainder(self) -> Remainder | None:
         """None: there are no tables; see Database."""

@@ -67,6 +67,7 @@ class Judging:
             finish_copy(self._database, self._watermark, self._quarantine)
         if not self._database.exists():
             return "the database is missing"
+        self._cut_torn_manifest()
         refusal = self._spare_tables(mark) or self._open_database()
         if self._storage is None:
             return refusal
@@ -85,6 +86,20 @@ class Judging:
                 "nothing to do after a power cut; otherwise check the disk (dmesg, smartctl)",
             )
         return self._compare(self._storage, mark, identity)
+
+    def _cut_torn_manifest(self) -> None:
+        """What a record of the manifest replaces is deleted only once it is synced. If this one was, the database lacks
+        tables or its log, which does not go unnoticed.
+        """
+        if not self._database.manifest_is_torn():
+            return
+        folder = self._quarantine("manifest", "the last record of the manifest was written in part")
+        self._database.cut_manifest(folder)
+        self._find(
+            Severity.WARNING,
+            f"the last record of the manifest is torn; it was cut off, and is kept in {self._files.describe(folder)}",
+            "nothing to do after a power cut, that folder may be removed; otherwise check the disk (dmesg, smartctl)",
+        )
 
     def _spare_tables(self, mark: Mark | None) -> str | None:
         """Say why the database is not to be opened, where that would delete tables that it cannot do without.

@@ -5,8 +5,9 @@ The order, each step standing on the ones before it:
 1. lock the folder;
 2. read the identity; a folder of another node, another cluster or a newer format is refused, untouched;
 3. read the votes file and the watermark;
-4. leave a database closed that falls short of the watermark without tables that its manifest does not list, for opening
-   deletes these; otherwise cut its write-ahead log where it has a gap, beyond which it would be replayed;
+4. cut a torn record off the database's manifest. Leave the database closed if it falls short of the watermark without
+   tables that the manifest does not list, for opening deletes these; otherwise cut its write-ahead log where it has a
+   gap, beyond which it would be replayed;
 5. open the database strictly; if that refuses - a flipped bit does it, but so does what an ordinary power cut leaves
    in the unsynced tail - put copies of its write-ahead log aside and open it up to the first record that does
    not check;

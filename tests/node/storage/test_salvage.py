@@ -660,6 +660,29 @@ def test_tables_of_a_flush_that_was_cut_off_bring_no_repair(folder: Path, tmp_pa
     opened.close()
 
 
+@pytest.mark.parametrize("written_bytes", [5, 40, -20])
+def test_a_power_cut_that_tears_the_end_of_the_manifest_brings_no_repair(
+    folder: Path, tmp_path: Path, written_bytes: int
+) -> None:
+    cut = tmp_path / "cut"
+    appended = cut_off_in_a_flush(folder, cut)
+    torn = manifest(cut).read_bytes() + appended[:written_bytes].ljust(len(appended), b"\0")
+    manifest(cut).write_bytes(torn)
+    opened = open_folder(cut)
+    assert opened.state is NodeState.WHOLE
+    assert GroupLog(opened.storage, SMALL).last_index() == LAST + 1
+    opened.close()
+    assert [kept.read_bytes() for kept in cut.glob("quarantine/*/MANIFEST-*")] == [torn]
+
+
+def test_zeros_over_the_synced_end_of_the_manifest_bring_repair_and_cost_no_table(folder: Path) -> None:
+    manifest(folder).write_bytes(manifest(folder).read_bytes()[:-40] + bytes(40))
+    opened = open_folder(folder)
+    assert opened.state is NodeState.REPAIR
+    check_copy(opened.storage, LARGE)
+    opened.close()
+
+
 def spoil(file: Path) -> None:
     """Let reading a file fail with EIO, as a bad sector does."""
     file.unlink()
