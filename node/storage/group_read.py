@@ -17,7 +17,7 @@ from quorumlog.node.errors import EntryCorrupt, EntryDamaged, StorageCorrupt
 from quorumlog.node.storage.entry import EntryHeader, check_entry
 from quorumlog.node.storage.interface import Family, Storage
 from quorumlog.node.storage.keys import INDEX_MAX, log_key
-from quorumlog.node.storage.sparse_index import Milestone, last_row_where
+from quorumlog.node.storage.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, Milestone, first_rows, last_row_where
 from quorumlog.raft.types import Entry, LogIndex, Term
 
 SLICE_BYTES: Final = 1 << 20
@@ -26,6 +26,8 @@ SLICE_BYTES: Final = 1 << 20
 _SLICE_ENTRIES_MAX: Final = 256
 _FIRST_SLICE_ENTRIES: Final = 4
 """Before the size of entries is known, a slice of the largest ones must still be bearable."""
+_BLIND_SLICE_ENTRIES: Final = 16
+"""Where the milestones are lost, or not made yet as in a salvage."""
 
 Found = tuple[EntryHeader, Entry]
 """A stored entry that was read and checked, with its header."""
@@ -56,7 +58,7 @@ def survey(
     previous: EntryHeader | None = None
     index = first
     while index <= last:
-        indexes = range(index, min(index + count, last + 1))
+        indexes = _next_slice(storage, group_id, index, last, count)
         size_bytes = 0
         for position, data in zip(indexes, _get_slice(storage, group_id, indexes), strict=True):
             if data is None:
@@ -84,6 +86,22 @@ def survey(
         index += len(indexes)
         average_bytes = max(1, size_bytes // len(indexes))
         count = max(1, min(_SLICE_ENTRIES_MAX, slice_bytes // average_bytes))
+
+
+def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: int) -> range:
+    """Up to `count` indexes from `first` on, of a few MiB at most.
+
+    `count` goes by the entries before, and those to come may be thousands of times as large. Milestones know.
+    """
+    end = min(first + count, last + 1)
+    if end - first <= _FIRST_SLICE_ENTRIES:
+        return range(first, end)
+    rows = first_rows(storage, group_id, first + 1, end + ENTRIES_PER_ROW, count // ENTRIES_PER_ROW + 2)
+    if not rows:
+        lost = last - first >= ENTRIES_PER_ROW  # otherwise the log may just end before the next one
+        return range(first, min(end, first + _BLIND_SLICE_ENTRIES) if lost else end)
+    far = next((row for row in rows if row.size_bytes - rows[0].size_bytes >= BYTES_PER_ROW), rows[-1])
+    return range(first, min(end, far.next_index))
 
 
 def _get_slice(storage: Storage, group_id: int, indexes: range) -> Sequence[bytes | StorageCorrupt | None]:

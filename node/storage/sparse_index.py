@@ -71,22 +71,26 @@ def delete_rows(batch: WriteBatch, group_id: int, first: int, last: int) -> None
 
 def last_row(storage: Storage, group_id: int, first: int, last: int) -> Milestone | None:
     """The last sparse row at `first` to `last`, both inclusive; None when there is none or none that can be read."""
-    return _row(storage, group_id, first, last, reverse=True)
+    return next(iter(_rows(storage, group_id, first, last, 1, reverse=True)), None)
 
 
 def first_row(storage: Storage, group_id: int, first: int, last: int) -> Milestone | None:
     """The first sparse row at `first` to `last`, both inclusive; None when there is none or none that can be read."""
-    return _row(storage, group_id, first, last, reverse=False)
+    return next(iter(_rows(storage, group_id, first, last, 1, reverse=False)), None)
 
 
-def _row(storage: Storage, group_id: int, first: int, last: int, *, reverse: bool) -> Milestone | None:
+def first_rows(storage: Storage, group_id: int, first: int, last: int, limit: int) -> list[Milestone]:
+    """Up to `limit` sparse rows at `first` to `last`, both inclusive; none where they cannot be read."""
+    return _rows(storage, group_id, first, last, limit, reverse=False)
+
+
+def _rows(storage: Storage, group_id: int, first: int, last: int, limit: int, *, reverse: bool) -> list[Milestone]:
     start, end = index_key(group_id, IndexRow.SPARSE, first), index_key(group_id, IndexRow.SPARSE, last + 1)
     try:
-        for key, value in storage.scan(Family.INDEX, start, end, reverse=reverse, limit=1):
-            return Milestone(index_of_index_key(key), *_ROW.unpack(value))
+        found = storage.scan(Family.INDEX, start, end, reverse=reverse, limit=limit)
+        return [Milestone(index_of_index_key(key), *_ROW.unpack(value)) for key, value in found]
     except (StorageCorrupt, struct.error):
-        pass  # as good as missing
-    return None
+        return []  # as good as missing
 
 
 def last_row_where(

@@ -11,7 +11,7 @@ from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.storage.entry import encode_entry
 from quorumlog.node.storage.epochs import EPOCHS_BEFORE_FIRST_MAX
 from quorumlog.node.storage.group_log import GroupLog, delete_group
-from quorumlog.node.storage.group_read import read_records
+from quorumlog.node.storage.group_read import read_entries, read_records
 from quorumlog.node.storage.interface import Family, Storage
 from quorumlog.node.storage.keys import IndexRow, group_range, index_key
 from quorumlog.node.storage.memory import MemoryStorage
@@ -296,6 +296,28 @@ def test_cold_records_are_read_in_a_thread(storage: Storage) -> None:
     assert 19_000 < sum(len(e.data) for e in found) <= 20_000
     limited = read_records(storage, log.plan_read(790, 800, 1 << 20))
     assert limited == appended[395:400], "nothing from the limit on"
+
+
+@pytest.mark.parametrize("small", [4, 70, 260])
+@pytest.mark.parametrize("milestones", [True, False], ids=["with milestones", "without"])
+def test_a_short_read_loads_few_of_the_large_entries_behind_small_ones(
+    memory: MemoryStorage, monkeypatch: pytest.MonkeyPatch, small: int, milestones: bool
+) -> None:
+    append(memory, GroupLog(memory, GROUP), records(1, small) + records(small + 1, small + 80, size_bytes=200_000))
+    if not milestones:
+        batch = memory.new_batch()
+        batch.delete_range(Family.INDEX, *group_range(GROUP))
+        memory.write(batch)
+    asked: list[bytes] = []
+    get_many = memory.get_many
+
+    def counted(family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
+        asked.extend(keys)
+        return get_many(family, keys)
+
+    monkeypatch.setattr(memory, "get_many", counted)
+    assert len(read_entries(memory, GROUP, 1, small + 80, 1 << 20)) == small + 5
+    assert len(asked) <= small + 20
 
 
 def test_a_plan_whose_prefix_was_cut_meanwhile_says_so(storage: Storage) -> None:
