@@ -192,11 +192,12 @@ class GroupLog(LogView):
     def _begin(self, batch: WriteBatch) -> None:
         if self._open_batch is not None and self._open_batch() is batch:
             return
+        if self._open_batch is None:  # the first since the opening
+            self._put_missing(batch)  # before an entry is appended where one was missing behind the end
         self._open_batch = ref(batch)
         self._rows_stale_from = INDEX_MAX
         self._tail.trim(self.tail_bytes_max)  # only now is all that is cached written as well
         self._mended.clear()
-        self._put_missing(batch)  # before an entry is appended where one was missing behind the end
         if self._epochs_rebuilt:
             self._epochs.rewrite(batch)
             self._epochs_rebuilt = False

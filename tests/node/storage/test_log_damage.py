@@ -1,6 +1,7 @@
 """A log with damaged entries: it opens, serves what is sound, names what is not, and takes it back from a peer."""
 
 import random
+import tracemalloc
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -10,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorumlog.node.errors import EntryDamaged, LogLost, StorageCorrupt
+from quorumlog.node.storage import missing
 from quorumlog.node.storage.entry import decode_header, encode_entry
 from quorumlog.node.storage.group_log import GroupLog, forget_log
 from quorumlog.node.storage.group_read import find_damage, find_offset, read_records, walk
@@ -341,6 +343,22 @@ def test_entries_of_a_peer_take_the_place_of_damaged_ones(storage: MemoryStorage
         assert reopened.damaged == frozenset()
         assert [found for _, found in walk(storage, GROUP, 1, 300)] == list(original.values())
         assert read_one(reopened, 101) == original[LogIndex(101)]
+
+
+def test_an_append_does_not_go_through_the_entries_that_are_missing() -> None:
+    storage, count = MemoryStorage(), 2000
+    append(storage, GroupLog(storage, GROUP), records(1, count))
+    batch = storage.new_batch()
+    missing.write(batch, GROUP, range(1, count + 1))
+    storage.write(batch)
+    log = GroupLog(storage, GROUP)
+    append(storage, log, records(count + 1, count + 1))
+    entries = records(count + 2, count + 2)
+    tracemalloc.start()
+    log.append(storage.new_batch(), entries)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak_bytes < 8 * count
 
 
 def test_what_does_not_fit_is_refused_and_stays_damaged(storage: MemoryStorage, log: GroupLog) -> None:
