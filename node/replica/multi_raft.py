@@ -13,11 +13,15 @@ from typing import Final, Protocol
 from quorumlog.node.errors import StorageBusy
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Storage, WriteBatch
+from quorumlog.node.storage.tail_budget import TailBudget
 from quorumlog.node.storage.votes import VoteRecord, VotesFile
 from quorumlog.raft import Message, Ready, StepError
 
 ROUNDS_PER_PUMP_MAX: Final = 8
 """Rounds of one `pump`; then the caller gets the thread back, even if groups feed each other work."""
+
+TAILS_BYTES_MAX: Final = 128 << 20
+"""Of the newest entries that all groups together keep in memory."""
 
 
 class Syncer(Protocol):
@@ -58,6 +62,7 @@ class MultiRaft:
         self._syncer = syncer
         self._send = send
         self._on_synced = on_synced
+        self._tails = TailBudget(TAILS_BYTES_MAX)
         self._dirty: dict[int, Replica] = {}
         self._unsynced: list[tuple[Replica, Ready]] = []
         self._unsynced_groups: dict[int, int] = {}
@@ -74,11 +79,13 @@ class MultiRaft:
         """Take charge of a replica."""
         assert replica.group_id not in self.replicas, f"group {replica.group_id} is here already"
         self.replicas[replica.group_id] = replica
+        self._tails.count(replica.log)
         self._dirty[replica.group_id] = replica
 
     def remove(self, group_id: int) -> Replica:
         """Let go of a replica; what it had in flight is dropped."""
         self._dirty.pop(group_id, None)
+        self._tails.forget(self.replicas[group_id].log)
         return self.replicas.pop(group_id)
 
     def touch(self, replica: Replica) -> None:
@@ -168,6 +175,8 @@ class MultiRaft:
             # Removed by what another group has applied in this very turn, or stopped while the database pushed it back:
             # it says and writes nothing more, and whoever waited has been told.
             return
+        if ready.entries:
+            self._tails.count(replica.log)
         for message in ready.messages:
             self._send(group_id, message)
         if ready.must_sync or (ready.messages_after_sync and self._unsynced_groups.get(group_id)):

@@ -261,6 +261,18 @@ class LogView:
         """Start and exclusive end of the keys that compaction has deleted, for `storage.reclaim(Family.LOG, ...)`."""
         return log_key(self.group_id, 0), log_key(self.group_id, self._prefix.next_index)
 
+    # --- memory ---
+
+    @property
+    def tail_bytes(self) -> int:
+        """Sum of the sizes of the entries that are in memory."""
+        return self._tail.size_bytes
+
+    def drop_tail(self) -> None:
+        """Let go of the entries in memory, unless some may not be written yet."""
+        if not self._has_unwritten():
+            self._tail.drop_before(self._end.next_index)
+
     # --- inside ---
 
     def _after(self, milestone: Milestone, header: EntryHeader, data: bytes) -> Milestone:
@@ -304,12 +316,14 @@ class LogView:
         return self._rows_stale_from - 1
 
     def _notice_written(self) -> None:
-        """Go by storage again if the open batch was written: a quiet log may never begin another. That it is gone says
-        so, but it may live on in a traceback for as long as the collector likes.
-        """
-        if self._open_batch is not None and ((batch := self._open_batch()) is None or batch.written):
+        """Go by storage again if the open batch was written: a quiet log may never begin another."""
+        if not self._has_unwritten():
             self._rows_stale_from = INDEX_MAX
             self._mended.clear()
+
+    def _has_unwritten(self) -> bool:
+        """A batch that is gone was written, but one may live on in a traceback for as long as the collector likes."""
+        return self._open_batch is not None and (batch := self._open_batch()) is not None and not batch.written
 
     def _row_up_to(self, index: int) -> Milestone:
         """The last sparse row at or before `index`, the prefix when there is none."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorumlog.node.errors import StorageBusy, StorageFailed
+from quorumlog.node.replica import multi_raft
 from quorumlog.node.replica.replica import LOST, Committed
 from quorumlog.raft import LogIndex, Message, MessageType, NodeId, Term
 from tests.node.replica.rig import Answers, Rig, append
@@ -125,6 +126,24 @@ def test_a_log_that_is_changed_while_a_write_is_refused_keeps_what_is_not_writte
     assert rig.multi.stalled
     replica.mend(rig.multi.next_batch, ())
     assert len(replica.log.entries(LogIndex(written + 1), LogIndex(written + 3), 1 << 20)) == 3
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_groups_that_were_written_longest_ago_give_their_tails_up_to_the_others(
+    monkeypatch: pytest.MonkeyPatch, restarted: bool
+) -> None:
+    monkeypatch.setattr(multi_raft, "TAILS_BYTES_MAX", 25_000)
+    rig = Rig()
+    replicas = [rig.leader(group_id) for group_id in range(2, 7)]
+    for replica in replicas:
+        append(rig, replica, Answers(), size_bytes=10_000)
+        rig.settle()
+    if restarted:
+        rig.restart()
+        replicas = [rig.add(replica.group_id) for replica in replicas]
+    logs = [replica.log for replica in replicas]
+    assert [log.cached_records(0, 1, 1) is not None for log in logs] == [False, False, False, True, True]
+    assert all(log.entries(log.last_index(), log.last_index(), 1) for log in logs)
 
 
 def test_nothing_of_a_refused_turn_leaves(rig: Rig) -> None:

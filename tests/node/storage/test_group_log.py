@@ -276,6 +276,17 @@ def test_entries_of_the_open_batch_stay_in_memory_whatever_the_bound(memory: Mem
     assert log.cached_records(0, 10, 1 << 20) is None
 
 
+def test_a_tail_is_given_up_only_once_it_is_written(memory: MemoryStorage) -> None:
+    log, batch = GroupLog(memory, GROUP), memory.new_batch()
+    log.append(batch, records(1, 3))
+    log.drop_tail()
+    assert log.entries(LogIndex(1), LogIndex(3), 1 << 20) == records(1, 3)
+    memory.write(batch)
+    log.drop_tail()
+    assert log.tail_bytes == 0
+    assert log.entries(LogIndex(1), LogIndex(3), 1 << 20) == records(1, 3)
+
+
 def test_a_written_batch_is_not_kept_alive(memory: MemoryStorage) -> None:
     log = GroupLog(memory, GROUP)
     append(memory, log, records(1, 3))
