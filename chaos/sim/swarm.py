@@ -80,6 +80,7 @@ class Swarm:
             retention_check_seconds=rng.choice([1.0, 5.0]),
             produce_timeout_seconds=rng.choice([3.0, 10.0]),
             scrub_period_seconds=SCRUB_PERIOD_SECONDS,
+            scarce_bytes=rng.choice([0, 0, 0, 1000]),
         )
         self.retention_bytes = rng.choice([-1, -1, 5_000, 40_000])
         self.handler_seconds = rng.choice([0.0, 0.0, 0.05])

@@ -70,6 +70,8 @@ class WatchedBroker(Broker):
         self._watchers = node.world.watchers
         super().__init__(**arguments)
         self.snapshots.chunk_size_bytes = self.mending.answer_size_bytes_max = PIECE_SIZE_BYTES
+        if scarce_bytes := node.world.pace.scarce_bytes:
+            self.multi.tails.size_bytes_max = self.multi.allowance.size_bytes_max = scarce_bytes
         say = self.multi._send
 
         watchers = self._watchers

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from quorumlog.node.errors import StorageBusy
+from quorumlog.node.replica.core_log import Allowance
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Storage, WriteBatch
 from quorumlog.node.storage.tail_budget import TailBudget
@@ -62,7 +63,8 @@ class MultiRaft:
         self._syncer = syncer
         self._send = send
         self._on_synced = on_synced
-        self._tails = TailBudget(TAILS_BYTES_MAX)
+        self.tails = TailBudget(TAILS_BYTES_MAX)
+        self.allowance = Allowance()
         self._dirty: dict[int, Replica] = {}
         self._unsynced: list[tuple[Replica, Ready]] = []
         self._unsynced_groups: dict[int, int] = {}
@@ -79,13 +81,13 @@ class MultiRaft:
         """Take charge of a replica."""
         assert replica.group_id not in self.replicas, f"group {replica.group_id} is here already"
         self.replicas[replica.group_id] = replica
-        self._tails.count(replica.log)
+        self.tails.count(replica.log)
         self._dirty[replica.group_id] = replica
 
     def remove(self, group_id: int) -> Replica:
         """Let go of a replica; what it had in flight is dropped."""
         self._dirty.pop(group_id, None)
-        self._tails.forget(self.replicas[group_id].log)
+        self.tails.forget(self.replicas[group_id].log)
         return self.replicas.pop(group_id)
 
     def touch(self, replica: Replica) -> None:
@@ -123,11 +125,14 @@ class MultiRaft:
             return False
         self._pumping = True
         try:
+            if not self.stalled and (reader := self.replicas.get(self.allowance.renew())) is not None:
+                reader.raft.on_entries_loaded()
+                self._dirty = {reader.group_id: reader} | self._dirty
             for _ in range(ROUNDS_PER_PUMP_MAX):
                 if not self._turn():
                     break
             self._start_sync()
-            return bool(self._dirty) and not self.stalled
+            return bool(self._dirty or self.allowance.waiting) and not self.stalled
         finally:
             self._pumping = False
 
@@ -161,7 +166,7 @@ class MultiRaft:
         for replica in dirty.values():
             if self.replicas.get(replica.group_id) is not replica:
                 continue  # removed meanwhile: it must not write into what is deleted
-            ready = replica.collect(self.next_batch, votes)
+            ready = replica.collect(self.next_batch, votes, self.allowance)
             if ready is not None:
                 turn.append((replica, ready))
         if votes:
@@ -176,7 +181,7 @@ class MultiRaft:
             # it says and writes nothing more, and whoever waited has been told.
             return
         if ready.entries:
-            self._tails.count(replica.log)
+            self.tails.count(replica.log)
         for message in ready.messages:
             self._send(group_id, message)
         if ready.must_sync or (ready.messages_after_sync and self._unsynced_groups.get(group_id)):
@@ -242,4 +247,5 @@ class MultiRaft:
     def idle(self) -> bool:
         """Nothing to do, nothing on its way to the disk."""
         unsynced = self._unsynced or self._votes_unsynced or self._syncing
-        return not (self._dirty or unsynced or self._refused or not self.next_batch.is_empty())
+        work = self._dirty or self.allowance.waiting
+        return not (work or unsynced or self._refused or not self.next_batch.is_empty())

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from quorumlog.node.errors import EntryDamaged, LogLost, ReplicaStopped, StorageCorrupt
-from quorumlog.node.replica.core_log import CoreLog
+from quorumlog.node.replica.core_log import Allowance, CoreLog
 from quorumlog.node.replica.folds import Folds
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import Machine
@@ -145,9 +145,10 @@ class Replica:
         commit_index = min(max(int.from_bytes(hint or b"", "big"), self.applied), log.last_index())
         self.withheld = False
         """Does not lead, because entries of its log are damaged, or the group was recovered from another replica."""
+        self._core_log = CoreLog(log)
         self.raft = RawNode(
             config,
-            CoreLog(log),
+            self._core_log,
             hard_state=hard_state,
             configurations=self._stored_configurations(),
             commit_index=LogIndex(commit_index),
@@ -434,7 +435,7 @@ class Replica:
 
     # ------------------------------------------------------------------------------------------------------- a turn
 
-    def collect(self, batch: WriteBatch, votes: list[VoteRecord]) -> Ready | None:
+    def collect(self, batch: WriteBatch, votes: list[VoteRecord], allowance: Allowance) -> Ready | None:
         """Put what is to be written into `batch` and `votes`. None when there is nothing to do, nor to apply."""
         if self._unkept_fold is not None:
             self.folds.begin_with(batch, self._unkept_fold)  # a new replica is to be given the whole log
@@ -445,7 +446,9 @@ class Replica:
         if self.stopped is not None or not (self.raft.has_ready() or backlog or self._installed):
             return None
         self._notice_role()
+        self._core_log.allowance = allowance
         ready = self.raft.ready()
+        self._core_log.allowance = None
         if ready.hard_state is not None:
             votes.append(VoteRecord(self.group_id, ready.hard_state.term, ready.hard_state.vote))
             put_hard_state(batch, self.group_id, ready.hard_state)

@@ -268,6 +268,10 @@ class LogView:
         """Sum of the sizes of the entries that are in memory."""
         return self._tail.size_bytes
 
+    def is_cached(self, index: LogIndex) -> bool:
+        """Whether this entry and all behind it are in memory."""
+        return index >= self._tail.first_index
+
     def drop_tail(self) -> None:
         """Let go of the entries in memory, unless some may not be written yet."""
         if not self._has_unwritten():

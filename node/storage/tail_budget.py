@@ -11,7 +11,7 @@ class TailBudget:
     """Beyond `size_bytes_max` in all, the logs that were written longest ago give their tails up."""
 
     def __init__(self, size_bytes_max: int) -> None:
-        self._size_bytes_max = size_bytes_max
+        self.size_bytes_max = size_bytes_max
         self._size_bytes = 0
         self._tails: OrderedDict[LogView, int] = OrderedDict()
 
@@ -20,7 +20,7 @@ class TailBudget:
         self.forget(log)
         self._tails[log] = size_bytes = log.tail_bytes
         self._size_bytes += size_bytes
-        while self._size_bytes > self._size_bytes_max:
+        while self._size_bytes > self.size_bytes_max:
             oldest = next(iter(self._tails))
             self.forget(oldest)
             oldest.drop_tail()
