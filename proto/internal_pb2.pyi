@@ -1169,7 +1169,7 @@ Global___RemoveMembers: _TypeAlias = RemoveMembers  # noqa: Y015
 
 @_typing.final
 class SetTarget(_message.Message):
-    """The assignment the leader decided on, for the members of `group_epoch`; refused when that has moved on."""
+    """The assignment the leader decided on, for the members of `group_epoch`; refused when no newer than the last."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -447,7 +447,7 @@ class GroupCoordinator(UnaryCalls):
 
         def written(result: Result) -> None:
             self._targets.settled(name)
-            # Refused means that the group has moved on, so there is a newer change to make a target for.
+            # The group may have moved on meanwhile, so that there is a newer change to make a target for.
             self._targets.ask(name, self._now)
             self._follow_up(name, result)
 

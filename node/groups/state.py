@@ -153,16 +153,20 @@ class GroupsState:
         group = self.groups.get(command.group)
         if group is None:
             return unknown_group(command.group)
-        if command.set_target.group_epoch != group.group_epoch:
+        made_for = command.set_target.group_epoch
+        # Members may come and go faster than a commit takes, so one for an epoch that has passed is better than none.
+        overtaken = group.target_epoch < made_for < group.group_epoch
+        if made_for != group.group_epoch and not overtaken:
             return make_error(
                 pb.STALE_MEMBER_EPOCH,
-                f"group {group.name!r} is at epoch {group.group_epoch}, the target was made for "
-                f"{command.set_target.group_epoch}",
+                f"group {group.name!r} is at epoch {group.group_epoch}, the target was made for {made_for}",
                 hint="the coordinator makes another target",
             )
         targets: dict[str, tuple[TopicPartition, ...]] = {}
         seen: set[TopicPartition] = set()
         for target in command.set_target.targets:
+            if overtaken and target.member_id not in group.members:
+                continue  # its share waits for the next target
             partitions = tuple(sorted(TopicPartition.of(stored) for stored in target.partitions))
             if target.member_id not in group.members or target.member_id in targets:
                 return _inconsistent(f"the target of group {group.name!r} names member {target.member_id!r} wrongly")
@@ -173,7 +177,7 @@ class GroupsState:
         if group.target_epoch == group.group_epoch:
             # Members and subscriptions are the same, so it is the partitions of their topics that have changed.
             group.group_epoch += 1
-        group.target_epoch = group.group_epoch
+        group.target_epoch = made_for if overtaken else group.group_epoch
         changed = []
         for member_id in sorted(group.members):
             member = group.members[member_id]

@@ -235,6 +235,21 @@ def test_a_late_join_does_not_replace_the_stream_of_a_later_attempt(world: World
     assert shares(member) == [6]
 
 
+def test_a_member_that_stays_is_given_partitions_while_others_keep_coming_and_going(world: World) -> None:
+    leaving = FakeMember(world).join()
+    world.pass_time(ROUND)
+    world.apply_at_once = False
+    leaving.leave()
+    staying = FakeMember(world).join()
+    for _ in range(100):  # a commit takes 100 ms, and as often somebody gives up its join
+        on_its_way = len(world.pending)
+        FakeMember(world).join().break_stream()
+        world.pass_time(0.1)
+        world.apply(on_its_way)
+    assert not staying.errors
+    assert staying.working, "nobody reads the topic"
+
+
 def test_a_member_that_was_never_told_its_id_leaves_no_ghost() -> None:
     world = World(apply_at_once=False)
     world.directory.create("orders", 6)

@@ -178,9 +178,10 @@ def test_a_release_that_crosses_with_the_partition_on_its_way_back_changes_nothi
     assert script.group.members["a"].owned == {P0: 3}
 
 
-def test_a_target_for_members_that_have_changed_is_refused() -> None:
+def test_a_target_that_is_no_newer_than_the_one_in_force_is_refused() -> None:
     script = Script()
     script.join("a")
+    script.target(a=[P0])
     decided_on = script.group.group_epoch
     script.join("b")
     before = script.state.digest()
