@@ -141,6 +141,8 @@ class Mending:
         replica = self._multi.replicas.get(answer.group_id)
         if replica is None or replica.stopped is not None or not replica.log.damaged:
             return
+        if self._multi.stalled:
+            return  # the log would change with the refused batch, and what the core makes of that with the next
         entries = []
         for data in answer.entries:
             index = int.from_bytes(data[12:20], "big")

@@ -494,7 +494,7 @@ class Replica:
             self._reads.pop(context)(False)
         if ready.commit_index > self.raft.applied:
             self._apply_committed(ready.commit_index, next_batch)
-        while self._confirmed and self._confirmed[0][0] <= self.raft.applied:
+        while self._confirmed and self._confirmed[0][0] <= self.applied:
             self._confirmed.popleft()[1](True)
         self._withhold()
         return self.raft.applied < self.raft.commit_index and self.stopped is None and not self._blocked

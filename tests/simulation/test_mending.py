@@ -69,6 +69,22 @@ def damaged(replica: Replica) -> list[int]:
     return sorted(replica.log.damaged)
 
 
+def test_nothing_is_mended_while_the_database_pushes_back() -> None:
+    """The entries would be written with the batch that was refused, and who votes by them with the next one."""
+    world, node = filled()
+    one = others(world, node)[0]
+    one.storage.refusing = True
+    acked(world, produce(node, batch([b"more"])))
+    world.run(0.01)
+    replica_of(one).note_damage(3)
+    assert one.broker is not None
+    one.broker.mending._next_round = 0.0
+    world.run(0.1)
+    assert damaged(replica_of(one)) == [3]
+    one.storage.refusing = False
+    world.run_until(lambda: not damaged(replica_of(one)), 5.0, "it is not mended afterwards")
+
+
 def test_a_follower_has_its_damaged_entries_back_without_losing_its_vote() -> None:
     world, node = filled()
     group_id = replica_of(node).group_id

@@ -9,8 +9,10 @@ import pytest
 from quorumlog.node.errors import ReplicaStopped, StorageBusy
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.replica import folds as folds_module
+from quorumlog.node.replica import replica as replica_module
 from quorumlog.node.replica.folds import FOLDS_MAX
 from quorumlog.node.replica.machine import CommandMachine
+from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.producers import Verdict
 from quorumlog.node.replica.replica import LOST, RECOVERED_TERMS, Committed
 from quorumlog.node.storage.entry import encode_entry
@@ -131,6 +133,27 @@ def test_a_read_is_refused_once_when_its_replica_stops_while_the_database_pushes
     assert replica.log_lost
     rig.settle()
     assert answers.results == [False]
+
+
+def test_a_read_is_not_answered_by_a_snapshot_that_the_machine_does_not_have_yet(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replica_module, "APPLY_SIZE_BYTES_MAX", 1)
+    replica, seen = rig.leader(7, voters=(1, 2, 3)), list[int]()
+    for _ in range(20):
+        index = append(rig, replica, Answers()).index
+    rig.settle()
+    rig.acknowledge(replica, 2)
+    replica.read_index(lambda _: seen.append(replica.applied))
+    rig.pump()
+    replica.raft.step(Message(MessageType.HEARTBEAT_RESPONSE, NodeId(2), NodeId(1), Term(1), context=1))
+    append(rig, replica, Answers())
+    rig.storage.fail_next_write = StorageBusy("behind with compaction")
+    rig.pump()
+    replica.install(snapshot_at(30, PartitionMachine().snapshot()), NodeId(2), Term(2))
+    rig.multi.touch(replica)
+    rig.settle()
+    assert seen[0] >= index
 
 
 def test_a_read_before_the_first_commit_of_a_term_waits_for_it(rig: Rig) -> None:
