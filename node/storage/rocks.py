@@ -35,7 +35,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from rocksdict import AccessType, Cache, DBRecoveryMode, Options, Rdict, WriteOptions
+from rocksdict import AccessType, DBRecoveryMode, Options, Rdict, WriteOptions
 from rocksdict import WriteBatch as RocksBatch
 
 from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
@@ -48,6 +48,7 @@ from quorumlog.node.storage.rocks_options import (
     MEMTABLES_FULL_MAX,
     PENDING_COMPACTION_SLOWDOWN_BYTES,
     MemoryBudget,
+    block_cache,
     database_options,
     family_options,
 )
@@ -85,7 +86,7 @@ class RocksStorage:
         self.path = path
         self.syncs = 0
         options = database_options(memory, getattr(DBRecoveryMode, recovery.value)())
-        cache = Cache(memory.block_cache_bytes)
+        cache = block_cache(memory)
         families = {name: family_options(family, memory, cache) for family, name in _FAMILY_NAMES.items()}
         families["default"] = family_options(Family.META, memory, cache)  # for _SEQUENCE_KEY and _OPENED_KEY
         try:

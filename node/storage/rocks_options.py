@@ -37,6 +37,7 @@ _MANIFEST_BYTES: Final = 4 << 20
 _OPEN_FILES_MAX: Final = 512
 _SMOOTHING_BYTES: Final = 1 << 20
 _BACKGROUND_JOBS: Final = 2
+_BLOCK_BYTES: Final = 4 << 10
 _FILTER_BITS_PER_KEY: Final = 24
 """One in 100,000 keys that a table does not have is looked for in it all the same."""
 
@@ -91,6 +92,13 @@ def database_options(memory: MemoryBudget, recovery: DBRecoveryMode) -> Options:
     options.set_stats_persist_period_sec(0)
     options.set_is_fd_close_on_exec(True)
     return options
+
+
+def block_cache(memory: MemoryBudget) -> Cache:
+    """One for all families. The usual kind is 32 parts, and drops at once what is larger than one of them: the filter
+    of a table of small entries, which every read would read again.
+    """
+    return Cache.new_hyper_clock_cache(memory.block_cache_bytes, _BLOCK_BYTES)
 
 
 def family_options(family: Family, memory: MemoryBudget, cache: Cache) -> Options:
