@@ -375,7 +375,7 @@ class Broker(ReplicaHooks):
             # Only now is the prefix cut: its bounds were not known yet when the trim was applied.
             trimmed, self._trimmed = self._trimmed, {}
             self._reclaims.extend((Family.LOG, *replica.log.reclaimable()) for replica in trimmed.values())
-        if self._reclaims:
+        if self._reclaims and self.multi.next_batch.is_empty():  # otherwise the deletion may not be written yet
             reclaims, self._reclaims = self._reclaims, []
             for reclaim in reclaims:
                 self._reclaim(*reclaim)

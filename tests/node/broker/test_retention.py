@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from quorumlog.node.errors import StorageBusy
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.interface import Family
+from quorumlog.node.storage.interface import ChangeKind, Family, WriteBatch
 from quorumlog.node.storage.keys import log_key
 from quorumlog.proto import client_pb2 as pb
 from tests.node.broker.lone_broker import LoneBroker, batch
@@ -72,3 +73,22 @@ def test_an_idle_node_writes_no_trims(node: LoneBroker) -> None:
     last = only_replica(node).raft.last_index
     node.pass_time(600)
     assert only_replica(node).raft.last_index == last
+
+
+def test_space_is_asked_back_only_once_its_deletion_is_written(
+    node: LoneBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.create("t", retention_bytes=str(2 * MEBI))
+    fill(node, 16)
+    write, asked_by_then = node.storage.write, list[int]()
+
+    def push_cuts_back(batch: WriteBatch) -> None:
+        if any(kind is ChangeKind.DELETE_RANGE for kind, *_ in batch.changes):
+            asked_by_then.append(len(node.reclaimed))
+            if len(asked_by_then) < 3:
+                raise StorageBusy("behind with compaction")
+        write(batch)
+
+    monkeypatch.setattr(node.storage, "write", push_cuts_back)
+    node.until(lambda: bool(node.reclaimed))
+    assert asked_by_then == [0, 0, 0]
