@@ -3,7 +3,6 @@
 import contextlib
 import os
 import random
-import select
 import shutil
 import signal
 import socket
@@ -11,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,6 +20,7 @@ from quorumlog.errors import Fatal
 
 START_SECONDS = 90.0
 STOP_SECONDS = 40.0
+POLL_SECONDS = 0.01
 PEER_PORT_DISTANCE = 100
 """From a node's port for clients to its port for peers."""
 
@@ -113,12 +114,14 @@ class DevCluster:
 
     def kill(self, node_id: int) -> None:
         """Kill a node and wait until it is gone, so that nobody uses its folder any more."""
-        process = os.pidfd_open(self.nodes[node_id].pid)
-        try:
-            signal.pidfd_send_signal(process, signal.SIGKILL)
-            select.select([process], [], [])
-        finally:
-            os.close(process)
+        self.signal(node_id, signal.SIGKILL)
+        if node_id in self._started_again:
+            self._started_again[node_id].wait()
+            return
+        with contextlib.suppress(ProcessLookupError):
+            while True:  # until `dev`, whose child it is, has noticed
+                os.kill(self.nodes[node_id].pid, 0)
+                time.sleep(POLL_SECONDS)
 
     def start_again(self, node_id: int) -> None:
         """Start a node that was killed; `dev` does not, but stops it with the others."""

@@ -39,6 +39,17 @@ def processes_of(folder: Path) -> list[int]:
     return found
 
 
+def test_a_node_is_killed_and_gone_where_python_has_no_pidfd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So it is on macOS, and with the Python of conda."""
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    with DevCluster(1, random.Random()) as cluster:
+        for _ in ("as dev has started it", "as it was started again"):
+            cluster.kill(1)
+            assert not Path(f"/proc/{cluster.nodes[1].pid}").exists()
+            cluster.start_again(1)
+    assert processes_of(tmp_path) == []
+
+
 def test_a_cluster_serves_and_is_gone_afterwards(tmp_path: Path) -> None:
     with DevCluster(1, random.Random()) as cluster:
         assert [node.pid for node in cluster.nodes.values()] != []
