@@ -35,6 +35,8 @@ class Field:
         self.replicas = replicas
         self.replace_member = replace_member
         self.over = False
+        self.making = False
+        """The brief topic may yet be made, on nodes that no catalogue names so far."""
         self.leaving: set[int] = set()
         """Nodes that are being taken out for good."""
 

@@ -39,6 +39,10 @@ def transfer(field: Field, rng: random.Random) -> bool:
 
 def recreate(field: Field, rng: random.Random) -> bool:
     """The brief topic is deleted, or made again under its name."""
+
+    def answered(response: pb.CreateTopicResponse | pb.DeleteTopicResponse) -> None:
+        field.making = field.making and response.HasField("error")
+
     for node in field.nodes():
         broker = node.broker
         if broker is None or not broker.cluster.decides or node.paused:
@@ -46,11 +50,12 @@ def recreate(field: Field, rng: random.Random) -> bool:
         if broker.catalogue.topic(field.brief) is not None:
             field.tell("the brief topic is deleted")
             deletion = pb.DeleteTopicRequest(name=field.brief)
-            node.enter(partial(broker.admin.delete_topic, deletion, lambda _: None))
+            node.enter(partial(broker.admin.delete_topic, deletion, answered))
         else:
             field.tell("the brief topic is made again")
             creation = pb.CreateTopicRequest(name=field.brief, partitions=1, replicas=field.replicas)
-            node.enter(partial(broker.admin.create_topic, creation, lambda _: None))
+            field.making = True
+            node.enter(partial(broker.admin.create_topic, creation, answered))
         return True
     return False
 

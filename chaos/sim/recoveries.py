@@ -136,7 +136,10 @@ class Recoveries(Watcher):
 
     def from_quarantine(self, field: Field, rng: random.Random) -> bool:
         """A partition is taken from a database that a node has set aside, whoever else has it or leads it."""
-        nodes = [node for node in field.nodes() if node.running and not node.paused and node.database.moved]
+        running = [node for node in field.nodes() if node.running]
+        nodes = [node for node in running if not node.paused and node.database.moved]
+        # A real node that is turned away as no member answers no operator.
+        nodes = [node for node in nodes if not any(one.expels(node) for one in running if one is not node)]
         if not nodes:
             return False
         node, topic = rng.choice(nodes), rng.choice(sorted(field.topics))

@@ -163,7 +163,7 @@ class Run:
         world, rng = self.world, self.swarm.rng
         alive = sorted(node_id for node_id, node in world.nodes.items() if not node.dead)
         dead: list[int] = []
-        wanted = rng.randint(0, (len(alive) - 1) // 2)
+        wanted = 0 if self.field.making else rng.randint(0, (len(alive) - 1) // 2)
         for node_id in rng.sample(alive, len(alive)):
             rest = [other for other in alive if other != node_id]
             if len(dead) < wanted and self.field.atlas.is_quorum(rest):

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
+from quorumlog.chaos.sim import operators
 from quorumlog.chaos.sim.atlas import Atlas
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.invariants import Invariants
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.run import Run
+from quorumlog.chaos.sim.stories import Story
+from quorumlog.chaos.sim.swarm import Swarm
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import log_key
 from quorumlog.node.storage.opened import NodeState
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, values_on
+from tests.simulation.test_moving import drain
+from tests.simulation.test_quarantine import lose_identity
 
 TERM_BYTE = 26
 """Of a stored entry."""
@@ -117,3 +126,31 @@ def test_a_match_may_fall_where_a_new_session_begins_and_its_stream_breaks_befor
     other.start()
     world.break_stream(other, node)
     acked(world, produce(node, batch([b"c"])))
+
+
+def test_no_node_stays_dead_while_it_is_unknown_where_a_new_topic_will_be() -> None:
+    run = Run(Swarm(2, nodes=7))
+    run.prepare()
+    rng = random.Random(1)
+    assert operators.recreate(run.field, rng)
+    run.world.run(1.0)
+    assert any(run._choose_dead() for _ in range(20))
+    assert operators.recreate(run.field, rng)
+    assert not any(run._choose_dead() for _ in range(20))
+    run.world.run(1.0)
+    assert any(run._choose_dead() for _ in range(20))
+
+
+def test_nothing_is_taken_from_the_quarantine_of_a_removed_node_which_in_earnest_answers_nobody() -> None:
+    story = Story(60542, strokes=())
+    world, rng = story.world, random.Random(1)
+    world.found()
+    node = world.nodes[1]
+    lose_identity(world, node)
+    assert story.recoveries.from_quarantine(story.field, rng)
+    drain(world, node.node_id)
+    request = pb.RemoveNodeRequest(node_id=node.node_id)
+    world.run(10.0)
+    assert operators.decide(story.field, "it goes", lambda broker, reply: broker.members.remove_node(request, reply))
+    world.run(1.0)
+    assert not story.recoveries.from_quarantine(story.field, rng)
