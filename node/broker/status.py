@@ -137,7 +137,7 @@ class StatusPath:
             commit_index=raft.commit_index,
             last_index=raft.last_index,
             first_index=raft.first_index,
-            size_bytes=replica.log.size_bytes,
+            size_bytes=max(replica.log.size_bytes, 0),  # an estimate where a cut met damage
             counting=replica.counting,
             voters=replica.configuration.voters,
             learners=replica.configuration.learners,

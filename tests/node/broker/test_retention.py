@@ -8,7 +8,9 @@ from quorumlog.node.errors import StorageBusy
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import ChangeKind, Family, WriteBatch
 from quorumlog.node.storage.keys import log_key
+from quorumlog.node.storage.memory import MemoryStorage
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.raft import LogIndex
 from tests.node.broker.lone_broker import LoneBroker, batch
 
 MEBI = 1 << 20
@@ -92,3 +94,26 @@ def test_space_is_asked_back_only_once_its_deletion_is_written(
     monkeypatch.setattr(node.storage, "write", push_cuts_back)
     node.until(lambda: bool(node.reclaimed))
     assert asked_by_then == [0, 0, 0]
+
+
+def test_the_status_is_told_of_a_log_that_was_cut_across_damage_and_cut_again(node: LoneBroker) -> None:
+    node.create("t")
+    replica = only_replica(node)
+
+    def write_and_fold() -> LogIndex:
+        for _ in range(5):
+            node.produce("t", batch([bytes(1000)]))
+        replica.fold(node.broker.multi.next_batch)
+        node.settle()
+        return replica.applied
+
+    folds = write_and_fold(), write_and_fold()
+    replica.log.drop_tail()
+    assert isinstance(node.storage, MemoryStorage)
+    node.storage.damage(Family.LOG, log_key(replica.group_id, 3), b"garbage")
+    for upto in folds:
+        node.broker.retention._trim(replica, replica.log.next_offset_before(LogIndex(upto + 1)), upto)
+        node.settle()
+        assert replica.log.first_index() == upto + 1
+    (told,) = (one for one in node.broker.reporting.status().replicas if one.topic == "t")
+    assert told.size_bytes < 1000
