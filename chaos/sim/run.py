@@ -182,9 +182,10 @@ class Run:
         self._wait(lambda: is_placed(self.world, self.dead), "groups do not come to where they are wanted")
         self._wait(lambda: not laggard(self.world), "replicas do not become equal")
         self.world.run(QUIET_SECONDS)
+        # What a producer has given up may have been committed only now, by a new leader.
         self._wait(
-            lambda: is_placed(self.world, self.dead) and not laggard(self.world),
-            "replicas do not stay where and as they are",
+            lambda: is_placed(self.world, self.dead) and not laggard(self.world) and self._consumed(),
+            "replicas do not stay where and as they are, or the groups do not catch up again",
         )
         self.world.tell("everything has settled")
         Ending(self.world, self.load, self.invariants).check()

@@ -8,6 +8,7 @@ import pytest
 
 from quorumlog.chaos.sim import operators
 from quorumlog.chaos.sim.atlas import Atlas
+from quorumlog.chaos.sim.channel import CLIENTS
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.invariants import Invariants
 from quorumlog.chaos.sim.node import SimNode
@@ -154,3 +155,19 @@ def test_nothing_is_taken_from_the_quarantine_of_a_removed_node_which_in_earnest
     assert operators.decide(story.field, "it goes", lambda broker, reply: broker.members.remove_node(request, reply))
     world.run(1.0)
     assert not story.recoveries.from_quarantine(story.field, rng)
+
+
+def test_members_are_waited_for_where_a_record_that_was_given_up_is_committed_after_they_had_caught_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    run = Run(Swarm(1, nodes=3, seconds=2.0), strokes=())
+    world = run.world
+
+    def commit_late() -> None:
+        world.cut.update((node_id, CLIENTS) for node_id in world.nodes)
+        world.after(3.0, world.cut.clear)
+        acked(world, produce(leader(world, 0, "ledger"), batch([b"9 ledger 0 1 "], producer_id=999), topic="ledger"))
+
+    monkeypatch.setattr(run, "_check_disks", commit_late)
+    run.go()
+    assert run.load.deliveries["auditors"][-1].value == b"9 ledger 0 1 "
