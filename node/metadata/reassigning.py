@@ -386,7 +386,12 @@ def voters(
         staying.append(target)
     size = max((count for count in (1, 3, 5) if count <= min(most, len(staying))), default=0)
     if size < min(most, len(voting)):
-        return None  # not now: fewer would be worse than those who vote already
+        # Fewer would be worse than those who vote already, but for a vote that was lost with its node's folder: that
+        # node is no member again before the vote is gone.
+        lost = (members - set(catalogue.voters)).intersection(voting, unfit)
+        if not lost or len(staying) < len(voting) - len(lost):
+            return None
+        size = len(staying)
     chosen = sorted(staying[:size])
     if tuple(chosen) == catalogue.voters:
         return None

@@ -424,6 +424,15 @@ class TestVoters:
         assert self.voters(cluster, 1, 3) is None, "two votes are better than one"
         assert self.voters(cluster, 1) == [1, 2, 3]
 
+    def test_a_wiped_voter_does_not_wait_for_one_that_has_died_before_it_could_take_its_place(self) -> None:
+        cluster = Cluster(nodes=3)
+        join(cluster, 4)
+        good(cluster.wipe(3, ANEW))
+        good(cluster.apply(change_voters=reassigning.voters(cluster.catalogue, (1, 2), me=1, unfit=[3])))
+        assert cluster.catalogue.voters == (1, 2, 4)
+        assert self.voters(cluster, 1, 3, voting=(1, 2, 3)) is None, "it is on its way"
+        assert self.voters(cluster, 1, 3, 4, voting=(1, 2, 3)) == [1, 2]
+
     def test_they_stand_on_different_hosts_where_they_can(self) -> None:
         cluster = Cluster(nodes=1)
         for node_id, host in ((2, "host-1"), (3, "b"), (4, "c")):
