@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,7 +19,6 @@ from quorumlog.errors import Fatal
 
 START_SECONDS = 90.0
 STOP_SECONDS = 40.0
-POLL_SECONDS = 0.01
 PEER_PORT_DISTANCE = 100
 """From a node's port for clients to its port for peers."""
 
@@ -59,6 +57,7 @@ class DevCluster:
         self._process: subprocess.Popen[str] | None = None
         self._listener: threading.Thread | None = None
         self._ready = threading.Event()
+        self._exited = {node_id: threading.Event() for node_id in range(1, nodes + 1)}  # as `dev` has said
         self._said: list[str] = []
         self._started_again: dict[int, subprocess.Popen[bytes]] = {}
 
@@ -107,6 +106,8 @@ class DevCluster:
             node_id = int(words[1])
             config = self.data / f"node-{node_id}" / "node.toml"
             self.nodes[node_id] = DevNode(node_id, int(words[3]), words[4], config)
+        elif words[:1] == ["node"] and words[2:3] == ["exited"]:
+            self._exited[int(words[1])].set()
 
     def signal(self, node_id: int, number: signal.Signals) -> None:
         """Send a signal to the process of a node."""
@@ -117,11 +118,8 @@ class DevCluster:
         self.signal(node_id, signal.SIGKILL)
         if node_id in self._started_again:
             self._started_again[node_id].wait()
-            return
-        with contextlib.suppress(ProcessLookupError):
-            while True:  # until `dev`, whose child it is, has noticed
-                os.kill(self.nodes[node_id].pid, 0)
-                time.sleep(POLL_SECONDS)
+        else:
+            self._exited[node_id].wait(STOP_SECONDS)
 
     def start_again(self, node_id: int) -> None:
         """Start a node that was killed; `dev` does not, but stops it with the others."""
