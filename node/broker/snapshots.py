@@ -9,6 +9,7 @@ it stopped, under another leader as well; what it has of it does not outlive its
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from math import inf
 from typing import Final
 
@@ -27,7 +28,8 @@ log = logging.getLogger(__name__)
 
 CHUNK_SIZE_BYTES: Final = 512 << 10
 SENT_AT_ONCE_MAX: Final = 4
-"""Snapshots under way from this node; others wait for their turn."""
+"""Snapshots under way to one peer; others wait for their turn. Not to all together: one that has died or whose disk
+hangs may need thousands, and takes none."""
 
 RESEND_SECONDS: Final = 1.0
 """After as long without an answer the receiver is asked again how far it has come."""
@@ -113,8 +115,16 @@ class Snapshots:
             del self._sending[key]
         for group_id in [group_id for group_id in self._receiving if group_id not in self._multi.replicas]:
             del self._receiving[group_id]
-        for key, sending in list(self._sending.items())[:SENT_AT_ONCE_MAX]:
-            if self._is_due(sending, now) and self._is_silent(sending, now) and len(self._sending) > SENT_AT_ONCE_MAX:
+        queues: defaultdict[int, list[_Sending]] = defaultdict(list)
+        for sending in self._sending.values():
+            queues[sending.peer].append(sending)
+        for queue in queues.values():
+            self._go_on(queue, now)
+
+    def _go_on(self, queue: list[_Sending], now: float) -> None:
+        """See to those of one peer's snapshots whose turn it is."""
+        for sending in queue[:SENT_AT_ONCE_MAX]:
+            if self._is_due(sending, now) and self._is_silent(sending, now) and len(queue) > SENT_AT_ONCE_MAX:
                 sending.data, sending.due_at, sending.answered = None, None, True  # nobody may be there any more
             elif sending.data is None or (sending.position == len(sending.data) and self._is_due(sending, now)):
                 # Not begun, or here for a while and yet of no help: the log was cut beyond it meanwhile.
@@ -124,6 +134,7 @@ class Snapshots:
             elif self._is_due(sending, now):
                 self._ask(sending, now)  # the piece may be on its way still
             if sending.data is None:  # it takes its turn again behind those who wait
+                key = sending.replica.group_id, sending.peer
                 self._sending[key] = self._sending.pop(key)
 
     def _is_silent(self, sending: _Sending, now: float) -> bool:

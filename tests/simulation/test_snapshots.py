@@ -185,6 +185,18 @@ def test_a_receiver_that_is_gone_holds_up_no_other(small: None, monkeypatch: pyt
     assert same_state(world, node, gone)
 
 
+def test_a_receiver_whose_disk_hangs_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "SENT_AT_ONCE_MAX", 1)
+    world, node, hanging, waiting = two_behind()
+    sent = pieces_sent(node)
+    hanging.start()
+    group_id = replica_of(node).group_id
+    world.run_until(lambda: any(one.group_id == group_id for one in sent), 5.0, "no pieces are sent")
+    hanging.hold_syncs()
+    waiting.start()
+    world.run_until(lambda: same_state(world, node, waiting), 10.0, "it waits for the disk of another node")
+
+
 def test_a_piece_that_was_damaged_on_the_way_is_no_reason_to_take_it_over(small: None) -> None:
     world, node, dead = behind()
     assert node.broker is not None
