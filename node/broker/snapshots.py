@@ -31,6 +31,9 @@ SENT_AT_ONCE_MAX: Final = 4
 """Snapshots under way to one peer; others wait for their turn. Not to all together: one that has died or whose disk
 hangs may need thousands, and takes none."""
 
+BURST_SECONDS: Final = 0.1
+"""So much of the rate may be caught up with when it was not used: a chunk that is held back waits for a tick."""
+
 RESEND_SECONDS: Final = 1.0
 """After as long without an answer the receiver is asked again how far it has come."""
 
@@ -181,7 +184,7 @@ class Snapshots:
         """Send the next chunk; without an answer to it the peer is asked."""
         assert sending.data is not None
         data = sending.data[sending.position : sending.position + self.chunk_size_bytes]
-        self._free_at = max(self._free_at, now) + len(data) / self._bytes_per_second
+        self._free_at = max(self._free_at, now - BURST_SECONDS) + len(data) / self._bytes_per_second
         sending.due_at = max(self._free_at, now + RESEND_SECONDS)
         sending.answered = False
         sending.serial += 1

@@ -161,13 +161,24 @@ def test_its_pace_is_bounded(small: None) -> None:
     assert node.broker is not None
     node.broker.snapshots._bytes_per_second = PIECE * 10.0
     dead.start()
-    world.run(2.0)
-    assert 10 <= len(sent) <= 25
+    world.run(1.5)
+    assert 10 <= len(sent) <= 17
     status = node.broker.reporting.status()
     (peer,) = [peer for one in status.replicas for peer in one.peers if peer.snapshot_size_bytes]
     assert peer.node_id == dead.node_id
     assert 0 < peer.snapshot_position < peer.snapshot_size_bytes
     acked(world, produce(node, batch([b"meanwhile"])))
+
+
+def test_its_pace_is_that_of_the_throttle_and_not_a_piece_in_a_tick(small: None) -> None:
+    world, node, dead = behind()
+    sent = pieces_sent(node)
+    assert node.broker is not None
+    node.broker.snapshots._bytes_per_second = 4 * PIECE / world.pace.tick_seconds
+    dead.start()
+    world.run_until(lambda: bool(sent), 3.0, "no pieces are sent")
+    world.run(4 * world.pace.tick_seconds)
+    assert len(sent) > 10
 
 
 def test_a_receiver_that_is_gone_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
