@@ -286,7 +286,7 @@ class Findings:
                 subject=f"node {node_id}",
                 message=f"for its sake {self._me} keeps {sum(held.size_bytes for held in logs)} bytes of "
                 f"{_count(len(logs), 'log', 'logs')} that retention would drop in part: {some(places)}",
-                fix=f"bring node {node_id} back, so that it catches up",
+                fix=f"nothing while node {node_id} catches up; if this stays, check its disk and the network to it",
             )
 
 

@@ -2,7 +2,8 @@
 
 For readers a partition begins at `log_start_offset`. The entries below it are dropped as far as every living replica
 holds them, so that one that is merely behind is not sent a snapshot for want of entries that were just there. A dead
-one is not waited for: it will be sent a snapshot when it comes back.
+one is not waited for: it will be sent a snapshot when it comes back. Nor is one that has long taken nothing although
+its node is heard, as behind a link that works one way: for its sake the disks of all others would fill up.
 
 How long records are kept may have been changed while this node was cut off from the leader of `__cluster`. So none is
 taken from readers before the catalogue here has caught up, and where nobody says how far it should be they stay.
@@ -14,7 +15,7 @@ node of several that has started and heard no other drops nothing for its age.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.snapshots import Snapshots
@@ -28,6 +29,9 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import EntryKind, LogIndex, NotLeader, ProposalRefused
 
+PATIENCE_SECONDS: Final = 60.0
+"""A replica that is behind and has come no further for as long counts as dead."""
+
 
 class Held(NamedTuple):
     """A replica for whose sake a log keeps entries that nobody else needs."""
@@ -36,6 +40,14 @@ class Held(NamedTuple):
     node_id: int
     match_index: int
     size_bytes: int
+
+
+class _Standing(NamedTuple):
+    """How far a replica that is behind has come, in the log and in a snapshot, and since when it is known there."""
+
+    held_index: int
+    snapshot_position: int
+    since: float
 
 
 class Retention:
@@ -62,6 +74,7 @@ class Retention:
         self._next_check = 0.0
         self._catching_up = False
         self._trimming: set[int] = set()
+        self._standings: dict[int, dict[int, _Standing]] = {}  # by group and node
         self.held: dict[int, Held] = {}
 
     def tick(self, now: float) -> None:
@@ -70,6 +83,8 @@ class Retention:
             return
         self._next_check = now + self._check_seconds
         self.held.clear()
+        led = {group_id for group_id, replica in self._multi.replicas.items() if replica.ready_to_decide}
+        self._standings = {group_id: one for group_id, one in self._standings.items() if group_id in led}
         expired = [group_id for group_id in self._multi.replicas if self._check(group_id, up_to_date=False)]
         if not expired or self._catching_up:
             return
@@ -158,7 +173,9 @@ class Retention:
         """(node id, match index) of the living replica that holds least and that entries can help, now or once the
         snapshot has come that it is being sent; (0, last index) when there is no other.
         """
-        slowest = (0, int(replica.raft.stable_index))
+        now, last = self._clock.now(), int(replica.raft.stable_index)
+        slowest = (0, last)
+        before = self._standings.pop(replica.group_id, {})
         for member in replica.members:
             progress = replica.raft.progress(member)
             if progress is None or not self._liveness.is_alive(member):
@@ -168,6 +185,13 @@ class Retention:
                 held = self._snapshots.under_way(replica.group_id, member)  # or that is of no help once it has come
             elif replica.log.is_damaged(progress.next_index):
                 held = None  # nothing that is kept can be sent to it; once that is cut it gets a snapshot
-            if held is not None and held < slowest[1]:
+            if held is None or held >= last:
+                continue
+            position, _ = self._snapshots.progress(replica.group_id, member) or (0, 0)
+            standing = before.get(member)
+            if standing is None or held != standing.held_index or position > standing.snapshot_position:
+                standing = _Standing(held, position, now)
+            self._standings.setdefault(replica.group_id, {})[member] = standing
+            if held < slowest[1] and now < standing.since + PATIENCE_SECONDS:
                 slowest = (member, held)
         return slowest

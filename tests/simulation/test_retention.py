@@ -8,6 +8,7 @@ import pytest
 
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker import retention
 from quorumlog.node.replica import folds as folds_module
 from quorumlog.node.storage import group_log
 from quorumlog.proto import client_pb2 as pb
@@ -122,6 +123,33 @@ def test_a_living_replica_that_is_behind_is_waited_for(small: None) -> None:
     slow.release_syncs()
     world.run(2.0)
     assert replica_of(node).raft.first_index > had + 1
+
+
+@pytest.mark.parametrize("trouble", ["its replica has stopped", "it hears nothing", "its disk hangs"])
+def test_a_replica_that_takes_nothing_is_not_waited_for_though_its_node_is_heard(
+    small: None, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    monkeypatch.setattr(retention, "PATIENCE_SECONDS", 3.0)
+    world, _ = with_topic(configs=CONFIGS)
+    node = leader(world)
+    fill(world, node, 5)
+    stuck = others(world, node)[0]
+    if trouble == "its replica has stopped":
+        replica_of(stuck).stop("an entry is of a later release")
+    elif trouble == "it hears nothing":
+        world.cut |= {(other.node_id, stuck.node_id) for other in others(world, stuck)}
+    else:
+        stuck.hold_syncs()
+    fill(world, node, 40, first=5)
+    world.run(1.0)
+    assert node.broker is not None
+    (finding,) = [one for one in node.broker.findings.look() if "for its sake" in one.message]
+    assert "back" not in finding.fix, "it is there"
+    world.run_until(lambda: replica_of(node).raft.first_index > 20, 5.0, "the log grows without end")
+    world.cut.clear()
+    restart(world, stuck)
+    stuck.release_syncs()
+    world.run_until(lambda: replica_of(stuck).applied == replica_of(node).applied, 10.0, "it does not catch up")
 
 
 def test_a_follower_reads_what_it_serves_from_where_its_log_begins(small: None) -> None:

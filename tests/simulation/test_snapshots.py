@@ -10,7 +10,7 @@ from quorumlog.chaos.sim import watching
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker import snapshots
+from quorumlog.node.broker import retention, snapshots
 from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.broker.retention import Retention
 from quorumlog.node.errors import StorageCorrupt
@@ -417,7 +417,8 @@ def test_more_snapshots_than_are_sent_at_once_come_over_a_link_that_is_never_emp
 
 
 @pytest.mark.usefixtures("small")
-def test_a_log_is_not_cut_beyond_a_snapshot_that_is_on_its_way() -> None:
+def test_a_log_is_not_cut_beyond_a_snapshot_that_is_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "PATIENCE_SECONDS", 2.0)  # less than all its pieces take
     world, node, dead = behind()
     dead.start()
     keep_full(world, dead, 0.3)
