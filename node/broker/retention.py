@@ -15,6 +15,7 @@ node of several that has started and heard no other drops nothing for its age.
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.liveness import Liveness
@@ -28,6 +29,9 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import EntryKind, LogIndex, NotLeader, ProposalRefused
+
+GROUPS_PER_TICK_MAX: Final = 128
+"""Looking at one reads a few rows, on the loop: a tenth of a millisecond."""
 
 PATIENCE_SECONDS: Final = 60.0
 """A replica that is behind and has come no further for as long counts as dead."""
@@ -72,6 +76,8 @@ class Retention:
         self._catch_up = catch_up
         self._check_seconds = check_seconds
         self._next_check = 0.0
+        self._unchecked: list[int] = []  # groups that this round has still to come to
+        self._expired: dict[int, None] = {}  # those that wait for the catalogue, in that order
         self._catching_up = False
         self._trimming: set[int] = set()
         self._standings: dict[int, dict[int, _Standing]] = {}  # by group and node
@@ -79,20 +85,23 @@ class Retention:
 
     def tick(self, now: float) -> None:
         """Look through the groups, now and then."""
-        if now < self._next_check:
-            return
-        self._next_check = now + self._check_seconds
-        self.held.clear()
-        led = {group_id for group_id, replica in self._multi.replicas.items() if replica.ready_to_decide}
-        self._standings = {group_id: one for group_id, one in self._standings.items() if group_id in led}
-        expired = [group_id for group_id in self._multi.replicas if self._check(group_id, up_to_date=False)]
-        if not expired or self._catching_up:
-            return
+        if not self._unchecked and now >= self._next_check:
+            self._next_check = now + self._check_seconds
+            led = {group_id for group_id, replica in self._multi.replicas.items() if replica.ready_to_decide}
+            self.held = {group_id: one for group_id, one in self.held.items() if group_id in led}
+            self._standings = {group_id: one for group_id, one in self._standings.items() if group_id in led}
+            self._unchecked = sorted(led)
+        groups, self._unchecked = self._unchecked[:GROUPS_PER_TICK_MAX], self._unchecked[GROUPS_PER_TICK_MAX:]
+        self._expired |= {group_id: None for group_id in groups if self._check(group_id, up_to_date=False)}
+        if self._expired and not self._catching_up:
+            self._trim_expired(list(islice(self._expired, GROUPS_PER_TICK_MAX)))
 
+    def _trim_expired(self, groups: list[int]) -> None:
         def on_caught_up(up_to_date: bool) -> None:
             self._catching_up = False
-            if up_to_date:
-                for group_id in expired:
+            for group_id in groups:
+                del self._expired[group_id]
+                if up_to_date:
                     self._check(group_id, up_to_date=True)
 
         self._catching_up = True
@@ -166,6 +175,7 @@ class Retention:
 
     def _note_held(self, replica: Replica, slowest: int, match_index: int, wanted: int) -> None:
         first = replica.log.first_index()
+        self.held.pop(replica.group_id, None)
         if slowest and wanted > match_index and wanted - first > 0:
             self.held[replica.group_id] = Held(replica.group_id, slowest, match_index, replica.log.size_bytes)
 

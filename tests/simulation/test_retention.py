@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 
 import pytest
 
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker import retention
 from quorumlog.node.replica import folds as folds_module
@@ -20,6 +22,7 @@ from tests.simulation.scenes import (
     fetch,
     fetched,
     find_replica,
+    founded,
     isolate,
     leader,
     others,
@@ -250,3 +253,23 @@ def test_what_has_expired_goes_once_somebody_leads_cluster_again() -> None:
     assert replica_of(leader(world)).log_start_offset == 0
     world.start_all()
     world.run_until(lambda: replica_of(leader(world)).log_start_offset == 1, 5.0, "the record is still there")
+
+
+def test_many_groups_are_looked_through_a_few_in_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "GROUPS_PER_TICK_MAX", 2)
+    world = founded(make=partial(World, nodes=1))
+    create_topic(world, "t", 12, {"retention.ms": "1000"}, replicas=1)
+    looked: Counter[float] = Counter()
+    upto_for_time = group_log.GroupLog.upto_for_time
+
+    def look(log: group_log.GroupLog, append_time_ms: int) -> int:
+        looked[world.clock.now()] += 1
+        return upto_for_time(log, append_time_ms)
+
+    monkeypatch.setattr(group_log.GroupLog, "upto_for_time", look)
+    (node,) = world.nodes.values()
+    for partition in range(12):
+        acked(world, produce(leader(world, partition), batch([b"old"]), partition=partition))
+    world.run(3.0)
+    assert [replica_of(node, partition).log_start_offset for partition in range(12)] == [1] * 12
+    assert max(looked.values()) <= 4, "each once more when the catalogue has caught up"
