@@ -13,7 +13,9 @@ still has that in memory: its next start needs no damaged entry then, nor does a
 
 from __future__ import annotations
 
-from itertools import groupby
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Final
 
 from quorumlog.node.broker.incoming_snapshot import SNAPSHOT_SIZE_BYTES_MAX, IncomingSnapshot, take_chunk
@@ -39,6 +41,12 @@ RANGES_AT_ONCE_MAX: Final = 16
 
 ANSWER_SIZE_BYTES_MAX: Final = 4 << 20
 
+TICK_COST_BYTES_MAX: Final = 8 << 20
+"""What is answered in one tick, to all groups and peers together: it is read on the loop, and put in on theirs."""
+
+ENTRY_COST_BYTES: Final = 4 << 10
+"""An entry costs its bytes and this: putting it in reads its neighbours, and takes about 50 microseconds."""
+
 
 class Mending:
     """Asks for the damaged entries of this node, and answers those who ask."""
@@ -52,12 +60,16 @@ class Mending:
         self._turns: dict[int, int] = {}
         self._asked: dict[tuple[int, int], tuple[float, float]] = {}  # by group and peer: not before, and the wait
         self._incoming: dict[tuple[int, int], IncomingSnapshot] = {}  # by group and sender: their logs may differ in it
+        self._unanswered: dict[tuple[int, int], list[peer_pb2.EntriesRequest]] = {}  # by group and peer, in turn
+        self._cost_left_bytes = TICK_COST_BYTES_MAX
         self.answer_size_bytes_max = ANSWER_SIZE_BYTES_MAX
         self.mended = 0
         """Entries mended since the start."""
 
     def tick(self, now: float) -> None:
-        """Ask, now and then, for what is damaged."""
+        """Answer those who wait, and ask, now and then, for what is damaged."""
+        self._cost_left_bytes = TICK_COST_BYTES_MAX
+        self._answer_in_turn()
         if now < self._next_round:
             return
         self._next_round = now + ASK_SECONDS
@@ -84,13 +96,10 @@ class Mending:
         if now < due_at:
             return
         self._asked[replica.group_id, peer] = now + wait, min(2 * wait, ASK_SECONDS_MAX)
-        runs = groupby(enumerate(sorted(replica.log.damaged)), key=lambda place: place[1] - place[0])
-        requests = []
-        for _, (_, run) in zip(range(RANGES_AT_ONCE_MAX), runs, strict=False):
-            indexes = [index for _, index in run]
-            requests.append(
-                peer_pb2.EntriesRequest(group_id=replica.group_id, first_index=indexes[0], last_index=indexes[-1])
-            )
+        requests = [
+            peer_pb2.EntriesRequest(group_id=replica.group_id, first_index=first, last_index=last)
+            for first, last in islice(_ranges(sorted(replica.log.damaged)), RANGES_AT_ONCE_MAX)
+        ]
         # One snapshot stands for all that lies before a log, so it is asked for once.
         incoming = self._incoming.get((replica.group_id, peer))
         requests[0].snapshot_position = incoming.position if incoming is not None else 0
@@ -98,7 +107,23 @@ class Mending:
         self._outbox.control(peer).entries_requests.extend(requests)
 
     def on_request(self, sender: int, request: peer_pb2.EntriesRequest) -> None:
-        """A peer has lost entries: send what is here and sound."""
+        """A peer has lost entries."""
+        key = request.group_id, sender
+        if request.HasField("snapshot_position"):  # the first range of a question, which stands for the one before
+            self._unanswered[key] = []
+        self._unanswered.setdefault(key, []).append(request)
+        self._answer_in_turn()
+
+    def _answer_in_turn(self) -> None:
+        while self._unanswered and self._cost_left_bytes > 0:
+            _, sender = key = next(iter(self._unanswered))
+            request, *rest = self._unanswered.pop(key)
+            if rest:
+                self._unanswered[key] = rest
+            self._answer(sender, request)
+
+    def _answer(self, sender: int, request: peer_pb2.EntriesRequest) -> None:
+        """Send what is here and sound."""
         replica = self._multi.replicas.get(request.group_id)
         if replica is None or replica.stopped is not None:
             return
@@ -106,7 +131,7 @@ class Mending:
         if request.HasField("snapshot_position") and request.first_index < replica.log.first_index():
             answer.snapshot.CopyFrom(self._beginning(replica, request))
         first = max(request.first_index, replica.log.first_index())
-        last = min(request.last_index, replica.log.last_index())
+        last = min(request.last_index, replica.log.last_index(), first + self._cost_left_bytes // ENTRY_COST_BYTES)
         if first <= last:
             try:
                 entries = replica.log.entries(LogIndex(first), LogIndex(last), self.answer_size_bytes_max)
@@ -114,6 +139,7 @@ class Mending:
             except EntryDamaged as damage:
                 replica.note_damage(damage.index)
         if answer.entries or answer.snapshot.data:
+            self._cost_left_bytes -= answer.ByteSize() + len(answer.entries) * ENTRY_COST_BYTES
             self._outbox.entries_answer(sender, answer)
 
     def _beginning(self, replica: Replica, request: peer_pb2.EntriesRequest) -> peer_pb2.SnapshotChunk:
@@ -139,7 +165,7 @@ class Mending:
     def on_answer(self, sender: int, answer: peer_pb2.EntriesAnswer) -> None:
         """A peer has sent entries; what fits takes the place of what is damaged."""
         replica = self._multi.replicas.get(answer.group_id)
-        if replica is None or replica.stopped is not None or not replica.log.damaged:
+        if replica is None or replica.stopped is not None or not replica.log.has_damage:
             return
         if self._multi.stalled:
             return  # the log would change with the refused batch, and what the core makes of that with the next
@@ -152,7 +178,7 @@ class Mending:
                 continue
             entries.append(Entry(LogIndex(index), Term(header.term), header.kind, data))
         mended = replica.mend(self._multi.next_batch, entries)
-        if answer.snapshot.data and replica.log.damaged:
+        if answer.snapshot.data and replica.log.has_damage:
             mended += self._take(replica, sender, answer.snapshot)
         if mended:
             self.mended += mended
@@ -179,3 +205,12 @@ class Mending:
             return 0
         snapshot = incoming.read(replica.group_id)
         return replica.begin_behind(self._multi.next_batch, snapshot) if snapshot is not None else 0
+
+
+def _ranges(indexes: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """First and last of each range of consecutive ones. A lost table makes ranges too long to be walked through."""
+    start = 0
+    while start < len(indexes):
+        end = bisect_right(range(len(indexes)), indexes[start] - start, key=lambda place: indexes[place] - place)
+        yield indexes[start], indexes[end - 1]
+        start = end

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from quorumlog.chaos.sim import watching
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker import mending
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica import folds
@@ -18,7 +21,7 @@ from quorumlog.node.storage.interface import Family, RecoveryMode, Storage
 from quorumlog.node.storage.keys import MetaRow, group_of_key, group_range, log_key, meta_key
 from quorumlog.node.storage.repair import replicas_by_wholeness
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto import internal_pb2
+from quorumlog.proto import internal_pb2, peer_pb2
 from tests.node.storage.test_log_damage import of_later_release
 from tests.simulation.scenes import (
     acked,
@@ -585,3 +588,29 @@ def test_a_reader_is_not_told_that_a_record_is_lost_by_a_replica_that_does_not_k
     node.start()
     assert replica_of(node).members == ()
     assert fetched(world, fetch(node, 4, any_replica=True)).error.code == pb.NOT_YET_AVAILABLE
+
+
+def test_what_many_groups_lack_is_read_for_them_by_and_by(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mending, "TICK_COST_BYTES_MAX", 4 * mending.ENTRY_COST_BYTES)
+    world, _ = with_topic(partitions=6)
+    for partition in range(6):
+        for value in RECORDS:
+            acked(world, produce(leader(world, partition), batch([value]), partition=partition))
+    world.run(1.0)
+    hurt, helper, gone = world.nodes.values()
+    gone.crash()
+    assert helper.broker is not None
+    sent: Counter[float] = Counter()
+    send = helper.broker.outbox.entries_answer
+
+    def count(peer: int, answer: peer_pb2.EntriesAnswer) -> None:
+        sent[world.clock.now()] += len(answer.entries)
+        send(peer, answer)
+
+    monkeypatch.setattr(helper.broker.outbox, "entries_answer", count)
+    replicas = [replica_of(hurt, partition) for partition in range(6)]
+    for replica in replicas:
+        for index in range(2, 2 + len(RECORDS)):
+            replica.note_damage(index)
+    world.run_until(lambda: not any(map(damaged, replicas)), 2.0, "they are not mended")
+    assert max(sent.values()) <= 5
