@@ -131,6 +131,8 @@ class Mending:
         if request.HasField("snapshot_position") and request.first_index < replica.log.first_index():
             answer.snapshot.CopyFrom(self._beginning(replica, request))
         first = max(request.first_index, replica.log.first_index())
+        while first <= request.last_index and replica.log.is_damaged(LogIndex(first)):
+            first += 1
         last = min(request.last_index, replica.log.last_index(), first + self._cost_left_bytes // ENTRY_COST_BYTES)
         if first <= last:
             try:

@@ -614,3 +614,20 @@ def test_what_many_groups_lack_is_read_for_them_by_and_by(monkeypatch: pytest.Mo
             replica.note_damage(index)
     world.run_until(lambda: not any(map(damaged, replicas)), 2.0, "they are not mended")
     assert max(sent.values()) <= 5
+
+
+def test_an_entry_that_the_other_replica_lacks_too_holds_up_none_behind_it() -> None:
+    world, node = filled()
+    one, gone = others(world, node)
+    group_id = replica_of(node).group_id
+    for each in world.nodes.values():
+        each.crash()
+    flip(node, group_id, 4)
+    for index in range(3, 9):
+        flip(one, group_id, index)
+    node.start()
+    one.start()
+    world.run(5.0)
+    assert damaged(replica_of(one)) == [4]
+    gone.start()
+    world.run_until(lambda: not damaged(replica_of(one)), 20.0, "the third replica does not help")
