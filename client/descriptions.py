@@ -189,6 +189,8 @@ class Recovery:
 
     Records from `first_offset_in_doubt` on may be gone, or may stand there although they were never acknowledged.
     `from_folder` is the one in the node's data folder that the replica is taken from, where it was in quarantine.
+    `damaged_entries` are known to be unreadable there before that offset: their records are gone as well, unless
+    another replica that has them comes back.
     """
 
     topic: str
@@ -197,6 +199,7 @@ class Recovery:
     last_index: int
     first_offset_in_doubt: int
     from_folder: str | None = None
+    damaged_entries: int = 0
 
 
 @dataclass(frozen=True, slots=True)

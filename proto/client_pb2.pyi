@@ -2378,6 +2378,7 @@ class RecoverResponse(_message.Message):
     LAST_INDEX_FIELD_NUMBER: _builtins.int
     FIRST_OFFSET_IN_DOUBT_FIELD_NUMBER: _builtins.int
     FROM_FOLDER_FIELD_NUMBER: _builtins.int
+    DAMAGED_ENTRIES_FIELD_NUMBER: _builtins.int
     from_node_id: _builtins.int
     last_index: _builtins.int
     """up to which that replica goes on"""
@@ -2385,6 +2386,8 @@ class RecoverResponse(_message.Message):
     """records from here on may be gone, or may come back"""
     from_folder: _builtins.str
     """with from_quarantine: which one, in the node's data folder"""
+    damaged_entries: _builtins.int
+    """known up to last_index: their records, below that offset, may be gone too"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -2395,10 +2398,11 @@ class RecoverResponse(_message.Message):
         last_index: _builtins.int = ...,
         first_offset_in_doubt: _builtins.int = ...,
         from_folder: _builtins.str = ...,
+        damaged_entries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "first_offset_in_doubt", b"first_offset_in_doubt", "from_folder", b"from_folder", "from_node_id", b"from_node_id", "last_index", b"last_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["damaged_entries", b"damaged_entries", "error", b"error", "first_offset_in_doubt", b"first_offset_in_doubt", "from_folder", b"from_folder", "from_node_id", b"from_node_id", "last_index", b"last_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -269,7 +269,15 @@ class ClusterAdmin:
         seconds = deadline.remaining(COPYING_SECONDS_MAX if from_quarantine else ATTEMPT_SECONDS)
         told = await self._cluster.ask(best.address, call, seconds)
         folder = told.from_folder or None
-        return Recovery(topic, partition, told.from_node_id, told.last_index, told.first_offset_in_doubt, folder)
+        return Recovery(
+            topic,
+            partition,
+            told.from_node_id,
+            told.last_index,
+            told.first_offset_in_doubt,
+            folder,
+            told.damaged_entries,
+        )
 
     async def transfer(
         self,

@@ -148,6 +148,7 @@ def run_recover(arguments: argparse.Namespace) -> int:
                 "from_folder": told.from_folder,
                 "last_index": told.last_index,
                 "first_offset_in_doubt": told.first_offset_in_doubt,
+                "damaged_entries": told.damaged_entries,
                 "recovered": arguments.accept_loss,
             }
         )
@@ -159,6 +160,11 @@ def run_recover(arguments: argparse.Namespace) -> int:
         f"records from offset {told.first_offset_in_doubt} on may be gone, or stand there although they were never "
         "acknowledged"
     )
+    if told.damaged_entries:
+        print(
+            f"before that, batches are damaged there ({told.damaged_entries} are known): their records are gone as "
+            "well, unless another replica that has them comes back"
+        )
     if arguments.accept_loss:
         print(f"keep node {told.from_node} up until others have joined it: without it they go on with what they had")
     else:

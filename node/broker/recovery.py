@@ -247,10 +247,14 @@ class Recovery:
 
 def _outlook(replica: Replica) -> client_pb2.RecoverResponse:
     """What a group has that goes on from this replica."""
+    last = replica.last_sound_index()
+    # A state machine needs no entry that it has applied; those of a partition are its records.
+    damaged = replica.log.damaged if replica.partition is not None else ()
     return client_pb2.RecoverResponse(
         from_node_id=replica.node_id,
-        last_index=replica.last_sound_index(),
+        last_index=last,
         first_offset_in_doubt=_first_offset_in_doubt(replica),
+        damaged_entries=sum(index <= last for index in damaged),
     )
 
 

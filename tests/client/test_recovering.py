@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
+from unittest.mock import MagicMock
 
 import pytest
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.cluster_admin import ClusterAdmin
+from quorumlog.cli import members
+from quorumlog.descriptions import Recovery
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 
@@ -56,3 +59,13 @@ def test_a_forgotten_topic_of_the_same_name_is_not_in_the_way(monkeypatch: pytes
     monkeypatch.setattr(ClusterAdmin, "status", status)
     admin = ClusterAdmin(cast("Cluster", SimpleNamespace(ask=ask)))
     assert asyncio.run(admin.recover("orders", 0)).from_node == 3
+
+
+def test_an_operator_hears_of_damage_before_the_records_in_doubt(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    client = MagicMock()
+    client.__enter__().cluster.recover.return_value = Recovery("orders", 0, 3, 50, 40, damaged_entries=20)
+    monkeypatch.setattr(members, "open_client", lambda _: client)
+    members.run_recover(MagicMock(output="text", accept_loss=False))
+    assert "batches are damaged there (20 are known): their records are gone as well" in capsys.readouterr().out

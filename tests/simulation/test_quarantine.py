@@ -240,6 +240,15 @@ def test_records_behind_a_damaged_entry_are_kept_where_a_fold_stands_behind_it()
     assert values_on(world, node, start=10) == values[10:]
 
 
+def test_it_is_told_of_damage_before_the_records_in_doubt() -> None:
+    world, node, values = scene()
+    lose_identity(world, node)
+    for index in range(10, 30):
+        set_aside(node).damage(Family.LOG, log_key(group_of(world).group_id, index), None)
+    told = retrieve(world, node, accept_loss=False)
+    assert (told.first_offset_in_doubt, told.damaged_entries) == (len(values), 20)
+
+
 @pytest.mark.parametrize("after_seconds", [0.01, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.25, 0.3, 0.4])
 def test_a_power_cut_on_the_way_leaves_all_or_nothing(after_seconds: float) -> None:
     world, node, values = scene()

@@ -332,6 +332,7 @@ def test_a_group_goes_on_from_before_an_entry_that_nobody_can_mend(folded: bool)
     assert told.last_index == replica_of(survivor).raft.applied
     offset = recovered(world, survivor, "t").first_offset_in_doubt
     assert offset == told.first_offset_in_doubt == (3 if folded else 2)
+    assert told.damaged_entries == (1 if folded else 0), "of those that it goes on with"
     assert acked(world, produce(survivor, batch([b"new"]))).base_offset == offset
 
 
