@@ -78,12 +78,17 @@ async def _serve_or_end(config: NodeConfig) -> int:
 async def _serve(config: NodeConfig) -> BaseException | None:
     """Run a node until it is told to stop or fails; returns why it has failed."""
     # Imported here, because `dev` needs none of it and has processes to start.
+    from quorumlog.node.interrupting import Interrupted
     from quorumlog.node.server import NodeServer
+
+    def on_signal() -> None:
+        stopping.set()
+        server.interrupt()
 
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
+        loop.add_signal_handler(number, on_signal)
     server = NodeServer(config)
     try:
         await server.start()
@@ -95,6 +100,8 @@ async def _serve(config: NodeConfig) -> BaseException | None:
             server.failed.add_done_callback(lambda _: stopping.set())
             await stopping.wait()
             await server.stop()
+    except Interrupted:
+        logging.getLogger(__name__).warning("node %d stops in a salvage; its next start begins it anew", config.node_id)
     finally:
         await server.stop()
     return server.failed.result() if server.failed.done() else None

@@ -7,6 +7,7 @@ import logging
 import random
 import secrets
 import socket
+import threading
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final
@@ -24,6 +25,7 @@ from quorumlog.node.driver import Driver
 from quorumlog.node.errors import StorageFailed
 from quorumlog.node.founding import FoundingDesk
 from quorumlog.node.greeting import Acquaintances, Greeting
+from quorumlog.node.interrupting import interruptible
 from quorumlog.node.report import member_status, waiting_status
 from quorumlog.node.rpc.links import PeerLink, PeerLinks
 from quorumlog.node.rpc.servers import Servers
@@ -52,7 +54,8 @@ class NodeServer:
 
     def __init__(self, config: NodeConfig, open_storage: StorageOpener = RocksStorage) -> None:
         self.config = config
-        self._open_storage = open_storage
+        self._stopping = threading.Event()
+        self._open_storage = interruptible(open_storage, self._stopping)
         self.node_id = config.node_id
         self.version = _version()
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -61,7 +64,7 @@ class NodeServer:
         # No other process of this node has had it; peers tell processes apart by it, and only by equality.
         self._session_id = secrets.randbits(63) + 1
         self._disk = DiskWatch(config.node_id, config.data, config.disk_free_bytes_min)
-        self._twins = Twins(config.data, open_storage)
+        self._twins = Twins(config.data, self._open_storage)
         self._servers = Servers(self)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
@@ -186,8 +189,13 @@ class NodeServer:
         except StorageFailed as error:
             driver.fail(error)
 
+    def interrupt(self) -> None:
+        """Break off a salvage, because the node is to stop. Where `start` is at one, it raises Interrupted."""
+        self._stopping.set()
+
     async def stop(self) -> None:
         """Hand leadership over, write what is left, and close. A second call does nothing."""
+        self.interrupt()
         opened, self._opened = self._opened, None
         if opened is None:
             return

@@ -29,6 +29,37 @@ class Server:
 server.NodeServer = Server
 sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]))))
 """
+SALVAGES = """
+import argparse, asyncio, signal, sys
+from pathlib import Path
+from quorumlog.node import commands, server
+from quorumlog.node.interrupting import Interrupted
+
+class Server:
+    def __init__(self, config):
+        self.failed = asyncio.get_running_loop().create_future()
+        self.interrupted = asyncio.Event()
+        self.interrupt = self.interrupted.set
+
+    async def start(self):
+        signal.raise_signal(signal.SIGTERM)
+        await self.interrupted.wait()
+        raise Interrupted
+
+    async def stop(self):
+        pass
+
+server.NodeServer = Server
+sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]))))
+"""
+
+
+def run(program: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    config = folder / "node.toml"
+    (folder / "data").mkdir()
+    config.write_text('node_id = 1\ndata = "data"\nclient_address = "127.0.0.1:1"\npeer_address = "127.0.0.1:2"\n')
+    words = [sys.executable, "-c", program, str(config)]
+    return subprocess.run(words, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
 
 
 @pytest.mark.parametrize(
@@ -40,10 +71,12 @@ sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]))))
     ],
 )
 def test_a_failed_node_ends_although_a_thread_hangs(tmp_path: Path, trouble: str, code: int, said: str) -> None:
-    config = tmp_path / "node.toml"
-    (tmp_path / "data").mkdir()
-    config.write_text('node_id = 1\ndata = "data"\nclient_address = "127.0.0.1:1"\npeer_address = "127.0.0.1:2"\n')
-    words = [sys.executable, "-c", FAILS.format(trouble=trouble), str(config)]
-    ended = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_SECONDS, check=False)
+    ended = run(FAILS.format(trouble=trouble), tmp_path)
     assert ended.returncode == code, ended.stderr
     assert said in ended.stderr
+
+
+def test_a_node_that_is_told_to_stop_while_it_salvages_ends_in_order(tmp_path: Path) -> None:
+    ended = run(SALVAGES, tmp_path)
+    assert ended.returncode == 0, ended.stderr
+    assert "its next start begins it anew" in ended.stderr

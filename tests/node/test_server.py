@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -10,12 +11,17 @@ from pathlib import Path
 import pytest
 
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.retrieval import Errand
 from quorumlog.node.config import NodeConfig
 from quorumlog.node.errors import OlderCopy, StorageBusy, StorageFailed
+from quorumlog.node.interrupting import Interrupted
 from quorumlog.node.server import NodeServer
-from quorumlog.node.storage.interface import Family
+from quorumlog.node.storage.attempts import ATTEMPTS_MAX
+from quorumlog.node.storage.database import COPY_NAME
+from quorumlog.node.storage.interface import Family, RecoveryMode, Storage
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.rocks import RocksStorage
+from quorumlog.node.twins import TWINS_NAME
 from quorumlog.proto import client_pb2, peer_pb2
 
 
@@ -35,6 +41,12 @@ async def found(*servers: NodeServer) -> None:
     assert not answer.HasField("error"), answer.error
     while any(server.broker is None for server in servers):  # noqa: ASYNC110 - nothing else tells it
         await asyncio.sleep(0.01)
+
+
+async def deciding(node: NodeServer) -> Broker:
+    while node.broker is None or not node.broker.cluster.takes_requests:  # noqa: ASYNC110 - nothing else tells it
+        await asyncio.sleep(0.01)
+    return node.broker
 
 
 async def found_to_be_an_older_copy(folder: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[NodeServer, NodeServer]:
@@ -112,11 +124,6 @@ def test_a_node_that_stops_while_its_database_pushes_back_comes_back_whole(
     def push_back(*_: object) -> None:
         raise StorageBusy("behind with compaction")
 
-    async def deciding(node: NodeServer) -> Broker:
-        while node.broker is None or not node.broker.cluster.takes_requests:  # noqa: ASYNC110 - nothing else tells it
-            await asyncio.sleep(0.01)
-        return node.broker
-
     async def main() -> None:
         node = await started(1, tmp_path)
         await found(node)
@@ -133,5 +140,67 @@ def test_a_node_that_stops_while_its_database_pushes_back_comes_back_whole(
         assert all(replica.counting for replica in broker.multi.replicas.values())
         assert broker.catalogue.topic("t") is None
         await node.stop()
+
+    asyncio.run(main())
+
+
+async def stopped_member(folder: Path) -> NodeConfig:
+    """Leave the data folder of a cluster of one."""
+    node = await started(1, folder)
+    await found(node)
+    await deciding(node)
+    await node.stop()
+    return node.config
+
+
+def test_a_salvage_that_is_broken_off_again_and_again_loses_nothing(tmp_path: Path) -> None:
+    async def start_and_interrupt(config: NodeConfig) -> None:
+        node = NodeServer(config)
+        node.interrupt()
+        with pytest.raises(Interrupted):
+            await node.start()
+        await node.stop()
+
+    async def main() -> None:
+        config = await stopped_member(tmp_path)
+        (config.data / "db/CURRENT").unlink()
+        for _ in range(ATTEMPTS_MAX):
+            await start_and_interrupt(config)
+        node = await started(1, tmp_path)
+        assert node.broker is not None
+        assert len(node.broker.multi.replicas) == 17
+        assert node.broker.catalogue.founding is not None
+        await node.stop()
+
+    asyncio.run(main())
+
+
+def test_a_node_that_stops_breaks_off_what_it_takes_from_quarantine(tmp_path: Path) -> None:
+    copying, go_on = threading.Event(), threading.Event()
+
+    def open_storage(path: Path, mode: RecoveryMode) -> Storage:
+        if path.name == COPY_NAME:
+            copying.set()
+            go_on.wait()
+        return RocksStorage(path, mode)
+
+    async def main() -> None:
+        config = await stopped_member(tmp_path)
+        shutil.copytree(config.data / "db", config.data / "quarantine/0001-wiped/db")
+        node = NodeServer(config, open_storage)
+        await node.start()
+        broker = await deciding(node)
+        group = broker.catalogue.group(max(broker.multi.replicas))
+        assert group is not None
+        broker.recovery._retrieval.begin(Errand(group, "", lambda: None, lambda *_: None, None, lambda _: None))
+        await asyncio.to_thread(copying.wait)
+        stopping = asyncio.create_task(node.stop())
+        assert node._driver is not None
+        while not node._driver.failed:  # noqa: ASYNC110 - nothing else tells that it waits for its threads
+            await asyncio.sleep(0.01)
+        go_on.set()
+        await stopping
+        assert not node.failed.done()
+        assert not (config.data / TWINS_NAME).exists()
 
     asyncio.run(main())

@@ -43,7 +43,7 @@ NODE_LEVELS = [
     {"broker"},
     {"rpc"},
     {"telemetry"},
-    {"driver", "disk", "greeting", "founding", "admission", "coordinating", "twins"},
+    {"driver", "disk", "greeting", "founding", "admission", "coordinating", "twins", "interrupting"},
     {"report"},
     {"server"},
     {"dev", "commands", "__main__", "__init__"},
