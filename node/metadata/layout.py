@@ -8,7 +8,7 @@ change here is the best next one, and there are no more than it takes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from quorumlog.node.metadata.placement import PlacementNode, crowding, leader_chain
 
@@ -84,16 +84,8 @@ class Layout:
         for number in numbers:
             while (apart := self._further_apart(number)) is not None:
                 self._exchange(number, *apart)
-        on_node: dict[int, set[int]] = {node_id: set() for node_id, node in self._nodes.items() if node.fit}
-        for number in numbers:
-            for node_id in self.sets[number]:
-                if node_id in on_node:
-                    on_node[node_id].add(number)
-        while (move := self._evening_move(on_node)) is not None:
-            number, source, target = move
-            self._exchange(number, source, target)
-            on_node[source].remove(number)
-            on_node[target].add(number)
+        while self._even_replicas(numbers):
+            pass
         self._even_leaders(numbers)
 
     def _further_apart(self, number: int) -> tuple[int, int] | None:
@@ -117,17 +109,35 @@ class Layout:
         _, _, source, target = min(found)
         return source, target
 
-    def _evening_move(self, on_node: dict[int, set[int]]) -> tuple[int, int, int] | None:
-        """A replica (partition, from, to) whose move evens the load out and keeps its partition as far apart as it
-        is.
+    def _even_replicas(self, numbers: Sequence[int]) -> bool:
+        """One pass, in which each replica is offered to each node once at most: most may be held back by their hosts or
+        racks, and there may be thousands of moves. Returns whether any has moved, which may have made way for others.
         """
-        by_load = sorted(on_node, key=lambda node_id: (self._replicas[node_id], node_id))
+        on_node: dict[int, list[int]] = {node_id: [] for node_id, node in self._nodes.items() if node.fit}
+        for number in numbers:
+            for node_id in self.sets[number]:
+                if node_id in on_node:
+                    on_node[node_id].append(number)
+        offers = {source: {target: iter(held) for target in on_node} for source, held in on_node.items()}
+        moved = False
+        while (move := self._evening_move(offers)) is not None:
+            self._exchange(*move)
+            moved = True
+        return moved
+
+    def _evening_move(self, offers: Mapping[int, Mapping[int, Iterator[int]]]) -> tuple[int, int, int] | None:
+        """A replica (partition, from, to) whose move evens the load out and keeps its partition as far apart as it
+        is. `offers` are the partitions that are still to be looked at, by from and to.
+        """
+        by_load = sorted(offers, key=lambda node_id: (self._replicas[node_id], node_id))
         for source in reversed(by_load):
             for target in by_load:
                 if self._replicas[target] > self._replicas[source] - 2:
                     break
-                for number in sorted(on_node[source] - on_node[target]):
+                for number in offers[source][target]:
                     chosen = self.sets[number]
+                    if source not in chosen or target in chosen:
+                        continue
                     after = [target if one == source else one for one in chosen]
                     if crowding(self._nodes, after) <= crowding(self._nodes, chosen):
                         return number, source, target

@@ -1,12 +1,14 @@
 """Moving replicas that exist: apart first, even second, and no more moves than it takes."""
 
 from collections import Counter
+from unittest.mock import Mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.node.metadata.layout import Layout
-from quorumlog.node.metadata.placement import PlacementNode
+from quorumlog.node.metadata.placement import PlacementNode, crowding
 
 Sets = list[list[int]]
 
@@ -118,3 +120,14 @@ def test_the_replica_that_leads_least_leads_when_the_preferred_leader_goes() -> 
     layout = Layout([PlacementNode(1), PlacementNode(2), PlacementNode(3)], [[1, 2, 3], [2, 3]])
     layout.drop(0, 1)
     assert layout.sets[0] == [3, 2]
+
+
+def test_a_replica_that_its_rack_holds_back_is_not_looked_at_again_for_each_one_that_moves(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    looks = Mock(wraps=crowding)
+    monkeypatch.setattr("quorumlog.node.metadata.layout.crowding", looks)
+    nodes = [PlacementNode(number, rack=rack) for number, rack in enumerate("abca", start=1)]
+    partitions = 100
+    assert loads(nodes, evened(nodes, [[1, 2, 3]] * partitions)) == [50, 100, 100, 50]
+    assert looks.call_count < 20 * partitions, "the node does nothing else meanwhile"
