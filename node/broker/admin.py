@@ -10,6 +10,7 @@ from quorumlog.node.broker.cluster import ClusterGroup, Outcome
 from quorumlog.node.broker.directory import Directory
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.produce import ProduceGate
+from quorumlog.node.broker.turns import Turns
 from quorumlog.node.clock import Clock
 from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata import decisions
@@ -51,6 +52,8 @@ class AdminPath:
         self._next_producer_id = 0
         self._producer_ids_end = 0
         self._producers_waiting: list[Callable[[client_pb2.InitProducerResponse], None]] = []
+        self._turns = Turns()
+        """Of all decisions on one version of the catalogue only the first is applied, and the rest made anew."""
 
     # ------------------------------------------------------------------------------------------------------ metadata
 
@@ -112,6 +115,11 @@ class AdminPath:
         self, request: client_pb2.CreateTopicRequest, reply: Callable[[client_pb2.CreateTopicResponse], None]
     ) -> None:
         """Decide where the topic goes and write it down."""
+        self._turns.take(self._create_topic, request, reply)
+
+    def _create_topic(
+        self, request: client_pb2.CreateTopicRequest, reply: Callable[[client_pb2.CreateTopicResponse], None]
+    ) -> None:
         if not self._cluster.takes_requests:
             reply(client_pb2.CreateTopicResponse(error=self._cluster.not_leader()))
             return
@@ -128,7 +136,7 @@ class AdminPath:
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, client_pb2.Error):
                 if outcome.code == client_pb2.NOT_YET_AVAILABLE:
-                    self.create_topic(request, reply)  # the catalogue moved on meanwhile: decide anew
+                    self._create_topic(request, reply)  # the catalogue moved on meanwhile: decide anew
                 else:
                     reply(client_pb2.CreateTopicResponse(error=outcome))
             else:
@@ -182,6 +190,11 @@ class AdminPath:
         self, request: client_pb2.AlterTopicRequest, reply: Callable[[client_pb2.AlterTopicResponse], None]
     ) -> None:
         """Change a topic's configs."""
+        self._turns.take(self._alter_topic, request, reply)
+
+    def _alter_topic(
+        self, request: client_pb2.AlterTopicRequest, reply: Callable[[client_pb2.AlterTopicResponse], None]
+    ) -> None:
         if not self._cluster.takes_requests:
             reply(client_pb2.AlterTopicResponse(error=self._cluster.not_leader()))
             return
@@ -197,7 +210,7 @@ class AdminPath:
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, client_pb2.Error):
                 if outcome.code == client_pb2.NOT_YET_AVAILABLE:
-                    self.alter_topic(request, reply)  # the catalogue moved on meanwhile: decide anew
+                    self._alter_topic(request, reply)  # the catalogue moved on meanwhile: decide anew
                 else:
                     reply(client_pb2.AlterTopicResponse(error=outcome))
             else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 
 import pytest
@@ -71,6 +72,40 @@ def test_a_leader_that_was_deposed_does_not_say_which_topics_and_nodes_there_are
     deposed.pump()
     assert answer(world, made).error.code in (pb.NO_LEADER, pb.NOT_LEADER)
     assert answer(world, removed).error.code in (pb.NO_LEADER, pb.NOT_LEADER)
+
+
+def test_topics_that_are_made_or_altered_at_once_take_one_entry_each() -> None:
+    world, _ = with_topic()
+    world.run(1.0)
+    node = decider(world.nodes.values())
+    assert node is not None
+    assert node.broker is not None
+    made: list[pb.CreateTopicResponse] = []
+    altered: list[pb.AlterTopicResponse] = []
+    before, count = node.broker.cluster.applied, 20
+    for number in range(count):
+        node.broker.admin.create_topic(pb.CreateTopicRequest(name=f"t{number}"), made.append)
+        node.broker.admin.alter_topic(pb.AlterTopicRequest(name="t", set={"retention.ms": "60000"}), altered.append)
+    node.pump()
+    world.run_until(lambda: len(made) == len(altered) == count, 20.0, "not all are answered")
+    assert not any(response.HasField("error") for response in made)
+    assert not any(response.HasField("error") for response in altered)
+    assert node.broker.cluster.applied - before <= 3 * count, "and one for each report of a first commit"
+
+
+def test_all_who_wait_for_their_turn_hear_that_the_leader_is_none_any_more() -> None:
+    world = founded()
+    node = decider(world.nodes.values())
+    assert node is not None
+    assert node.broker is not None
+    isolate(world, node)
+    made: list[pb.CreateTopicResponse] = []
+    count = sys.getrecursionlimit()
+    for number in range(count):
+        node.broker.admin.create_topic(pb.CreateTopicRequest(name=f"t{number}"), made.append)
+    node.pump()
+    world.run_until(lambda: len(made) == count, 20.0, "not all are answered")
+    assert all(response.error.retriable for response in made)
 
 
 def rows_of(node: SimNode, group_id: int) -> int:
