@@ -52,6 +52,10 @@ class Layout:
         self._put(number, [*self.sets[number], target])
         return True
 
+    def keep(self, number: int, node_id: int) -> None:
+        """Give a partition a replica back that this node still has, fit or not."""
+        self._put(number, [*self.sets[number], node_id])
+
     def drop(self, number: int, node_id: int) -> None:
         """Take a replica away. Where it was the preferred leader, the one among the others that leads least becomes
         it.

@@ -46,9 +46,7 @@ def _without(catalogue: CatalogueState, old: Node) -> tuple[HostedGroup, ...]:
     moved: list[HostedGroup] = []
     for name in sorted(catalogue.topics):
         topic = catalogue.topics[name]
-        partitions = [
-            wishes.without(partition, old.node_id, old.incarnation) or partition for partition in topic.partitions
-        ]
+        partitions = [wishes.without(partition, old, catalogue.nodes) or partition for partition in topic.partitions]
         changed = [new for new, before in zip(partitions, topic.partitions, strict=True) if new is not before]
         if changed:
             topic = replace(topic, partitions=tuple(partitions))

@@ -312,9 +312,14 @@ def heal(
             if holders := _leaving_holders(catalogue, partition, unfit):
                 plan.add(topic, partition, holders[:wanted])
             continue
-        for node_id in earlier:
-            layout.drop(number, node_id)
-        if not earlier:
+        if earlier:
+            for node_id in earlier:
+                layout.drop(number, node_id)
+            # Who was to leave stays in their place, or it would delete its copy before there is another.
+            for node_id in _leaving_holders(catalogue, partition, unfit):
+                if node_id not in unfit and len(layout.sets[number]) < wanted:
+                    layout.keep(number, node_id)
+        else:
             _empty(layout, number, partition, catalogue, emptied, wanted)
             if partition.in_doubt:
                 _make_way(layout, number, set(emptied).intersection(unfit))

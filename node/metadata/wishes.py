@@ -60,16 +60,19 @@ def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, N
     return None
 
 
-def without(partition: Partition, node_id: int, incarnation: bytes) -> Partition | None:
+def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Partition | None:
     """Return the partition without the replica of an incarnation that is no more; None when it stays as it is.
 
     That is so where it has none there, where it would be left with none at all (nobody could take its group over), and
     before the first commit: until then only the replicas that its creation named make up the group. One that is in
     doubt may have all its copies elsewhere: it is given another node in the step that takes this one away (`heal`).
+    So is one that others are leaving, which would delete their copies with nothing in their place.
     """
-    gone = [one for one in partition.placed if (one.node_id, one.incarnation) == (node_id, incarnation)]
+    gone = [one for one in partition.placed if (one.node_id, one.incarnation) == (old.node_id, old.incarnation)]
     rest = tuple(one for one in partition.placed if one not in gone)
     if not gone or not rest or partition.in_doubt or (partition.placement_version == 0 and not partition.settled):
+        return None
+    if any(nodes[one.node_id].incarnation == one.incarnation for one in partition.leaving):
         return None
     return replace(
         partition,

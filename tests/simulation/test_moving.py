@@ -398,3 +398,34 @@ def test_a_node_that_is_taken_back_before_it_has_left_gets_a_replica_where_it_ha
     world.nodes[new].release_syncs()
     world.run(5.0)
     assert values_on(world, node) == values
+
+
+@pytest.mark.parametrize("drained", [False, True])
+def test_a_node_keeps_its_copy_when_the_one_that_was_to_take_it_is_wiped_on_the_way(drained: bool) -> None:
+    world = world_of(4)
+    Admission(world)
+    settled(world)
+    values, before = written(world, 0), group_of(world).replicas
+    (new,) = (node for node in world.nodes.values() if node.node_id not in before)
+    leaving = next(one for one in before if world.nodes[one] is not decider(world))
+    new.hold_syncs()  # so the move does not end
+    if drained:
+        drain(world, leaving)
+    else:
+        reassign(world, [*(one for one in before if one != leaving), new.node_id])
+    world.run_until(lambda: new.node_id in hosts(world), 5.0, "it does not begin to move")
+    new.crash()
+    new.lose_disk()
+    new.release_syncs()
+    new.start()
+    group_id = group_of(world).group_id
+
+    def done() -> bool:
+        replicas = (broker.multi.replicas.get(group_id) for broker in world.brokers().values())
+        assert sum(replica is not None and replica.counting for replica in replicas) >= len(before)
+        group = group_of(world)
+        return group.settled and (leaving in group.replicas) != drained
+
+    world.run_until(done, 60.0, "it does not come to rest")
+    world.run(0.5)
+    assert [values_on(world, world.nodes[node_id]) for node_id in hosts(world)] == [values] * len(before)
