@@ -80,7 +80,7 @@ class Placing:
             if voters is not None:
                 log.info("the metadata group shall have the voters %s", list(voters.voters))
                 return internal_pb2.ClusterCommand(change_voters=voters)
-        room = self._groups_max - self._on_their_way(unfit)
+        room = self._groups_max - self._on_their_way(unfit, full)
         if room <= 0:
             return None
         plan = reassigning.heal(self._catalogue, unfit | full, groups_max=room)
@@ -94,15 +94,17 @@ class Placing:
             )
         return plan.command if plan.groups else None
 
-    def _on_their_way(self, unfit: Collection[int]) -> int:
+    def _on_their_way(self, unfit: Collection[int], full: Collection[int]) -> int:
         return sum(
-            partition.placement_version > 0 and not partition.settled and self._gets_on(partition, unfit)
+            partition.placement_version > 0 and not partition.settled and self._gets_on(partition, unfit, full)
             for topic in self._catalogue.topics.values()
             for partition in topic.partitions
         )
 
-    def _gets_on(self, partition: Partition, unfit: Collection[int]) -> bool:
-        """Whether the nodes that a group goes to are fit, and enough of those that it comes from are left to decide."""
+    def _gets_on(self, partition: Partition, unfit: Collection[int], full: Collection[int]) -> bool:
+        """Whether the nodes that are new to a group are fit and have room, and a majority is there both of those that
+        it comes from and of those that it goes to.
+        """
 
         def gone(replicas: Iterable[PlacedReplica]) -> int:
             nodes = self._catalogue.nodes
@@ -110,10 +112,12 @@ class Placing:
 
         if partition.in_doubt and not partition.leaving:
             return False  # most have nothing to copy, and of the others nobody knows where they come from
-        # Who votes until it has moved stands in its own log alone. So it is taken for as many as there shall be, where
-        # there were so many, and whoever leaves for one of them.
-        voters = min(partition.replicas_wanted, len(partition.placed) + len(partition.leaving))
-        return not gone(partition.placed) and 2 * gone(partition.leaving) < voters
+        known = (*partition.placed, *partition.leaving)
+        voted = [one for one in known if one.placed_at_index < partition.settled_at_index]
+        new = [one for one in partition.placed if partition.in_doubt or one not in voted]
+        if gone(new) or any(one.node_id in full for one in new):
+            return False
+        return 2 * gone(voted) < len(voted) and 2 * gone(partition.placed) < len(partition.placed)
 
     def _on_outcome(self, outcome: Outcome) -> None:
         self._proposed = False

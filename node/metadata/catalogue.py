@@ -55,7 +55,9 @@ class Catalogue(CatalogueState):
             "change_placement": lambda index, command: membership.change_placement(
                 self, index, command.change_placement
             ),
-            "report_placement": lambda _, command: membership.report_placement(self, command.report_placement),
+            "report_placement": lambda index, command: membership.report_placement(
+                self, index, command.report_placement
+            ),
             "inherit_replica": lambda _, command: membership.inherit_replica(self, command.inherit_replica),
             "change_voters": lambda _, command: membership.change_voters(self, command.change_voters),
             "skip_ids": lambda _, command: self._skip_ids(command.skip_ids),

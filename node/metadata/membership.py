@@ -114,7 +114,7 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
     return CatalogueChange(born=born, moved=moved)
 
 
-def report_placement(catalogue: CatalogueState, command: internal_pb2.ReportPlacement) -> Result:
+def report_placement(catalogue: CatalogueState, index: int, command: internal_pb2.ReportPlacement) -> Result:
     """Groups have committed under configurations that are the wish, or for the first time at all."""
     moved: list[HostedGroup] = []
     for reported in command.groups:
@@ -122,7 +122,7 @@ def report_placement(catalogue: CatalogueState, command: internal_pb2.ReportPlac
         if found is None or found[1].placement_version != reported.placement_version:
             continue
         if not found[1].settled or reported.era > found[1].settled_era:
-            partition = wishes.reported(found[1], reported.era, catalogue.catalogue_version)
+            partition = wishes.reported(found[1], reported.era, catalogue.catalogue_version, index)
             moved.append(catalogue.set_partition(reported.group_id, partition))
     return CatalogueChange(moved=tuple(moved))
 

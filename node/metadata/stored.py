@@ -22,6 +22,7 @@ def stored_topic(topic: Topic) -> internal_pb2.TopicState:
                 placement_version=partition.placement_version,
                 settled=partition.settled,
                 settled_era=partition.settled_era,
+                settled_at_index=partition.settled_at_index,
                 in_doubt=partition.in_doubt,
                 leaving=_stored_replicas(partition.leaving),
                 replicas_wanted=partition.replicas_wanted,
@@ -48,6 +49,7 @@ def loaded_topic(state: internal_pb2.TopicState) -> Topic:
                 placement_version=partition.placement_version,
                 settled=partition.settled,
                 settled_era=partition.settled_era,
+                settled_at_index=partition.settled_at_index,
                 in_doubt=partition.in_doubt,
                 leaving=_loaded_replicas(partition.leaving),
             )

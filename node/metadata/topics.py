@@ -79,7 +79,8 @@ class Partition:
     still be in the group's configuration: they are out of the wish, and keep what they have. `replicas_wanted` is
     larger than the number of replicas while nodes are missing. `in_doubt`: it has not settled since `__cluster` was
     recovered, so a forgotten wish may have taken it to any node. `settled_era`: that of the leader that has reported
-    last; what it said does not hold for a group that was recovered since.
+    last; what it said does not hold for a group that was recovered since. `settled_at_index`: of the entry with that
+    report; replicas that were placed before it voted then, later ones did not.
     """
 
     partition: int
@@ -91,6 +92,7 @@ class Partition:
     leaving: tuple[PlacedReplica, ...] = ()
     in_doubt: bool = False
     settled_era: int = 0
+    settled_at_index: int = 0
 
     @property
     def replicas(self) -> tuple[int, ...]:

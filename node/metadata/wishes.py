@@ -105,10 +105,10 @@ def doubted(partition: Partition, catalogue_version: int) -> Partition:
     return replace(partition, in_doubt=True, settled=False, placement_version=catalogue_version)
 
 
-def reported(partition: Partition, era: int, catalogue_version: int) -> Partition:
+def reported(partition: Partition, era: int, catalogue_version: int, index: int) -> Partition:
     """Return the partition after its leader has reported: it is settled, and whoever was leaving has left. A first
     commit does not say where the group is, so it ends no doubt.
     """
     if partition.in_doubt and partition.placement_version == 0:
         return replace(partition, placement_version=catalogue_version)
-    return replace(partition, settled=True, settled_era=era, leaving=(), in_doubt=False)
+    return replace(partition, settled=True, settled_era=era, settled_at_index=index, leaving=(), in_doubt=False)

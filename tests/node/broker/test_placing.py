@@ -1,5 +1,7 @@
 """The leader of `__cluster` at work, alone with members that never answer: what it wishes, and how much of it."""
 
+import pytest
+
 from quorumlog.node.broker.liveness import GONE_SECONDS
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition
@@ -52,6 +54,12 @@ class Lonely(LoneBroker):
         """Say in the place of those that are mute that their groups have moved."""
         for one in self.groups:
             self.apply(report_placement=settled(one.group_id, one.placement_version))
+
+    def heal(self) -> None:
+        """Let all groups get to where they shall be."""
+        while any(reassigning.moving(self.broker.catalogue)):
+            self.report()
+            self.live(1.0)
 
     def settled(self) -> None:
         self.until(lambda: all(one.settled for one in self.groups))
@@ -122,6 +130,7 @@ def test_a_full_disk_changes_nothing_about_who_votes_and_who_has_what() -> None:
     lonely.settled()
     lonely.admit(2, 3, 4)
     lonely.live(5.0)
+    lonely.heal()
     voters, groups = lonely.voters, lonely.groups
     lonely.full.update(voters)
     lonely.live(GONE_SECONDS + 5)
@@ -158,6 +167,36 @@ def test_a_node_that_is_down_is_emptied_a_few_groups_at_a_time_as_well() -> None
         lonely.live(1.0)
         lonely.report()
     lonely.heard.remove(2)
+    lonely.live(GONE_SECONDS + 1)
+    lonely.admit(4)
+    drain, _ = good(reassigning.drain(lonely.broker.catalogue, 2))
+    lonely.apply(drain_node=drain)
+    lonely.live(5.0)
+    assert on(lonely.groups, 4) == GROUPS_MAX, "two of three are there to move them"
+
+
+def test_groups_that_wait_for_room_on_a_disk_do_not_hold_up_the_others() -> None:
+    lonely = Lonely()
+    lonely.settled()
+    lonely.admit(2)
+    lonely.live(5.0)
+    lonely.full.add(2)
+    lonely.live(1.0)
+    lonely.admit(3)
+    lonely.live(5.0)
+    assert (on(lonely.groups, 2), on(lonely.groups, 3)) == (GROUPS_MAX, GROUPS_MAX)
+
+
+@pytest.mark.parametrize("down", [False, True])
+def test_groups_move_a_few_at_a_time_also_while_a_node_that_they_stay_on_is_down_or_full(down: bool) -> None:
+    lonely = Lonely()
+    lonely.settled()
+    lonely.admit(2, 3)
+    lonely.heal()
+    if down:
+        lonely.heard.remove(3)
+    else:
+        lonely.full.add(3)
     lonely.live(GONE_SECONDS + 1)
     lonely.admit(4)
     drain, _ = good(reassigning.drain(lonely.broker.catalogue, 2))
