@@ -200,6 +200,7 @@ class Broker(ReplicaHooks):
             cluster=self.cluster,
             unfit=self.admin.unfit_to_vote,
             full=self.admin.full,
+            may_hand_over=self.admitting.may_hand_over,
             groups_max=config.moving_groups_max,
         )
         self.transfers = Transfers(

@@ -30,6 +30,7 @@ class Placing:
     Args:
         unfit: nodes that are given neither replicas nor votes, as the leader of `__cluster` sees them.
         full: nodes that are given no replicas, because their disks are full; all else goes on with them.
+        may_hand_over: whether a node that waits is taken in; one that was wiped is not while it has a vote.
         groups_max: groups that are on their way at once. Those that cannot get on are not counted: they would hold up
             all others for as long, which may be for good.
     """
@@ -41,12 +42,14 @@ class Placing:
         cluster: ClusterGroup,
         unfit: Callable[[], Collection[int]],
         full: Callable[[], Collection[int]],
+        may_hand_over: Callable[[int], bool],
         groups_max: int,
     ) -> None:
         self._catalogue = catalogue
         self._cluster = cluster
         self._unfit = unfit
         self._full = full
+        self._may_hand_over = may_hand_over
         self._groups_max = groups_max
         self._next_round = 0.0
         self._proposed = False
@@ -76,7 +79,8 @@ class Placing:
     ) -> internal_pb2.ClusterCommand | None:
         raft, now = replica.raft, replica.configuration
         if not now.joint and raft.configuration_index <= raft.commit_index:
-            voters = reassigning.voters(self._catalogue, now.voters, replica.node_id, unfit)
+            wiped = [voter for voter in now.voters if voter in unfit and not self._may_hand_over(voter)]
+            voters = reassigning.voters(self._catalogue, now.voters, replica.node_id, unfit, wiped)
             if voters is not None:
                 log.info("the metadata group shall have the voters %s", list(voters.voters))
                 return internal_pb2.ClusterCommand(change_voters=voters)

@@ -359,7 +359,11 @@ def _make_way(layout: Layout, number: int, gone: Collection[int]) -> None:
 
 
 def voters(
-    catalogue: CatalogueState, voting: Collection[int], me: int, unfit: Collection[int] = ()
+    catalogue: CatalogueState,
+    voting: Collection[int],
+    me: int,
+    unfit: Collection[int] = (),
+    wiped: Collection[int] = (),
 ) -> internal_pb2.ChangeVoters | None:
     """Decide who shall vote in `__cluster`: 1, 3 or 5, the most that the nodes allow. None when it is as it should be,
     or on its way there.
@@ -376,6 +380,7 @@ def voters(
         voting: who votes in the group, which must have committed that and not be between two configurations.
         me: the node that decides: it votes, and keeps its vote where there are too many.
         unfit: nodes that are given nothing.
+        wiped: those of `voting` that have lost their vote with their data folder, and wait for it to go.
     """
     members = catalogue.nodes.keys() - catalogue.draining
     if not members:
@@ -393,8 +398,7 @@ def voters(
     if size < min(most, len(voting)):
         # Fewer would be worse than those who vote already, but for a vote that was lost with its node's folder: that
         # node is no member again before the vote is gone.
-        lost = (members - set(catalogue.voters)).intersection(voting, unfit)
-        if not lost or len(staying) < len(voting) - len(lost):
+        if not wiped or len(staying) < len(voting) - len(wiped):
             return None
         size = len(staying)
     chosen = sorted(staying[:size])

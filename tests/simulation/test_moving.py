@@ -429,3 +429,24 @@ def test_a_node_keeps_its_copy_when_the_one_that_was_to_take_it_is_wiped_on_the_
     world.run_until(done, 60.0, "it does not come to rest")
     world.run(0.5)
     assert [values_on(world, world.nodes[node_id]) for node_id in hosts(world)] == [values] * len(before)
+
+
+def test_a_drained_voter_that_is_wiped_does_not_wait_for_one_that_has_died_before_it_could_take_its_place() -> None:
+    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
+    Admission(world)
+    world.found()
+    world.run(2.0)
+    first = decider(world)
+    assert first.broker is not None
+    catalogue = first.broker.catalogue
+    (coming,) = world.nodes.keys() - set(catalogue.voters)
+    leaving = world.nodes[next(voter for voter in catalogue.voters if voter != first.node_id)]
+    drain(world, leaving.node_id)
+    world.run_until(lambda: coming in catalogue.voters, 5.0, "nobody takes the vote")
+    world.nodes[coming].crash()
+    leaving.crash()
+    world.run(3.0)
+    assert not first.broker.cluster.has_parted_from(leaving.node_id), "it may come back with its vote"
+    leaving.lose_disk()
+    leaving.start()
+    world.run_until(lambda: leaving.running, 20.0, "it is not taken in")

@@ -364,9 +364,14 @@ class TestRemoval:
 
 class TestVoters:
     def voters(
-        self, cluster: Cluster, me: int = 1, *unfit: int, voting: Collection[int] | None = None
+        self,
+        cluster: Cluster,
+        me: int = 1,
+        *unfit: int,
+        voting: Collection[int] | None = None,
+        wiped: Collection[int] = (),
     ) -> list[int] | None:
-        change = reassigning.voters(cluster.catalogue, voting or cluster.catalogue.voters, me, unfit)
+        change = reassigning.voters(cluster.catalogue, voting or cluster.catalogue.voters, me, unfit, wiped)
         return None if change is None else list(change.voters)
 
     @pytest.mark.parametrize(
@@ -430,8 +435,8 @@ class TestVoters:
         good(cluster.wipe(3, ANEW))
         good(cluster.apply(change_voters=reassigning.voters(cluster.catalogue, (1, 2), me=1, unfit=[3])))
         assert cluster.catalogue.voters == (1, 2, 4)
-        assert self.voters(cluster, 1, 3, voting=(1, 2, 3)) is None, "it is on its way"
-        assert self.voters(cluster, 1, 3, 4, voting=(1, 2, 3)) == [1, 2]
+        assert self.voters(cluster, 1, 3, voting=(1, 2, 3), wiped=[3]) is None, "it is on its way"
+        assert self.voters(cluster, 1, 3, 4, voting=(1, 2, 3), wiped=[3]) == [1, 2]
 
     def test_they_stand_on_different_hosts_where_they_can(self) -> None:
         cluster = Cluster(nodes=1)
