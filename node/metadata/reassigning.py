@@ -372,8 +372,9 @@ def voters(
     Others are added only when they are fit, and none leaves before others can take its place.
 
     A node must not be given a vote again before the group has settled without the one that its earlier incarnation had.
-    So the group gets to where it shall be first, unless a node that it waits for cannot get its vote. Then those whose
-    vote is still to go may keep it, if they are fit: an incarnation that waits for that vote to go is not.
+    So the group gets to where it shall be first, unless a node that it waits for cannot get its vote, or no majority
+    of those who shall vote is there. Then those whose vote is still to go may keep it, if they are fit: an incarnation
+    that waits for that vote to go is not.
 
     Args:
         catalogue: as it is.
@@ -385,9 +386,12 @@ def voters(
     members = catalogue.nodes.keys() - catalogue.draining
     if not members:
         return None
-    stuck = (set(catalogue.voters) - set(voting)).intersection(unfit)
-    if set(voting) != set(catalogue.voters) and not stuck:
-        return None
+    stuck: set[int] = set()
+    if set(voting) != set(catalogue.voters):
+        away = set(catalogue.voters).intersection(unfit)
+        stuck = away if 2 * len(away) >= len(catalogue.voters) else away - set(voting)
+        if not stuck:
+            return None
     most = max(count for count in (1, 3, 5) if count <= len(members) or count == 1)
     staying = [voter for voter in catalogue.voters if voter in members and voter not in stuck]
     staying.sort(key=lambda voter: (voter != me, voter in unfit, voter))

@@ -450,3 +450,24 @@ def test_a_drained_voter_that_is_wiped_does_not_wait_for_one_that_has_died_befor
     leaving.lose_disk()
     leaving.start()
     world.run_until(lambda: leaving.running, 20.0, "it is not taken in")
+
+
+@pytest.mark.parametrize("wiped", [False, True])
+def test_another_is_chosen_when_the_node_dies_that_was_to_vote_alone(wiped: bool) -> None:
+    world = World(1, nodes=3, pace=FAST, groups_partitions=1)
+    Admission(world)
+    world.found()
+    world.run(2.0)
+    first = decider(world)
+    assert first.broker is not None
+    catalogue = first.broker.catalogue
+    drain(world, first.node_id)
+    world.run_until(lambda: len(catalogue.voters) == 1, 5.0, "nobody takes the vote")
+    chosen = world.nodes[catalogue.voters[0]]
+    chosen.crash()
+    if wiped:
+        chosen.lose_disk()
+        chosen.start()
+    (other,) = (broker for broker in world.brokers().values() if broker is not first.broker)
+    world.run_until(lambda: other.cluster.has_parted_from(chosen.node_id), 20.0, "all waits for the dead one")
+    world.run_until(lambda: other.cluster.decides and chosen.running == wiped, 20.0, "it does not go on")
