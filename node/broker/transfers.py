@@ -81,6 +81,8 @@ class Transfers:
         replica = found.replica
         if replica is None or not replica.leads:
             return self._directory.not_leader(found)
+        if target not in replica.voters and target in found.partition.replicas:
+            return self._leads_on(found, target, "its replica is still being filled")
         if target not in replica.voters:
             return make_error(
                 client_pb2.INVALID_REQUEST,

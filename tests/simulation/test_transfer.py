@@ -8,6 +8,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.world import World
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, acked, answer, batch, isolate, leader, others, produce, replica_of, with_topic
+from tests.simulation.test_moving import group_of, reassign, settled, world_of
 
 ELECTION_SECONDS = 10 * FAST.tick_seconds
 
@@ -64,6 +65,19 @@ def test_a_node_that_is_down_is_refused_without_stopping_the_partition() -> None
     )
     assert f"whether node {target.node_id} is up" in told.error.hint
     acked(world, produce(node, batch([b"a"])), ELECTION_SECONDS)
+
+
+def test_a_node_whose_replica_still_learns_is_refused_for_now_only() -> None:
+    world = world_of(4)
+    settled(world)
+    before = group_of(world).replicas
+    (new,) = world.nodes.keys() - set(before)
+    world.nodes[new].hold_syncs()
+    reassign(world, [*before, new])
+    world.run(1.0)
+    (told,) = transfer(leader(world), new)
+    assert (told.error.code, told.error.retriable) == (pb.NOT_YET_AVAILABLE, True)
+    assert "its replica is still being filled" in told.error.message
 
 
 def test_a_node_that_is_stopping_is_refused_as_well() -> None:
