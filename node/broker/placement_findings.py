@@ -31,7 +31,7 @@ def placement_findings(
         full: nodes that are given nothing, because their disks are full.
     """
     moving = list(reassigning.moving(catalogue))
-    yield from _draining(catalogue, moving, {*full, *(one for one in catalogue.nodes if not is_alive(one))})
+    yield from _draining(catalogue, moving, {one for one in catalogue.nodes if not is_alive(one)}, full)
     yield from _single_voter(catalogue)
     yield from _lost(catalogue, moving)
     if in_doubt := [one for one in moving if one[1].in_doubt]:
@@ -68,11 +68,11 @@ def placement_findings(
 
 
 def _draining(
-    catalogue: CatalogueState, moving: Sequence[Found], unfit: Collection[int]
+    catalogue: CatalogueState, moving: Sequence[Found], down: Collection[int], full: Collection[int]
 ) -> Iterator[client_pb2.Finding]:
     if not catalogue.draining:
         return
-    healing = reassigning.heal(catalogue, unfit)
+    healing = reassigning.heal(catalogue, {*down, *full})
     for node_id in sorted(catalogue.draining):
         if stuck := list(reassigning.without_room(catalogue, node_id, healing)):
             yield _finding(
@@ -85,6 +85,14 @@ def _draining(
             continue
         left = [one for one in moving if one[1].may_be_on(node_id)]
         votes = node_id in catalogue.voters
+        if votes and not left and reassigning.voters(catalogue, catalogue.voters, node_id, down) is None:
+            yield _finding(
+                client_pb2.WARNING,
+                f"node {node_id}",
+                "being drained, and no other node that is up can take its vote in the metadata group",
+                "add a node (quorumlog cluster add), start those that are down, or drain them if they are gone",
+            )
+            continue
         if left or votes:
             what = _some(left) if left else "its vote in the metadata group"
             message = f"being drained; still on it: {what}"

@@ -87,6 +87,20 @@ def test_a_drain_without_room_is_told_with_what_makes_room() -> None:
     assert stuck in told(cluster, full=[spare])
 
 
+def test_a_drain_that_waits_for_a_node_to_take_its_vote_is_told_with_what_ends_it() -> None:
+    cluster = settled(6, 3)
+    voter = cluster.catalogue.voters[0]
+    [spare] = cluster.catalogue.nodes.keys() - set(cluster.catalogue.voters)
+    good(cluster.drain(voter))
+    good(cluster.apply(change_placement=reassigning.heal(cluster.catalogue).command.change_placement))
+    for _, partition in cluster.catalogue.held_by(voter):
+        cluster.report(partition)
+    assert [finding.severity for finding in told(cluster, full=[spare])] == [pb.INFO]
+    (stuck,) = told(cluster, down=[spare])
+    assert (stuck.severity, stuck.subject) == (pb.WARNING, f"node {voter}")
+    assert "start those that are down" in stuck.fix
+
+
 def test_a_voter_that_drains_have_left_alone_is_told() -> None:
     cluster = settled(4, 1)
     good(cluster.drain(3))
