@@ -39,6 +39,7 @@ from quorumlog.node.broker.snapshots import Snapshots
 from quorumlog.node.broker.status import StatusPath
 from quorumlog.node.broker.subscribe import SubscribePath
 from quorumlog.node.broker.succession import Succession
+from quorumlog.node.broker.ticker import Ticker
 from quorumlog.node.broker.transfers import Transfers
 from quorumlog.node.broker.witness import Statement, Witness
 from quorumlog.node.clock import Clock, ClusterClock
@@ -138,6 +139,7 @@ class Broker(ReplicaHooks):
             on_synced=self._on_synced,
         )
         self.liveness = Liveness(self.multi, clock.now())
+        self.ticker = Ticker(self.multi, self.liveness)
         self.witness = Witness(storage)
         self._statement = Statement(storage, opened.lineage, session_id)
         self.directory = Directory(
@@ -274,13 +276,14 @@ class Broker(ReplicaHooks):
             full=self.admin.full,
         )
         self.claims = StartClaims(
-            node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness
+            node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness, ticker=self.ticker
         )
         self.succession = Succession(
             node_id=self.node_id,
             multi=self.multi,
             catalogue=self.catalogue,
             liveness=self.liveness,
+            ticker=self.ticker,
             clock=clock,
             timers=timers,
         )
@@ -328,7 +331,12 @@ class Broker(ReplicaHooks):
     def on_packet(self, sender: int, session_id: int, packet: Packet) -> None:
         """Take a packet of a peer, of its process `session_id`."""
         if not self.liveness.on_heard(
-            sender, session_id, self.clock.now(), disk_full=packet.disk_full, stopping=packet.stopping
+            sender,
+            session_id,
+            self.clock.now(),
+            disk_full=packet.disk_full,
+            stopping=packet.stopping,
+            awake_groups=packet.awake_groups,
         ):
             return
         self.witness.hear(sender, session_id, packet.sequence, packet.promised)
@@ -389,6 +397,7 @@ class Broker(ReplicaHooks):
             packet.sequence, packet.promised = self._statement.sequence, self._statement.promised
             packet.wall_ms = self.clock.machine_wall_ms()
             packet.disk_full, packet.stopping = self.gate.disk_full is not None, self.gate.stopping
+            packet.awake_groups = self.ticker.awake_groups
             self._send(peer, lane, packet)
 
     def _on_synced(self, sequence: int, promised: int) -> None:
@@ -407,7 +416,7 @@ class Broker(ReplicaHooks):
         for peer in self.liveness.tick(now):
             self.succession.on_lost(peer)
         self.cluster.tick(now)
-        self.multi.tick()
+        self.ticker.tick()
         self.hosting.renew()
         self.witness.tick(self.multi.next_batch)
         self.scrubbing.tick(now)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorumlog.node.broker.liveness import Liveness
+from quorumlog.node.broker.ticker import Ticker
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
@@ -18,11 +19,14 @@ CLAIM_SECONDS: Final = 0.25
 class StartClaims:
     """Campaigns a few times for groups without a leader. Pre-vote keeps a living leader in place."""
 
-    def __init__(self, *, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness) -> None:
+    def __init__(
+        self, *, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness, ticker: Ticker
+    ) -> None:
         self._node_id = node_id
         self._multi = multi
         self._catalogue = catalogue
         self._liveness = liveness
+        self._ticker = ticker
         self._left = CLAIMS
         self._next_at = 0.0
 
@@ -37,7 +41,7 @@ class StartClaims:
             return
         turn = CLAIMS - self._left
         self._left -= 1
-        self._next_at = now + CLAIM_SECONDS
+        self._next_at = now + CLAIM_SECONDS * self._ticker.stretch()
         for replica in self._multi.replicas.values():
             waits = replica.raft.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and not replica.raft.leader_id
             if replica.stopped is None and waits and self._is_my_turn(replica, turn):

@@ -24,7 +24,7 @@ keeps, so a shorter silence must not decide."""
 class Peer:
     """What is known of one other node."""
 
-    __slots__ = ("alive", "disk_full", "heard_at", "session_id", "stopping")
+    __slots__ = ("alive", "awake_groups", "disk_full", "heard_at", "session_id", "stopping")
 
     def __init__(self) -> None:
         self.session_id = 0
@@ -32,6 +32,7 @@ class Peer:
         self.alive = False
         self.disk_full = False
         self.stopping = False
+        self.awake_groups = 0
 
 
 class Liveness:
@@ -60,6 +61,10 @@ class Liveness:
         """Peers whose disk is below their `disk_free_bytes_min`. One that is not alive takes nothing, so it is none."""
         return {node_id for node_id, peer in self.peers.items() if peer.disk_full and peer.alive}
 
+    def awake_groups_max(self) -> int:
+        """The most groups that are awake on any peer that is alive."""
+        return max((peer.awake_groups for peer in self.peers.values() if peer.alive), default=0)
+
     def is_stopping(self, node_id: int) -> bool:
         """Whether a peer's process has begun to stop, or has stopped, and no other has come up since."""
         peer = self.peers.get(node_id)
@@ -82,7 +87,14 @@ class Liveness:
         peer.alive = True
 
     def on_heard(
-        self, node_id: int, session_id: int, now: float, *, disk_full: bool = False, stopping: bool = False
+        self,
+        node_id: int,
+        session_id: int,
+        now: float,
+        *,
+        disk_full: bool = False,
+        stopping: bool = False,
+        awake_groups: int = 0,
     ) -> bool:
         """Something came from a peer. False: from a process that is not there any more, so it must be dropped."""
         peer = self.peers.get(node_id)
@@ -91,6 +103,7 @@ class Liveness:
         peer.heard_at = now
         peer.alive = True
         peer.disk_full = disk_full
+        peer.awake_groups = awake_groups
         peer.stopping = peer.stopping or stopping  # what was said before may come later, on the other lane
         return True
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 from typing import Final
 
 from quorumlog.node.broker.liveness import Liveness
+from quorumlog.node.broker.ticker import Ticker
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import MultiRaft
@@ -21,7 +22,8 @@ FIRST_SECONDS: Final = 0.02
 """Until the first turn. By then the others have noticed the loss as well, and do not stand by the old leader."""
 
 TURN_SECONDS: Final = 0.15
-"""An election is over by then, unless a disk is slow: then whoever has given its vote leaves its own turns out."""
+"""An election is over by then, unless a disk is slow: then whoever has given its vote leaves its own turns out.
+Thousands of them take longer, so it is stretched as the ticks are."""
 
 
 class Succession:
@@ -32,12 +34,21 @@ class Succession:
     """
 
     def __init__(
-        self, *, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness, clock: Clock, timers: Timers
+        self,
+        *,
+        node_id: int,
+        multi: MultiRaft,
+        catalogue: Catalogue,
+        liveness: Liveness,
+        ticker: Ticker,
+        clock: Clock,
+        timers: Timers,
     ) -> None:
         self._node_id = node_id
         self._multi = multi
         self._catalogue = catalogue
         self._liveness = liveness
+        self._ticker = ticker
         self._clock = clock
         self._timers = timers
         self._lost: set[int] = set()
@@ -55,7 +66,7 @@ class Succession:
         if turn == TURNS or self._liveness.is_alive(peer):
             self._lost.discard(peer)
             return
-        self._next_turn(peer, turn + 1, TURN_SECONDS)
+        self._next_turn(peer, turn + 1, TURN_SECONDS * self._ticker.stretch())
         for replica in self._multi.replicas.values():
             if replica.stopped is None and self._is_my_turn(replica, peer, turn):
                 replica.raft.campaign()

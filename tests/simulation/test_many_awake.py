@@ -1,0 +1,92 @@
+"""More groups are awake at once than a node could serve at their usual pace."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+
+import pytest
+
+from quorumlog.chaos.sim.admission import Admission
+from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.topics import create_topic
+from quorumlog.chaos.sim.world import Pace, World
+from quorumlog.node.broker import ticker
+from quorumlog.node.broker.outbox import Lane, Packet
+from tests.simulation.scenes import founded, leaders, replica_of
+
+PARTITIONS = 100
+SCALE = 50
+"""One group here stands for so many."""
+
+
+class BusyWorld(World):
+    """Messages of groups wait for each other at the node that they are for, once `message_seconds` is set."""
+
+    def __init__(self, *arguments: int, **options: object) -> None:
+        self.message_seconds = 0.0
+        self._free_at: defaultdict[int, float] = defaultdict(float)
+        super().__init__(*arguments, **options)  # type: ignore[arg-type]  # passed on as they come
+
+    def send(self, sender: SimNode, peer: int, lane: Lane, packet: Packet) -> None:
+        self._free_at[peer] = max(self._free_at[peer], self.clock.now()) + len(packet.raft) * self.message_seconds
+        self.at(self._free_at[peer], partial(super().send, sender, peer, lane, packet))
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> BusyWorld:
+    """Three nodes at their usual pace, all of whose groups sleep."""
+    monkeypatch.setattr(ticker, "GROUPS_PER_TICK_MAX", ticker.GROUPS_PER_TICK_MAX // SCALE)
+    world = founded(pace=Pace(), make=BusyWorld)
+    assert isinstance(world, BusyWorld)
+    create_topic(world, "t", PARTITIONS)
+    world.run(60.0)
+    assert all_sleep(world)
+    return world
+
+
+def all_sleep(world: World) -> bool:
+    return all(one.raft.quiesced for broker in world.brokers().values() for one in broker.multi.replicas.values())
+
+
+def terms(node: SimNode) -> list[int]:
+    return [replica_of(node, partition).raft.term for partition in range(PARTITIONS)]
+
+
+def test_all_partitions_get_leaders_and_keep_them_beside_a_dead_node(world: BusyWorld) -> None:
+    world.message_seconds = SCALE * 100e-6
+    before = terms(world.nodes[1])
+    world.nodes[3].crash()
+    world.run(5.0)
+    for _ in range(20):
+        assert all(leaders(world, partition) for partition in range(PARTITIONS))
+        world.run(1.0)
+    assert all(term <= former + 1 for former, term in zip(before, terms(world.nodes[1]), strict=True))
+
+
+def test_all_partitions_get_leaders_and_fall_asleep_after_all_nodes_have_restarted(world: BusyWorld) -> None:
+    for node in world.nodes.values():
+        node.crash()
+    world.run(1.0)
+    world.message_seconds = SCALE * 100e-6
+    world.start_all()
+    world.run(10.0)
+    assert all(leaders(world, partition) for partition in range(PARTITIONS))
+    world.run(60.0)
+    assert all_sleep(world)
+
+
+def test_a_node_with_few_groups_waits_for_the_heartbeats_of_one_with_many(world: BusyWorld) -> None:
+    Admission(world)
+    added = world.add_node()
+    head = next(broker for broker in world.brokers().values() if broker.cluster.decides)
+    head.members.add_node(added.descriptor(), lambda _: None)
+    world.run(5.0)
+    next(node for node in world.nodes.values() if node.broker is not head).crash()
+    world.run(5.0)
+    assert added.broker is not None
+    replica = added.broker.cluster.replica
+    assert replica is not None
+    for _ in range(100):
+        assert replica.raft.leader_id
+        world.run(0.1)
