@@ -124,6 +124,7 @@ class Broker(ReplicaHooks):
         self._trimmed: dict[int, Replica] = {}
         self._reclaims: list[tuple[Family, bytes, bytes]] = []
         self._founding_proposed = False
+        self._tick_at = 0.0
         self._pressure_at = 0.0
         self._founders = tuple(node.node_id for node in founding.nodes)
         self._retrying_write = False
@@ -318,8 +319,7 @@ class Broker(ReplicaHooks):
         """Open the replicas and begin to tick."""
         self.hosting.open_stored()
         self.hosting.found(self.founding)
-        now = self.clock.now()
-        self.timers.at(now + self.config.tick_seconds, self._tick)
+        self._tick_after(self.clock.now())
 
     # -------------------------------------------------------------------------------------------------------- inputs
 
@@ -407,9 +407,14 @@ class Broker(ReplicaHooks):
     def _on_write_retry(self) -> None:
         self._retrying_write = False
 
+    def _tick_after(self, now: float) -> None:
+        self._tick_at = now + self.config.tick_seconds
+        self.timers.at(self._tick_at, self._tick)
+
     def _tick(self) -> None:
         now = self.clock.now()
-        self.timers.at(now + self.config.tick_seconds, self._tick)
+        self.liveness.on_held_up(now - self._tick_at, now)
+        self._tick_after(now)
         if now >= self._pressure_at:
             self._pressure_at = now + PRESSURE_SECONDS
             self.gate.pressure = self._storage.pressure().level

@@ -114,6 +114,12 @@ class Liveness:
             peer.alive = False
             self._report_unreachable(node_id)
 
+    def on_held_up(self, seconds: float, now: float) -> None:
+        """This node has not listened for a while. That is no silence of its peers: their words may wait to be read."""
+        for peer in self.peers.values():
+            if peer.alive:
+                peer.heard_at = min(peer.heard_at + seconds, now)
+
     def tick(self, now: float) -> list[int]:
         """Notice who has fallen silent, and return them."""
         silent = [

@@ -155,3 +155,15 @@ def test_a_leader_that_cannot_write_for_long_is_replaced_also_where_all_replicas
     node.storage.refusing = False
     world.run(2.0)
     acked(world, produce(leader(world), batch([b"b"])))
+
+
+def test_nodes_that_stand_still_together_do_not_take_each_other_for_lost(world: World) -> None:
+    before = terms(world)
+    for node in world.nodes.values():  # as when all of them apply the birth of a thousand partitions
+        node.pause()
+    world.run(2 * SILENT_SECONDS)
+    for node in world.nodes.values():
+        node.resume()
+    world.run(0.5)
+    assert terms(world) == before
+    assert all(replica_of(node).raft.quiesced for node in world.nodes.values())
