@@ -73,7 +73,7 @@ class _Lane:
 
     async def _run_once(self) -> bool:
         """Open the stream and feed it until it breaks. Returns whether it was welcome."""
-        call = PeerStub(self._link.channel()).Stream()
+        call = PeerStub(self._link.channel(self._lane)).Stream()
         try:
             async with asyncio.timeout(HELLO_SECONDS):
                 await call.write(peer_pb2.Frame(hello=self._link.hello(self._lane)))
@@ -123,8 +123,7 @@ class PeerLink:
         self.node = node
         self.incarnation = owner.incarnation
         self._owner = owner
-        self._channel: grpc.aio.Channel | None = None
-        self._channel_address = ""
+        self._channels: dict[Lane, tuple[str, grpc.aio.Channel]] = {}
         self._lanes = {lane: _Lane(self, lane) for lane in Lane}
         self._tasks: list[asyncio.Task[None]] = []
         self.refusal: peer_pb2.Refusal | None = None
@@ -141,19 +140,21 @@ class PeerLink:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._channel is not None:
-            await self._channel.close()
+        for _, channel in self._channels.values():
+            await channel.close()
 
     def send(self, lane: Lane, packet: Packet) -> None:
         """Queue a packet, or drop it."""
         self._lanes[lane].send(packet)
 
-    def channel(self) -> grpc.aio.Channel:
-        """The channel to the peer's present address."""
-        if self._channel is None or self._channel_address != self.node.peer_address:
-            self._channel = grpc.aio.insecure_channel(self.node.peer_address, options=CHANNEL_OPTIONS)
-            self._channel_address = self.node.peer_address
-        return self._channel
+    def channel(self, lane: Lane = Lane.CONTROL) -> grpc.aio.Channel:
+        """A lane's channel to the peer's present address. Each has a connection of its own: on a shared one a heartbeat
+        would wait behind all entries that the socket has taken, which are seconds on a full link.
+        """
+        address = self.node.peer_address
+        if lane not in self._channels or self._channels[lane][0] != address:
+            self._channels[lane] = address, grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
+        return self._channels[lane][1]
 
     def hello(self, lane: Lane) -> peer_pb2.Hello:
         """The first words of a stream."""

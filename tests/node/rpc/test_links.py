@@ -8,28 +8,42 @@ import random
 import grpc
 
 from quorumlog.chaos.faults.proxy import Proxy
+from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.rpc.links import PeerLinks
 from quorumlog.node.rpc.peer_service import PeerService
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 from tests.node.rpc.test_peer_service import FORMER, Host
 
+LARGE = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(2 << 20))])
+
+
+async def serve(host: Host) -> tuple[grpc.aio.Server, int]:
+    """Node 1, and its port."""
+    server = grpc.aio.server()
+    add_PeerServicer_to_server(PeerService(host, 1), server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    return server, port
+
+
+def links_of_node_2(reached: asyncio.Queue[int]) -> PeerLinks:
+    """`reached` gets the peer of every lane that comes up."""
+    return PeerLinks(
+        incarnation=FORMER,
+        hello=lambda peer, lane: peer_pb2.Hello(node_id=2, incarnation=FORMER, session_id=5),
+        on_up=lambda peer, session_id: reached.put_nowait(peer),
+        on_down=lambda peer: None,
+        on_waiting_peer=lambda link: asyncio.sleep(0),
+        on_older_copy=lambda refusal: None,
+    )
+
 
 def test_a_peer_is_reached_whose_every_answer_takes_more_than_a_second() -> None:
     async def scene() -> int:
-        server = grpc.aio.server()
-        add_PeerServicer_to_server(PeerService(Host(), 1), server)
-        port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
+        server, port = await serve(Host())
         reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
-        links = PeerLinks(
-            incarnation=FORMER,
-            hello=lambda peer, lane: peer_pb2.Hello(node_id=2, incarnation=FORMER, session_id=5),
-            on_up=lambda peer, session_id: reached.put_nowait(peer),
-            on_down=lambda peer: None,
-            on_waiting_peer=lambda link: asyncio.sleep(0),
-            on_older_copy=lambda refusal: None,
-        )
+        links = links_of_node_2(reached)
         async with Proxy(lambda own, remote: 2, random.Random(1)) as proxy:
             proxy.way(1, 2).delay_seconds = 1.3
             address = f"127.0.0.1:{await proxy.listen(1, ('127.0.0.1', port))}"
@@ -41,3 +55,48 @@ def test_a_peer_is_reached_whose_every_answer_takes_more_than_a_second() -> None
                 await server.stop(None)
 
     assert asyncio.run(scene()) == 1
+
+
+def test_a_sign_of_life_does_not_wait_behind_entries_that_are_stuck_in_the_network() -> None:
+    async def scene() -> None:
+        host = Host()
+        server, port = await serve(host)
+        stuck = asyncio.Event()
+        writers: list[asyncio.StreamWriter] = []
+
+        async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            writers.append(writer)
+            size_bytes = 0
+            while chunk := await reader.read(1 << 16):
+                size_bytes += len(chunk)
+                if size_bytes > 1 << 20:
+                    stuck.set()
+                    return
+                writer.write(chunk)
+
+        async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
+            await asyncio.gather(pass_on(reader, far_writer), pass_on(far_reader, writer))
+
+        reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+        links = links_of_node_2(reached)
+        network = await asyncio.start_server(connect, "127.0.0.1", 0)
+        address = f"127.0.0.1:{network.sockets[0].getsockname()[1]}"
+        links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=address)])
+        try:
+            async with asyncio.timeout(20):
+                for _ in Lane:
+                    await reached.get()
+                    await host.heard.get()
+                links.send(1, Lane.BULK, LARGE)
+                await stuck.wait()
+                links.send(1, Lane.CONTROL, Packet())
+                assert await host.heard.get() == "packet of 2"
+        finally:
+            await links.stop()
+            network.close()
+            for writer in writers:
+                writer.close()
+            await server.stop(None)
+
+    asyncio.run(scene())
