@@ -55,8 +55,7 @@ class _Lane:
         pause = RECONNECT_SECONDS_MIN
         while True:
             try:
-                if await self._run_once():
-                    pause = RECONNECT_SECONDS_MIN
+                await self._run_once()
             except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError) as error:
                 log.debug("stream %s to node %d broke: %s", self._lane.value, self._link.node_id, _reason(error))
             except Exception:
@@ -67,31 +66,31 @@ class _Lane:
                 self._queue.clear()
                 self._queue_bytes = 0
             if was_connected:
+                pause = RECONNECT_SECONDS_MIN
                 self._link.on_disconnected()
             await asyncio.sleep(pause)
             pause = min(pause * 2, RECONNECT_SECONDS_MAX)
 
-    async def _run_once(self) -> bool:
-        """Open the stream and feed it until it breaks. Returns whether it was welcome."""
+    async def _run_once(self) -> None:
+        """Open the stream and, if it is welcome, feed it until it breaks."""
         call = PeerStub(self._link.channel(self._lane)).Stream()
         try:
             async with asyncio.timeout(HELLO_SECONDS):
                 await call.write(peer_pb2.Frame(hello=self._link.hello(self._lane)))
                 answer = await call.read()
             if not isinstance(answer, peer_pb2.HelloAnswer):
-                return False
+                return
             if answer.HasField("refusal"):
                 await self._link.on_refused(answer.refusal)
-                return False
+                return
             if not self._link.on_welcome(answer.welcome):
-                return False
+                return
             self._connected = True
             watch = asyncio.ensure_future(call.read())  # ends when the peer closes
             try:
                 await self._feed(call, watch)
             finally:
                 watch.cancel()
-            return True
         finally:
             call.cancel()
 

@@ -6,6 +6,7 @@ import asyncio
 import random
 
 import grpc
+import pytest
 
 from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.node.broker.outbox import Lane, Packet
@@ -97,6 +98,30 @@ def test_a_sign_of_life_does_not_wait_behind_entries_that_are_stuck_in_the_netwo
             network.close()
             for writer in writers:
                 writer.close()
+            await server.stop(None)
+
+    asyncio.run(scene())
+
+
+def test_a_stream_that_breaks_while_it_is_written_is_opened_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.node.rpc.links.RECONNECT_SECONDS_MIN", 0.01)
+    monkeypatch.setattr("quorumlog.node.rpc.links.RECONNECT_SECONDS_MAX", 1e9)  # a pause that grew would never end
+
+    async def scene() -> None:
+        server, port = await serve(Host())
+        reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+        links = links_of_node_2(reached)
+        links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=f"127.0.0.1:{port}")])
+        too_large = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(5 << 20))])  # for this server
+        try:
+            async with asyncio.timeout(20):
+                await reached.get()
+                for _ in range(16):
+                    await reached.get()
+                    for _ in range(8):
+                        links.send(1, Lane.BULK, too_large)
+        finally:
+            await links.stop()
             await server.stop(None)
 
     asyncio.run(scene())
