@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from quorumlog.node.broker.reading import PartitionReader
+from quorumlog.node.broker.reading import PartitionReader, turn_share
 from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2
@@ -84,6 +84,7 @@ class FetchPath:
         poll.results = [None] * count
         poll.order = [(self._first + place) % count for place in range(count)]
         poll.left_bytes = min(poll.request.max_bytes or FETCH_SIZE_BYTES_MAX, FETCH_SIZE_BYTES_MAX)
+        poll.share = 0.0
         self._go_on(poll)
 
     def _go_on(self, poll: _Poll) -> None:
@@ -95,7 +96,7 @@ class FetchPath:
             position = poll.reading = poll.order.pop()
             self._reader.read(
                 poll.request.partitions[position],
-                size_bytes_max=max(poll.left_bytes, 0),
+                size_bytes_max=max(poll.left_bytes, 0) if poll.share < 1 else 0,
                 any_replica=poll.request.any_replica,
                 fetch_format=poll.request.format,
                 done=lambda result: self._collect(poll, result),
@@ -109,6 +110,7 @@ class FetchPath:
         poll.results[poll.reading] = result
         poll.reading = None
         poll.left_bytes -= _payload_bytes(result)
+        poll.share += turn_share(result)
         self._go_on(poll)
 
     def _finish(self, poll: _Poll) -> None:
@@ -120,6 +122,7 @@ class FetchPath:
         size_bytes = sum(_payload_bytes(result) for result in results)
         enough = (
             size_bytes >= max(poll.request.min_bytes, 1)
+            or poll.share >= 1
             or any(_is_cut_short(result) for result in results)  # no wait would bring more into this answer
             or any(result.HasField("error") for result in results)
         )
@@ -157,7 +160,7 @@ class _Poll:
 
     __slots__ = (
         "_owner", "_reply", "deadline", "expired", "going", "keys", "left_bytes", "moved", "order", "over",
-        "reading", "request", "results", "timer",
+        "reading", "request", "results", "share", "timer",
     )  # fmt: skip
 
     def __init__(self, owner: FetchPath, request: client_pb2.FetchRequest, reply: Reply) -> None:
@@ -177,6 +180,8 @@ class _Poll:
         """Position of the partition that is being read."""
         self.going = False
         self.left_bytes = 0
+        self.share = 0.0
+        """Of a turn, see `turn_share`."""
 
     def answer(self, results: list[client_pb2.FetchedPartition]) -> None:
         self._end()

@@ -11,7 +11,7 @@ from quorumlog.node.broker.limits import OPEN_LIMITS
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import HEADER_BYTES, decode_header, why_unknown
-from quorumlog.node.storage.group_read import ReadPlan, read_records
+from quorumlog.node.storage.group_read import SLICE_BYTES, ReadPlan, read_records
 from quorumlog.node.storage.interface import Storage
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import to_wire
@@ -23,6 +23,9 @@ from quorumlog.raft import Entry, EntryKind, NotLeader
 
 READ_SIZE_BYTES_MAX: Final = 8 << 20
 """Bytes of one read of one partition, whatever the client asks for."""
+
+ITEMS_MAX: Final = 4096
+"""Batches, or rows, that are enough for one turn of the loop: each takes 10 to 35 µs to make, however small it is."""
 
 ROWS_SIZE_BYTES_MAX: Final = 16 << 20
 """Of one batch as rows, which may be a thousand times its size as stored; with what may stand before it in an answer it
@@ -124,7 +127,11 @@ class PartitionReader:
         fetch_format: int,
         done: Done,
     ) -> None:
-        plan = replica.log.plan_read(wanted.offset, replica.high_watermark, limit)
+        log = replica.log
+        # Entries beyond ITEMS_MAX would be read in vain.
+        entry_bytes = log.size_bytes // max(1, log.last_index() - log.first_index() + 1)
+        useful_bytes = max(SLICE_BYTES, entry_bytes * ITEMS_MAX)
+        plan = log.plan_read(wanted.offset, replica.high_watermark, min(limit, useful_bytes))
 
         def on_read(result: Sequence[Entry] | StorageCorrupt) -> None:
             if isinstance(result, StorageCorrupt):
@@ -209,6 +216,11 @@ class PartitionReader:
             done(_failed(wanted, self._directory.not_leader(found)))
             return
         self._directory.touch(replica)
+
+
+def turn_share(result: client_pb2.FetchedPartition) -> float:
+    """How much of what one turn of the loop may make has gone into an answer."""
+    return (len(result.batches) + len(result.rows.records)) / ITEMS_MAX
 
 
 def _read_or_say(storage: Storage, plan: ReadPlan) -> Sequence[Entry] | StorageCorrupt:
@@ -300,7 +312,7 @@ def _add(
     if fetch_format == client_pb2.ROWS:
         _add_rows(answer, entries, offset, size_bytes_max)
     else:
-        for entry in entries:
+        for entry in entries[:ITEMS_MAX]:
             try:
                 answer.batches.append(entry_to_wire(entry))
             except BatchInvalid as invalid:
@@ -310,8 +322,8 @@ def _add(
 
 
 def _add_rows(answer: client_pb2.FetchedPartition, entries: Sequence[Entry], offset: int, size_bytes_max: int) -> None:
-    """Unpack batches, from `offset` on, until the rows have reached `size_bytes_max`. What cannot be unpacked is an
-    error where it would be the first.
+    """Unpack batches, from `offset` on, until the rows have reached `size_bytes_max` or `ITEMS_MAX`. What cannot be
+    unpacked is an error where it would be the first.
     """
     where = f"a batch of topic {answer.topic!r} partition {answer.partition} "
     size_bytes = 0
@@ -334,7 +346,7 @@ def _add_rows(answer: client_pb2.FetchedPartition, entries: Sequence[Entry], off
             return
         answer.rows.records.extend(rows)
         size_bytes += batch_bytes
-        if size_bytes >= size_bytes_max:
+        if size_bytes >= size_bytes_max or len(answer.rows.records) >= ITEMS_MAX:
             return
 
 

@@ -222,3 +222,20 @@ def test_rows_begin_at_the_offset_asked_for_and_batches_come_whole(node: LoneBro
     assert [(row.offset, row.value) for row in rows.partitions[0].rows.records] == [(1, b"b"), (2, b"c")]
     (batches,) = fetch(node, pb.FetchPartition(topic="t", offset=1))
     assert [(one.base_offset, one.count) for one in batches.partitions[0].batches] == [(0, 3)]
+
+
+@pytest.mark.parametrize(("fetch_format", "records"), [(pb.BATCHES, 1), (pb.ROWS, 1), (pb.ROWS, 5)])
+def test_small_batches_and_rows_come_a_bounded_number_at_a_time(
+    node: LoneBroker, monkeypatch: pytest.MonkeyPatch, fetch_format: int, records: int
+) -> None:
+    monkeypatch.setattr(reading, "ITEMS_MAX", 10)
+    node.create("t", partitions=4)
+    for number in range(4):
+        node.produce("t", *[batch([b"x"] * records)] * (30 // records), partition=number)
+    wanted = [pb.FetchPartition(topic="t", partition=number) for number in range(4)]
+    while any(one.offset < 30 for one in wanted):
+        (answer,) = fetch(node, *wanted, format=fetch_format)
+        counts = [len(one.batches) + len(one.rows.records) for one in answer.partitions]
+        assert 0 < sum(counts) < 20
+        for one, count in zip(wanted, counts, strict=True):
+            one.offset += count
