@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from quorumlog.node.broker.fetch import PARTITIONS_MAX, check_fetch
-from quorumlog.node.broker.reading import PartitionReader
+from quorumlog.node.broker.reading import PartitionReader, turn_share
 from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2
@@ -33,14 +33,10 @@ Key = tuple[bytes, str, int]
 class _Position:
     """Where one partition of a subscription stands."""
 
-    __slots__ = ("behind_since", "failed", "more", "pushing", "reading", "wanted")
+    __slots__ = ("behind_since", "failed", "wanted")
 
     def __init__(self, wanted: client_pb2.FetchPartition) -> None:
         self.wanted = wanted
-        self.reading = False
-        self.pushing = False
-        self.more = False
-        """The last read brought something, or something has happened since it began, so there may be more."""
         self.failed = False
         self.behind_since: float | None = None
 
@@ -48,7 +44,7 @@ class _Position:
 class Subscription:
     """One subscriber. Bytes are sent while credit is positive: one batch may overdraw it, so that it always gets on.
 
-    A partition that fails is reported once and then left alone until the client adds it again.
+    Partitions take turns. One that fails is reported once and then left alone until the client adds it again.
     """
 
     def __init__(
@@ -63,6 +59,13 @@ class Subscription:
         self._credit_bytes = open_.credit_bytes
         self._unwritten_bytes = 0
         self._positions: dict[Key, _Position] = {}
+        self._due: dict[_Position, None] = {}
+        """Those that may have more, in the order of their turns: the last read brought something, or something has
+        happened since it began."""
+        self._reading = False
+        self._pushing = False
+        self._share = 0.0
+        """Of this turn of the loop, see `turn_share`."""
         self._timer: Timer | None = None
         self.closed = False
 
@@ -77,78 +80,95 @@ class Subscription:
         for wanted in added:
             copy = client_pb2.FetchPartition()
             copy.CopyFrom(wanted)
-            self._positions[_key(wanted)] = _Position(copy)
-        self._push_all()
+            self.remove([wanted])
+            position = self._positions[_key(wanted)] = _Position(copy)
+            self._due[position] = None
+        self._push()
         return None
 
     def remove(self, partitions: Iterable[client_pb2.FetchPartition]) -> None:
         """Send no more of these."""
         for wanted in partitions:
-            self._positions.pop(_key(wanted), None)
+            position = self._positions.pop(_key(wanted), None)
+            if position is not None:
+                self._due.pop(position, None)
 
     def grant(self, credit_bytes: int) -> None:
         """Let more bytes be sent."""
         self._credit_bytes += credit_bytes
-        self._push_all()
+        self._push()
 
     def on_written(self, response: client_pb2.FetchResponse) -> None:
         """An answer has been written to the stream."""
         waited = self._unwritten_bytes >= UNWRITTEN_SIZE_BYTES_MAX
         self._unwritten_bytes -= response.ByteSize()
         if waited:
-            self._push_all()
+            self._push()
 
     def on_progress(self, moved: Collection[tuple[bytes, int]], numbers: Collection[int]) -> None:
         """The high watermarks of `moved`, as (topic id, partition), have moved; `numbers` are those of the partitions.
 
         A position by name is looked at whenever a partition of its number moves.
         """
-        for (topic_id, _, number), position in list(self._positions.items()):
-            if (topic_id, number) in moved or (not topic_id and number in numbers):
-                self._push(position)
+        for (topic_id, _, number), position in self._positions.items():
+            if ((topic_id, number) in moved or (not topic_id and number in numbers)) and not position.failed:
+                self._due[position] = None
+        self._push()
 
     def close(self) -> None:
         """Send nothing more."""
         self.closed = True
         self._positions.clear()
+        self._due.clear()
         if self._timer is not None:
             self._timer.cancel()
 
-    def _push_all(self) -> None:
-        for position in list(self._positions.values()):
-            self._push(position)
+    def _push(self) -> None:
+        """Read and send as long as reads are answered at once; a read that takes longer goes on from its answer."""
+        if self._pushing:
+            return
+        self._pushing, self._share = True, 0.0
+        while ready := self._ready():
+            for position in ready:
+                if self._may_push(position):
+                    self._read(position)
+        self._pushing = False
+        if self._share >= 1:
+            self._push_in(0.0)
+
+    def _ready(self) -> list[_Position]:
+        return [position for position in self._due if self._may_push(position)] if self._may_read else []
+
+    @property
+    def _may_read(self) -> bool:
+        # One read at a time: what it takes of credit and memory is known only when it is answered.
+        waits = self._reading or self._share >= 1 or self._unwritten_bytes >= UNWRITTEN_SIZE_BYTES_MAX
+        return not (waits or self.closed)
 
     def _may_push(self, position: _Position) -> bool:
         # Without credit no records are read, but whether a replica is still behind has to be known all the same.
-        return not (
-            position.reading
-            or position.failed
-            or self.closed
-            or (self._credit_bytes <= 0 and position.behind_since is None)
-            or self._unwritten_bytes >= UNWRITTEN_SIZE_BYTES_MAX
+        return self._may_read and (self._credit_bytes > 0 or position.behind_since is not None)
+
+    def _read(self, position: _Position) -> None:
+        del self._due[position]
+        self._reading = True
+        size_bytes_max = max(0, min(self._credit_bytes, PUSH_SIZE_BYTES_MAX))
+
+        def on_read(result: client_pb2.FetchedPartition) -> None:
+            self._reading = False
+            if self._positions.get(_key(position.wanted)) is position:
+                self._on_read(position, result, with_records=size_bytes_max > 0)
+            self._push()
+
+        self._reader.read(
+            position.wanted,
+            size_bytes_max=size_bytes_max,
+            any_replica=self._any_replica,
+            fetch_format=self._format,
+            done=on_read,
         )
 
-    def _push(self, position: _Position) -> None:
-        """Read and send as long as reads are answered at once; a read that takes longer goes on from `_on_read`."""
-        if position.pushing:
-            return
-        position.pushing = position.more = True
-        while position.more and self._may_push(position):
-            position.reading = True
-            position.more = False
-            self._reader.read(
-                position.wanted,
-                size_bytes_max=max(0, min(self._credit_bytes, PUSH_SIZE_BYTES_MAX)),
-                any_replica=self._any_replica,
-                fetch_format=self._format,
-                done=lambda result: self._on_read(position, result),
-            )
-        position.pushing = False
-
-    def _on_read(self, position: _Position, result: client_pb2.FetchedPartition) -> None:
-        position.reading = False
-        if self.closed or self._positions.get(_key(position.wanted)) is not position:
-            return
+    def _on_read(self, position: _Position, result: client_pb2.FetchedPartition, *, with_records: bool) -> None:
         if result.HasField("error"):
             self._on_error(position, result)
             return
@@ -164,13 +184,13 @@ class Subscription:
         else:
             if self._any_replica:
                 self._push_in(NOT_YET_SECONDS_MAX)
-            if position.more:  # credit may have come since a read without any began
-                self._push(position)
+            if not with_records:
+                self._due[position] = None
             return
         self._credit_bytes -= result.ByteSize()
+        self._share += turn_share(result)
+        self._due[position] = None
         self._answer(result)
-        position.more = True
-        self._push(position)
 
     def _answer(self, result: client_pb2.FetchedPartition) -> None:
         response = client_pb2.FetchResponse(partitions=[result])
@@ -185,6 +205,7 @@ class Subscription:
         too_long = now - position.behind_since >= NOT_YET_SECONDS_MAX
         if result.error.code != client_pb2.NOT_YET_AVAILABLE or left_behind or too_long:
             position.failed = True
+            self._due.pop(position, None)
             self._answer(result)
         else:
             self._push_in(NOT_YET_RETRY_SECONDS)
@@ -199,7 +220,8 @@ class Subscription:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._push_all()
+        self._due.update({position: None for position in self._positions.values() if not position.failed})
+        self._push()
 
 
 class SubscribePath:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.node.broker import subscribe
+from quorumlog.node.broker import reading, subscribe
 from quorumlog.node.broker.reading import Done, PartitionReader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -88,8 +88,9 @@ def test_credit_that_comes_while_a_replica_is_asked_without_any_is_used(
     partitions = [pb.FetchPartition(topic="t", partition=number) for number in range(2)]
     subscription = node.broker.subscribing.open(opening(1, *partitions), lambda _: None)
     assert subscription is not None
-    (_, _, behind), (_, _, sends) = asked
+    (_, _, behind) = asked.pop()
     behind(pb.FetchedPartition(error=make_error(pb.NOT_YET_AVAILABLE, "behind")))
+    (_, _, sends) = asked.pop()
     sends(pb.FetchedPartition(batches=[batch([b"a"])]))
     asked.clear()
     node.pass_time(1.0)
@@ -98,6 +99,9 @@ def test_credit_that_comes_while_a_replica_is_asked_without_any_is_used(
     subscription.grant(1000)
     asked.clear()
     caught_up(pb.FetchedPartition())
+    [(_, _, has_no_more)] = asked  # the other one's turn
+    asked.clear()
+    has_no_more(pb.FetchedPartition())
     assert [partition for partition, size_bytes_max, _ in asked if size_bytes_max > 0] == [0]
 
 
@@ -158,3 +162,45 @@ def test_changes_cannot_add_positions_without_end(node: LoneBroker) -> None:
         taken = node.broker.subscribing.on_request(subscription, change, sent.append)
     assert not taken
     assert "4096 partitions" in sent[-1].error.message
+
+
+def with_backlog(node: LoneBroker, partitions: int) -> list[pb.FetchPartition]:
+    """Partitions of `t` with four large batches each, the first of which are on disk only."""
+    node.create("t", partitions=partitions)
+    for number in range(partitions):
+        for _ in range(4):
+            node.produce("t", batch([b"x" * 900_000]), partition=number)
+    return [pb.FetchPartition(topic="t", partition=number) for number in range(partitions)]
+
+
+def test_reads_from_disk_do_not_each_spend_the_same_credit(node: LoneBroker) -> None:
+    sent: list[pb.FetchResponse] = []
+    node.broker.subscribing.open(opening(1000, *with_backlog(node, 5)), sent.append)
+    node.settle()
+    assert len(sent) == 1, "one batch may overdraw it"
+
+
+def test_partitions_take_turns_at_credit_that_is_scarce(node: LoneBroker) -> None:
+    node.create("t", partitions=3)
+    for number in range(3):
+        node.produce("t", *[batch([b"x"])] * 10, partition=number)
+    sent: list[pb.FetchResponse] = []
+    wanted = [pb.FetchPartition(topic="t", partition=number) for number in range(3)]
+    subscription = node.broker.subscribing.open(opening(1, *wanted), sent.append)
+    assert subscription is not None
+    for _ in range(5):
+        subscription.grant(sent[-1].partitions[0].ByteSize())
+    assert [response.partitions[0].partition for response in sent] == [0, 1, 2, 0, 1, 2]
+
+
+def test_a_backlog_of_small_batches_is_pushed_over_several_turns(
+    node: LoneBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reading, "ITEMS_MAX", 10)
+    node.create("t")
+    node.produce("t", *[batch([b"x"])] * 100)
+    sent: list[pb.FetchResponse] = []
+    node.broker.subscribing.open(opening(1 << 20, pb.FetchPartition(topic="t")), sent.append)
+    assert sum(len(response.partitions[0].batches) for response in sent) == 10
+    node.pass_time(0.0)
+    assert sum(len(response.partitions[0].batches) for response in sent) == 100
