@@ -33,9 +33,11 @@ Key = tuple[bytes, str, int]
 class _Position:
     """Where one partition of a subscription stands."""
 
-    __slots__ = ("behind_since", "failed", "wanted")
+    __slots__ = ("behind_since", "failed", "key", "wanted")
 
     def __init__(self, wanted: client_pb2.FetchPartition) -> None:
+        self.key = _key(wanted)
+        """As the subscriber names it."""
         self.wanted = wanted
         self.failed = False
         self.behind_since: float | None = None
@@ -156,7 +158,7 @@ class Subscription:
 
         def on_read(result: client_pb2.FetchedPartition) -> None:
             self._reading = False
-            if self._positions.get(_key(position.wanted)) is position:
+            if self._positions.get(position.key) is position:
                 self._on_read(position, result, with_records=size_bytes_max > 0)
             self._push()
 
@@ -173,6 +175,7 @@ class Subscription:
             self._on_error(position, result)
             return
         position.behind_since = None
+        position.wanted.topic_id = result.topic_id  # its offset means nothing in a later topic of the same name
         batches, rows = result.batches, result.rows.records
         if batches:
             last = batches[-1]

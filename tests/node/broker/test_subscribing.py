@@ -204,3 +204,18 @@ def test_a_backlog_of_small_batches_is_pushed_over_several_turns(
     assert sum(len(response.partitions[0].batches) for response in sent) == 10
     node.pass_time(0.0)
     assert sum(len(response.partitions[0].batches) for response in sent) == 100
+
+
+def test_a_topic_that_is_made_again_while_its_subscriber_has_no_credit_is_not_read_on(node: LoneBroker) -> None:
+    node.create("t")
+    node.produce("t", batch([b"old"]))
+    sent: list[pb.FetchResponse] = []
+    subscription = node.broker.subscribing.open(opening(1, pb.FetchPartition(topic="t")), sent.append)
+    assert subscription is not None
+    node.broker.admin.delete_topic(pb.DeleteTopicRequest(name="t"), lambda _: None)
+    node.pass_time(1.0)
+    node.create("t")
+    node.produce("t", batch([b"would be skipped"]), batch([b"new"]))
+    subscription.grant(1000)
+    node.pass_time(1.0)
+    assert [response.partitions[0].error.code for response in sent] == [pb.OK, pb.UNKNOWN_TOPIC]
