@@ -59,7 +59,7 @@ from quorumlog.node.storage.keys import group_range
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.timers import Timers
 from quorumlog.proto import internal_pb2, peer_pb2
-from quorumlog.raft import Config, EntryKind, NodeId
+from quorumlog.raft import Config, EntryKind, NodeId, Role
 
 REGISTER_SECONDS: Final = 5.0
 PRESSURE_SECONDS: Final = 0.5
@@ -474,11 +474,23 @@ class Broker(ReplicaHooks):
             self._on_nodes_changed()
 
     def _on_born(self, replicas: Iterable[Replica]) -> None:
+        preferred: list[Replica] = []
         for replica in replicas:
             group = self.catalogue.group(replica.group_id)
             if group is not None and group.replicas[0] == self.node_id:
                 # The preferred leader does not wait for a timeout: all replicas are new, nobody leads.
                 replica.raft.campaign()
+                preferred.append(replica)
+        if preferred:
+            # The others may not have been born yet, and a timeout is long while many groups are awake.
+            usual_seconds = 2 * self.config.election_ticks * self.config.tick_seconds
+            self.timers.at(self.clock.now() + usual_seconds, lambda: self._campaign_again(preferred))
+
+    def _campaign_again(self, replicas: Iterable[Replica]) -> None:
+        for replica in replicas:
+            if replica.stopped is None and replica.raft.role is Role.PRE_CANDIDATE:
+                replica.raft.campaign()
+                self.multi.touch(replica)
 
     def _on_gone(self, group_ids: Iterable[int]) -> None:
         for group_id in group_ids:

@@ -90,3 +90,11 @@ def test_a_node_with_few_groups_waits_for_the_heartbeats_of_one_with_many(world:
     for _ in range(100):
         assert replica.raft.leader_id
         world.run(0.1)
+
+
+def test_a_new_topic_does_not_wait_for_the_long_timeouts(world: BusyWorld) -> None:
+    world.nodes[3].crash()
+    world.run(15.0)
+    create_topic(world, "new", 4, replicas=2)
+    world.run(3.0)
+    assert all(leaders(world, partition, "new") for partition in range(4))
