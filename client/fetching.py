@@ -337,7 +337,9 @@ class FetchCore:
         if isinstance(error, OffsetOutOfRange):
             self._out_of_range(cursor, error)
         elif isinstance(error, Diverged) and self.settings.on_diverged == "reset":
-            cursor.move(Offset(error.end_offset))
+            cursor.rewind()  # the logs may part ahead of the user, among what was only fetched
+            if cursor.next_offset() > error.end_offset:
+                cursor.move(Offset(error.end_offset))
         else:
             self._redirect(cursor, wire, address)
             self.back_off(cursor, error, now)

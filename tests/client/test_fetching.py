@@ -3,6 +3,7 @@
 import random
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 from unittest.mock import Mock
 
@@ -430,6 +431,22 @@ def test_records_before_an_error_are_handed_out_first() -> None:
     with pytest.raises(Diverged) as caught:
         consumer.take()
     assert (caught.value.end_offset, caught.value.leader_epoch) == (2, 1)
+
+
+@pytest.mark.parametrize(("handed", "goes_on_at"), [(0, 0), (2, 2), (6, 6), (8, 6)])
+def test_a_reset_to_where_the_logs_part_passes_over_nothing_that_was_fetched_ahead(
+    handed: int, goes_on_at: int
+) -> None:
+    consumer = core(settings=FetchSettings(on_diverged="reset"))
+    cursor = start(consumer, 0)
+    answer(consumer, only(consumer.fetches(0.0)), batch(0, 6), batch(6, 4))
+    chunk = consumer.take()
+    assert chunk is not None
+    assert len(list(islice(chunk.records(), handed))) == handed
+    answer(consumer, only(consumer.fetches(0.0)), error=make_error(pb.DIVERGED, "parted", end_offset=6, leader_epoch=1))
+    assert not chunk.unfinished
+    (part,) = only(consumer.fetches(0.0)).request(consumer.settings).partitions
+    assert part.offset == cursor.next_offset() == goes_on_at
 
 
 def test_an_error_is_raised_though_other_partitions_always_have_records() -> None:
