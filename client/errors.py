@@ -219,7 +219,7 @@ class Diverged(Fatal):
         message: what happened.
         hint: what to do.
         end_offset: first offset after the last record that both logs share; the safe place to go on from.
-        leader_epoch: the highest epoch this log knows at or below the one asked.
+        leader_epoch: the highest epoch this log knows at or below the one asked; 0 where it knows none.
         code: as in `QuorumlogError`.
     """
 

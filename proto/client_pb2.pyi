@@ -289,7 +289,7 @@ class Error(_message.Message):
     end_offset: _builtins.int
     """DIVERGED: first offset after the last record both logs share"""
     leader_epoch: _builtins.int
-    """DIVERGED: the highest epoch this log knows at or below the one asked"""
+    """DIVERGED: the highest epoch this log knows at or below the one asked; 0: none"""
     retry_after_ms: _builtins.int
     log_start_offset: _builtins.int
     """OUT_OF_RANGE, and NOT_YET_AVAILABLE of a replica that cannot tell"""

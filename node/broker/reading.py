@@ -259,16 +259,17 @@ def _divergence(
     if wanted.offset == 0 or not wanted.HasField("last_leader_epoch"):
         return None
     known = replica.log.epoch_end_offset(wanted.last_leader_epoch)
-    if known is None:
-        return None
-    epoch, end_offset = known
+    if known is None and (wanted.last_leader_epoch < 1 or replica.log.last_index() < replica.log.first_index()):
+        return None  # no epoch at all, or no entry to hold against it
+    # Where all entries are of later epochs, as in a partition that went on empty, nothing in the log is the reader's.
+    epoch, end_offset = known or (0, replica.log_start_offset)
     if end_offset >= wanted.offset or (committed_only and end_offset >= replica.high_watermark):
         return None
+    here = f"epoch {epoch} ends at offset {end_offset}" if known else "the whole log is of later epochs"
     return make_error(
         client_pb2.DIVERGED,
         f"a record of leader epoch {wanted.last_leader_epoch} before offset {wanted.offset} of topic "
-        f"{replica.descriptor.topic!r} partition {wanted.partition} was read, but here epoch {epoch} ends at offset "
-        f"{end_offset}",
+        f"{replica.descriptor.topic!r} partition {wanted.partition} was read, but here {here}",
         end_offset=end_offset,
         leader_epoch=epoch,
     )

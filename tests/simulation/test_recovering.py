@@ -28,6 +28,8 @@ from tests.simulation.scenes import (
     acked,
     answer,
     batch,
+    fetch,
+    fetched,
     founded,
     leader,
     leaders,
@@ -1010,6 +1012,27 @@ def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says()
     recovered(world, other, "t")
     settled(world)
     acked(world, produce(other, batch([b"anew"])))
+
+
+@pytest.mark.parametrize("since", [0, 1, 3])
+def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_so(since: int) -> None:
+    world = founded()
+    create_topic(world, "t", 1, replicas=1)
+    settled(world)
+    node = leader(world)
+    acked(world, produce(node, batch([b"a", b"b"])))
+    epoch = replica_of(node).raft.term
+    node.crash()
+    world.run(5.0)
+    other = others(world, node)[0]
+    reassign(world, [other.node_id])
+    world.run(1.0)
+    recovered(world, other, "t")
+    for _ in range(since):
+        acked(world, produce(other, batch([b"anew"])))
+    error = fetched(world, fetch(other, 2, epoch=epoch)).error
+    assert (error.code, error.end_offset) == (pb.DIVERGED, 0)
+    assert not fetched(world, fetch(other, 0)).HasField("error")
 
 
 def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends_were_lost_since() -> None:
