@@ -293,11 +293,11 @@ class Cluster:
                     causes.refused(error)
                     raise
                 causes.add(address, error)
+                if error.leader != address:  # a leader that cannot do it yet is asked again
+                    learn(error.leader)
                 if deadline.passed:
                     raise await self._unanswered(causes, deadline) from error
                 self.waiting(causes.summary(), deadline.began)
-                if error.leader != address:  # a leader that cannot do it yet is asked again
-                    learn(error.leader)
                 if error.leader and error.leader != address and failures == 0:
                     failures += 1
                     continue

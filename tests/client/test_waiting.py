@@ -5,6 +5,7 @@ import random
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -254,6 +255,29 @@ def test_who_kept_silent_latest_is_asked_last(monkeypatch: pytest.MonkeyPatch) -
 
     asyncio.run(ask())
     assert asked == ["b:1", "c:1", "a:1"]
+
+
+def test_a_leader_that_used_up_the_time_of_one_call_is_not_believed_in_by_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def get(address: str, timeout: float) -> str:
+        if address == "a:1":
+            raise TimedOut("a:1 did not answer in time")
+        return address
+
+    async def answer(connection: object, timeout: float) -> object:
+        return connection
+
+    async def ask() -> None:
+        cluster = Cluster(["a:1", "b:1"], "test", random.Random(1))
+        cluster.cache.cluster_leader = "a:1"
+        monkeypatch.setattr(cluster.pool, "get", get)
+        monkeypatch.setattr("quorumlog.aio.cluster.diagnose", AsyncMock(side_effect=refused))
+        with pytest.raises(ConnectionFailed):
+            await cluster.ask_cluster_leader(answer, 0.0)
+        assert await cluster.ask_cluster_leader(answer, 0.0) == "b:1"
+
+    asyncio.run(ask())
 
 
 def test_an_address_that_belongs_to_another_cluster_now_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
