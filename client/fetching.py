@@ -105,7 +105,7 @@ class FetchCore:
         coordinated: partitions are those of a group, whose coordinator takes away what is deleted.
 
     `leaderless` names the topics about which the cluster is to be asked: nobody is known whom to ask for a partition
-    of theirs, or a replica has shown that what is known is out of date.
+    of theirs, or a node has shown that what is known is out of date.
     """
 
     def __init__(
@@ -359,6 +359,8 @@ class FetchCore:
         news = wire.HasField("leader") and self._cache.learn_leader(tp.topic, tp.partition, wire.leader)
         if not news and kind_of(wire.code).refresh_metadata:
             self._cache.forget_leader(tp.topic, tp.partition, address)
+        if news and wire.leader.address not in self._cache.addresses():
+            self.leaderless.add(tp.topic)  # ask who the nodes are now, while some that are known still answer
 
     def _out_of_range(self, cursor: Cursor, error: OffsetOutOfRange) -> None:
         reset = self.settings.reset

@@ -196,6 +196,8 @@ class Dispatcher:
         news = error.HasField("leader") and cache.learn_leader(sender.topic, sender.partition, error.leader)
         if not news and kind_of(error.code).refresh_metadata:
             cache.forget_leader(sender.topic, sender.partition, address)
+        if news and error.leader.address not in cache.addresses():
+            self._leaderless.add(sender.topic)  # ask who the nodes are now, while some that are known still answer
         self._core.refused(attempt, from_wire(error), monotonic(), at_once=news)
         if sender.trouble is not None and sender.unsettled:
             self._cluster.mention(sender.trouble, sender.trouble_since)

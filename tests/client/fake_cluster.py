@@ -53,6 +53,8 @@ class FakeCluster:
         self.limits: dict[str, int] = {}
         self.behind = ""
         self.cut_off = ""
+        self.outsider = ""
+        """The node that is no member, not yet or not any more."""
         self.questions = 0
         self.refuse_changes: pb.Error | None = None
         self.altered: list[bytes] = []
@@ -208,6 +210,8 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
 
     async def Metadata(self, request: pb.MetadataRequest, context: Any) -> pb.MetadataResponse:
         cluster = self.cluster
+        if self.address == cluster.outsider:
+            return pb.MetadataResponse(error=make_error(pb.NOT_A_MEMBER, f"{self.address} is no member"))
         names = [] if request.no_topics else list(request.topics) or list(cluster.topics)
         cluster.questions += bool(names)
         if names and cluster.hold_topics is not None:
@@ -216,7 +220,7 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
         leader = pb.Leader(node_id=1, address=cluster.addresses[0], leader_epoch=1)
         return pb.MetadataResponse(
             cluster_id=cluster.cluster_id,
-            nodes=nodes,
+            nodes=[node for node in nodes if node.address != cluster.outsider],
             topics=[self.topic(name) for name in names],
             cluster_leader=leader,
         )

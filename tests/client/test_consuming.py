@@ -821,6 +821,38 @@ def test_contradictions_are_refused_with_the_fix(cluster: FakeCluster) -> None:
             consumer.commit()
 
 
+@pytest.mark.parametrize("who", ["producer", "consumer"])
+def test_whoever_has_followed_a_partition_to_a_new_node_goes_on_without_the_old_ones(
+    cluster: FakeCluster, who: str
+) -> None:
+    (partition,) = cluster.create("orders", 1)
+    old, new = cluster.addresses
+    cluster.outsider = new
+    with (
+        quorumlog.connect(old) as client,
+        quorumlog.connect(cluster.bootstrap) as other,
+        client.producer(delivery_timeout=20) as producer,
+        client.consumer("orders") as consumer,
+    ):
+
+        def works() -> None:
+            if who == "producer":
+                producer.send("orders", b"v").result(30)
+            else:
+                with other.producer() as writer:
+                    writer.send("orders", b"v")
+                assert consumer.poll(timeout=20)
+
+        works()
+        cluster.outsider = ""
+        partition.leader, partition.leader_id, partition.leader_epoch = new, 2, 2
+        works()
+        until(lambda: new in client._client._cluster.cache.addresses())
+        cluster.outsider = old
+        cluster.restart()
+        works()
+
+
 def until(condition: object) -> None:
     """Wait for a condition that nothing announces."""
     deadline = time.monotonic() + 20
