@@ -34,7 +34,7 @@ class DevNode:
 
 
 class DevClusterFailed(Fatal):
-    """The child process did not bring its cluster up."""
+    """The child process did not bring its cluster up, or has lost sight of it."""
 
 
 class DevCluster:
@@ -114,12 +114,19 @@ class DevCluster:
         os.kill(self.nodes[node_id].pid, number)
 
     def kill(self, node_id: int) -> None:
-        """Kill a node and wait until it is gone, so that nobody uses its folder any more."""
+        """Kill a node and wait until it is gone, so that nobody uses its folder any more.
+
+        Raises:
+            DevClusterFailed: `dev` has not said so in time.
+        """
         self.signal(node_id, signal.SIGKILL)
         if node_id in self._started_again:
             self._started_again[node_id].wait()
-        else:
-            self._exited[node_id].wait(STOP_SECONDS)
+        elif not self._exited[node_id].wait(STOP_SECONDS):
+            raise DevClusterFailed(
+                f"quorumlog dev has not told within {STOP_SECONDS:g} s that node {node_id} has ended",
+                hint=f"see whether process {self.nodes[node_id].pid} hangs in a disk, and whether dev still runs",
+            )
 
     def start_again(self, node_id: int) -> None:
         """Start a node that was killed; `dev` does not, but stops it with the others."""

@@ -50,6 +50,14 @@ def test_a_node_is_killed_and_gone_where_python_has_no_pidfd(tmp_path: Path, mon
     assert processes_of(tmp_path) == []
 
 
+def test_a_kill_of_which_dev_does_not_tell_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    with DevCluster(1, random.Random()) as cluster, monkeypatch.context() as deaf:
+        deaf.setattr(cluster, "_hear", lambda line: None)
+        deaf.setattr("quorumlog.dev_cluster.STOP_SECONDS", 0.0)
+        with pytest.raises(DevClusterFailed, match=r"quorumlog dev has not told .* that node 1 has ended"):
+            cluster.kill(1)
+
+
 def test_a_cluster_serves_and_is_gone_afterwards(tmp_path: Path) -> None:
     with DevCluster(1, random.Random()) as cluster:
         assert [node.pid for node in cluster.nodes.values()] != []
