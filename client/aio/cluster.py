@@ -191,6 +191,8 @@ class Cluster:
         if down:
             numbers = ", ".join(map(str, down))
             hint = f"start the nodes that are down ({numbers}): a majority of the replicas must run"
+        elif monotonic() - began >= CERTAIN_SECONDS:
+            hint = "that is longer than an election takes: quorumlog doctor says what is in the way"
         self.mention(NoLeader(f"nobody leads {shown}{more}", hint=hint), began)
 
     def note(self, address: str, error: QuorumlogError) -> None:

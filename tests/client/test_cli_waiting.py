@@ -28,7 +28,9 @@ async def presence(connection: Connection, seconds: float) -> None:
     await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
 
 
-def hint_of(*, leaderless: int = 1, down: tuple[int, ...] = (), silent: tuple[int, ...] = ()) -> tuple[str, str]:
+def hint_of(
+    *, leaderless: int = 1, down: tuple[int, ...] = (), silent: tuple[int, ...] = (), waited_seconds: float = 0.0
+) -> tuple[str, str]:
     """Message and hint for a topic of which nobody leads the first partitions; they have their replicas on the nodes 1
     to 3 of four."""
     told: list[Wait] = []
@@ -42,7 +44,7 @@ def hint_of(*, leaderless: int = 1, down: tuple[int, ...] = (), silent: tuple[in
         for number in silent:
             with pytest.raises(ConnectionFailed):
                 await cluster.ask(address_of(number), presence, 20.0)
-        cluster.waiting_for_leaders(["orders", "unknown"], monotonic())
+        cluster.waiting_for_leaders(["orders", "unknown"], monotonic() - waited_seconds)
         await cluster.close()
 
     asyncio.run(wait())
@@ -55,6 +57,10 @@ def test_without_a_node_that_is_down_an_election_is_under_way() -> None:
     assert hint_of() == ("nobody leads orders[0]", ELECTION)
     assert hint_of(down=(4,)) == ("nobody leads orders[0]", ELECTION)
     assert hint_of(leaderless=5) == ("nobody leads orders[0], orders[1], orders[2] and 2 more", ELECTION)
+
+
+def test_what_lasts_longer_than_any_election_is_not_called_one() -> None:
+    assert "quorumlog doctor" in hint_of(waited_seconds=60.0)[1]
 
 
 def test_nodes_that_are_down_are_named() -> None:
