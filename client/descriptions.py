@@ -105,7 +105,7 @@ class ReplicaDescription:
     """One replica on one node. `leader` None: none known there. `counting` False: in repair.
 
     `voters`, `learners` and, while the voters are being changed, `outgoing` are who is in the group by its own log, and
-    `wanted` who shall be, the preferred leader first. All are node ids.
+    `wanted` who shall be, the preferred leader first. All are node ids. `last_term` is that of the last entry.
     """
 
     group_id: int
@@ -128,6 +128,7 @@ class ReplicaDescription:
     outgoing: tuple[int, ...] = ()
     wanted: tuple[int, ...] = ()
     damaged_entries: int = 0
+    last_term: int = 0
 
 
 @dataclass(frozen=True, slots=True)

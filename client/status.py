@@ -72,6 +72,7 @@ def _replica(replica: pb.ReplicaStatus) -> ReplicaDescription:
         outgoing=tuple(replica.outgoing),
         wanted=tuple(replica.wanted),
         damaged_entries=replica.damaged_entries,
+        last_term=replica.last_term,
     )
 
 

@@ -13,6 +13,7 @@ from quorumlog.descriptions import (
     NodeStatus,
     PlacementChange,
     Recovery,
+    ReplicaDescription,
 )
 from quorumlog.durations import Timeout, limit
 from quorumlog.errors import InvalidRequest, NotLeader, QuorumlogError
@@ -215,8 +216,7 @@ class ClusterAdmin:
         Args:
             topic: an internal one as well.
             partition: the number.
-            from_node: whose replica it goes on from; None: one that remembers everything, and most, of those that
-                answer.
+            from_node: whose replica it goes on from; None: the one whose log reaches furthest, of those that answer.
             from_quarantine: from a database that `from_node` has set aside, as when it lost its identity: True for the
                 only one that has the partition, or a folder such as "quarantine/0001-wiped". That takes as long as
                 copying the partition does, and goes on after `timeout`.
@@ -247,7 +247,7 @@ class ClusterAdmin:
             if best is None:
                 raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status says who is")
         elif held:
-            best = max(held, key=lambda node: (held[node].counting, held[node].leader_epoch, held[node].last_index))
+            best = _furthest(held)
         else:
             who = "no node that answers has a" if from_node is None else f"node {from_node} has no"
             raise InvalidRequest(
@@ -304,3 +304,11 @@ class ClusterAdmin:
             return await connection.admin.TransferLeadership(request, timeout=seconds)
 
         await self._cluster.ask_partition_leader(topic, partition, call, deadline.left())
+
+
+def _furthest(held: Mapping[NodeStatus, ReplicaDescription]) -> NodeStatus:
+    """Return whose log is the latest, as in an election. One in repair may have everything all the same, unless its
+    entries are damaged; what the others have beyond the chosen one is deleted."""
+    any_whole = any(one.counting for one in held.values())
+    fit = [node for node, one in held.items() if one.counting or not one.damaged_entries or not any_whole]
+    return max(fit, key=lambda node: (held[node].last_term, held[node].last_index, held[node].counting))

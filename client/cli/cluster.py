@@ -219,6 +219,7 @@ def _node_json(node: NodeStatus) -> dict[str, object]:
                 "leader": replica.leader,
                 "commit_index": replica.commit_index,
                 "last_index": replica.last_index,
+                "last_term": replica.last_term,
                 "log_start_offset": replica.log_start_offset,
                 "high_watermark": replica.high_watermark,
                 "log_end_offset": replica.log_end_offset,

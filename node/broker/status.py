@@ -136,6 +136,7 @@ class StatusPath:
             leader_node_id=raft.leader_id,
             commit_index=raft.commit_index,
             last_index=raft.last_index,
+            last_term=replica.log.term(replica.log.last_index()) or 0,
             first_index=raft.first_index,
             size_bytes=max(replica.log.size_bytes, 0),  # an estimate where a cut met damage
             counting=replica.counting,

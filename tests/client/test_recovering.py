@@ -26,6 +26,8 @@ class Replica(NamedTuple):
     counting: bool = True
     leader_epoch: int = 1
     last_index: int = 5
+    last_term: int = 1
+    damaged_entries: int = 0
 
 
 class Node(NamedTuple):
@@ -47,18 +49,43 @@ def test_a_node_that_is_cut_off_from_the_leader_does_not_go_on_alone(monkeypatch
 
 
 def test_a_forgotten_topic_of_the_same_name_is_not_in_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    forgotten = Replica("leader", group_id=19, wanted=(), last_index=99)
+    without_catalogue = Replica("follower", wanted=(), last_index=6)
+    admin = admin_of(monkeypatch, Node(1, (forgotten,)), Node(2, (Replica("follower"),)), Node(3, (without_catalogue,)))
+    assert asyncio.run(admin.recover("orders", 0)).from_node == 3
+
+
+def admin_of(monkeypatch: pytest.MonkeyPatch, *nodes: Node) -> ClusterAdmin:
+    """Whose cluster has these nodes, each of which is ready to go on alone."""
+
     async def status(self: ClusterAdmin, **_: Any) -> Any:
-        forgotten = Replica("leader", group_id=19, wanted=(), last_index=99)
-        without_catalogue = Replica("follower", wanted=(), last_index=6)
-        held = {1: forgotten, 2: Replica("follower"), 3: without_catalogue}
-        return SimpleNamespace(nodes=[Node(node_id, (one,), str(node_id)) for node_id, one in held.items()])
+        return SimpleNamespace(nodes=[node._replace(address=str(node.node_id)) for node in nodes])
 
     async def ask(address: str, *_: object) -> pb.RecoverResponse:
         return pb.RecoverResponse(from_node_id=int(address))
 
     monkeypatch.setattr(ClusterAdmin, "status", status)
-    admin = ClusterAdmin(cast("Cluster", SimpleNamespace(ask=ask)))
-    assert asyncio.run(admin.recover("orders", 0)).from_node == 3
+    return ClusterAdmin(cast("Cluster", SimpleNamespace(ask=ask)))
+
+
+@pytest.mark.parametrize(
+    ("worse", "better"),
+    [
+        pytest.param({}, {"counting": False, "last_index": 900}, id="further, though in repair"),
+        pytest.param({"leader_epoch": 2}, {"last_index": 900}, id="further, though it has missed an election"),
+        pytest.param({"last_index": 900}, {"last_term": 2}, id="of a later leader"),
+        pytest.param({"counting": False}, {}, id="as far, and whole"),
+        pytest.param({"counting": False, "last_index": 900, "damaged_entries": 800}, {}, id="whole, not in shreds"),
+        pytest.param(
+            {"counting": False, "last_index": 0}, {"counting": False, "damaged_entries": 1}, id="damaged, not empty"
+        ),
+    ],
+)
+def test_the_replica_whose_log_reaches_furthest_is_chosen(
+    monkeypatch: pytest.MonkeyPatch, worse: dict[str, Any], better: dict[str, Any]
+) -> None:
+    admin = admin_of(monkeypatch, Node(1, (Replica("follower", **worse),)), Node(2, (Replica("follower", **better),)))
+    assert asyncio.run(admin.recover("orders", 0)).from_node == 2
 
 
 def test_an_operator_hears_of_damage_before_the_records_in_doubt(

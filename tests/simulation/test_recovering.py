@@ -110,6 +110,13 @@ def test_it_is_told_first_what_may_be_gone() -> None:
     assert not leaders(world), "nothing was done"
 
 
+def test_a_replica_tells_the_term_of_its_last_entry_for_the_choice_among_several() -> None:
+    _, survivor = left_alone()
+    assert survivor.broker is not None
+    (told,) = (one for one in survivor.broker.reporting.status().replicas if one.topic == "t")
+    assert told.last_term == replica_of(survivor).log.term(LogIndex(told.last_index)) != 0
+
+
 @pytest.mark.parametrize("in_flight", [False, True])
 def test_a_producer_goes_on_although_some_of_its_records_were_given_up(in_flight: bool) -> None:
     world, _ = with_topic()
