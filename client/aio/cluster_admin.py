@@ -242,18 +242,20 @@ class ClusterAdmin:
                     hint="quorumlog doctor says what heals by itself",
                 )
         held = {node: replica for node, replica in replicas.items() if from_node in (None, node.node_id)}
-        if from_quarantine:
-            best = next((node for node in nodes if node.node_id == from_node), None)
-            if best is None:
-                raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status says who is")
-        elif held:
-            best = _furthest(held)
-        else:
+        best = next((node for node in nodes if node.node_id == from_node), None)
+        if from_node is not None and best is None:
+            raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status says who is")
+        if best is not None and not best.reachable:
+            raise InvalidRequest(f"node {from_node} does not answer: {best.error}", hint="start it, or name another")
+        if best is None or not from_quarantine:
+            best = _furthest(held) if held else None
+        if best is None:
             who = "no node that answers has a" if from_node is None else f"node {from_node} has no"
             raise InvalidRequest(
                 f"{who} replica of {topic}[{partition}]",
                 hint="quorumlog cluster status says which nodes are there; --from NODE_ID --quarantine looks at what a "
-                "node has set aside",
+                "node has set aside; where no copy is left it can go on empty, after quorumlog cluster reassign "
+                f"{topic} {partition} --to NODE_ID --no-wait",
             )
         request = pb.RecoverRequest(
             topic=topic,

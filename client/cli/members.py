@@ -24,6 +24,8 @@ from quorumlog.waiting import Wait
 POLL_SECONDS = 0.25
 AT_ONCE = 8
 """Partitions that `reassign` moves at the same time: each copies all its data."""
+INTERNAL_CONTENTS = {"__cluster": "topics, nodes and placements", "__groups": "consumer groups and their offsets"}
+"""What the topics hold that have no records."""
 
 Placements = dict[TopicPartition, tuple[int, ...]]
 
@@ -156,10 +158,13 @@ def run_recover(arguments: argparse.Namespace) -> int:
     goes_on = "goes on" if arguments.accept_loss else "would go on"
     folder = f"{told.from_folder} of " if told.from_folder else ""
     print(f"{name} {goes_on} from {folder}node {told.from_node}, whose log ends at index {told.last_index}")
-    print(
-        f"records from offset {told.first_offset_in_doubt} on may be gone, or stand there although they were never "
-        "acknowledged"
-    )
+    if told.topic in INTERNAL_CONTENTS:
+        print(f"changes of {INTERNAL_CONTENTS[told.topic]} after that may be forgotten")
+    else:
+        print(
+            f"records from offset {told.first_offset_in_doubt} on may be gone, or stand there although they were never "
+            "acknowledged"
+        )
     if told.damaged_entries:
         print(
             f"before that, batches are damaged there ({told.damaged_entries} are known): their records are gone as "

@@ -134,7 +134,7 @@ def _lost(catalogue: CatalogueState, moving: Sequence[Found]) -> Iterator[client
                 f"incarnation {node.incarnation.hex()}",
                 "where its former database is in quarantine/: quorumlog cluster recover TOPIC PARTITION --from "
                 f"{node_id} --quarantine; else delete the topic if its records are not needed, or let the partition go "
-                "on empty: quorumlog cluster reassign it to another node, then quorumlog cluster recover it",
+                "on empty: quorumlog cluster reassign --no-wait it to another node, then quorumlog cluster recover it",
             )
 
 

@@ -12,6 +12,7 @@ import pytest
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.cli import members
+from quorumlog.cli.main import main
 from quorumlog.descriptions import Recovery
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
@@ -34,6 +35,8 @@ class Node(NamedTuple):
     node_id: int
     replicas: tuple[Replica, ...]
     address: str = ""
+    reachable: bool = True
+    error: str = ""
 
 
 def test_a_node_that_is_cut_off_from_the_leader_does_not_go_on_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,3 +99,24 @@ def test_an_operator_hears_of_damage_before_the_records_in_doubt(
     monkeypatch.setattr(members, "open_client", lambda _: client)
     members.run_recover(MagicMock(output="text", accept_loss=False))
     assert "batches are damaged there (20 are known): their records are gone as well" in capsys.readouterr().out
+
+
+def test_a_node_that_does_not_answer_is_not_said_to_have_no_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    admin = admin_of(monkeypatch, Node(1, ()), Node(2, (), reachable=False, error="Connection refused"))
+    with pytest.raises(InvalidRequest, match="node 2 does not answer: Connection refused"):
+        asyncio.run(admin.recover("orders", 0, from_node=2))
+    with pytest.raises(InvalidRequest, match=r"no node that answers has a replica .* reassign orders 0 .*--no-wait"):
+        asyncio.run(admin.recover("orders", 0))
+
+
+@pytest.mark.parametrize("topic", ["__cluster", "__groups"])
+def test_an_internal_topic_is_not_said_to_lose_all_from_offset_0_on(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], topic: str
+) -> None:
+    client = MagicMock()
+    client.__enter__().cluster.recover.return_value = Recovery(topic, 0, 1, 34, 0)
+    monkeypatch.setattr(members, "open_client", lambda arguments: client)
+    assert main(["cluster", "recover", topic, "0"]) == 0
+    said = capsys.readouterr().out
+    assert "offset 0" not in said
+    assert "after that may be forgotten" in said
