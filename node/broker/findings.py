@@ -13,7 +13,7 @@ from typing import Final
 from quorumlog.node.broker.hosting import Hosting
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.mending import Mending
-from quorumlog.node.broker.placement_findings import placement_findings
+from quorumlog.node.broker.placement_findings import nodes_named, placement_findings
 from quorumlog.node.broker.produce import ProduceGate
 from quorumlog.node.broker.retention import Held, Retention
 from quorumlog.node.clock import ClusterClock
@@ -133,6 +133,7 @@ class Findings:
         }
         guilty: set[int] = set()
         yield from self._leaderless(guilty)
+        yield from self._never_led(silent, guilty)
         for node_id in sorted(silent - guilty - set(speaking)):
             address = self._catalogue.nodes[node_id].peer_address
             yield client_pb2.Finding(
@@ -249,7 +250,7 @@ class Findings:
             if silent and 2 * votes <= len(replica.voters):
                 guilty.update(silent)
                 dead.append(replica)
-            elif self._looked_at - self._leaderless_since.get(replica.group_id, self._looked_at) >= LEADERLESS_SECONDS:
+            elif self._is_long_without_leader(replica):
                 electing.append(replica)
         total = f"of the {len(self._multi.replicas)} groups on {self._me} have no leader"
         if dead:
@@ -269,6 +270,30 @@ class Findings:
                 "where a majority of replicas is in repair nothing heals by itself, and quorumlog cluster recover says "
                 "what can be saved",
             )
+
+    def _never_led(self, silent: set[int], guilty: set[int]) -> Iterator[client_pb2.Finding]:
+        """Replicas that are new here and hear nothing of their groups, which are on silent nodes, added to `guilty`."""
+        waiting: list[Replica] = []
+        missed: set[int] = set()
+        for replica in self._multi.replicas.values():
+            if replica.voters or replica.raft.leader_id or not self._is_long_without_leader(replica):
+                continue
+            found = self._catalogue.partition_of(replica.group_id)
+            if found is not None and (holders := found[1].holders & silent):
+                waiting.append(replica)
+                missed |= holders
+        if waiting:
+            guilty |= missed
+            nodes = nodes_named(sorted(missed))
+            yield _problem(
+                nodes,
+                f"not heard of by {self._me}, and no leader sends it what shall move there: {some(_names(waiting))}",
+                f"start {nodes} again, or check the network; only if gone for good: quorumlog cluster recover says "
+                "what can be saved",
+            )
+
+    def _is_long_without_leader(self, replica: Replica) -> bool:
+        return self._looked_at - self._leaderless_since.get(replica.group_id, self._looked_at) >= LEADERLESS_SECONDS
 
     def _held(self) -> Iterator[client_pb2.Finding]:
         by_node: dict[int, list[Held]] = defaultdict(list)
@@ -295,11 +320,6 @@ def some(names: Sequence[str]) -> str:
     more = len(names) - EXAMPLES_MAX
     shown = ", ".join(names[:EXAMPLES_MAX])
     return f"{shown} and {more} more" if more > 0 else shown
-
-
-def nodes_named(node_ids: Sequence[int]) -> str:
-    """`node 3`, or `nodes 2, 3`."""
-    return f"node{'s' if len(node_ids) > 1 else ''} {', '.join(map(str, node_ids))}"
 
 
 def _duration(seconds: float) -> str:

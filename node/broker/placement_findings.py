@@ -14,7 +14,10 @@ EXAMPLES_MAX: Final = 3
 VOTERS_SAFE: Final = 3
 """With so many voters the metadata group bears the loss of one."""
 
-WAIT: Final = "nothing: quorumlog cluster status shows what is left"
+WAIT: Final = "nothing, unless a problem is in the way: quorumlog cluster status shows what is left"
+GO_ON_EMPTY: Final = (
+    "go on empty: quorumlog cluster reassign --no-wait it to another node, then quorumlog cluster recover it"
+)
 IN_DOUBT: Final = f"not settled since {CLUSTER_TOPIC} was recovered"
 
 Found = tuple[Topic, Partition, int]
@@ -31,9 +34,11 @@ def placement_findings(
         full: nodes that are given nothing, because their disks are full.
     """
     moving = list(reassigning.moving(catalogue))
-    yield from _draining(catalogue, moving, {one for one in catalogue.nodes if not is_alive(one)}, full)
+    silent = {one for one in catalogue.nodes if not is_alive(one)}
+    yield from _draining(catalogue, moving, silent, full)
     yield from _single_voter(catalogue)
     yield from _lost(catalogue, moving)
+    yield from _out_of_reach(catalogue, silent)
     if in_doubt := [one for one in moving if one[1].in_doubt]:
         yield _finding(
             client_pb2.WARNING,
@@ -133,9 +138,36 @@ def _lost(catalogue: CatalogueState, moving: Sequence[Found]) -> Iterator[client
                 f"the only replica of {_some(lost)} was on it before it lost its data folder and was admitted as "
                 f"incarnation {node.incarnation.hex()}",
                 "where its former database is in quarantine/: quorumlog cluster recover TOPIC PARTITION --from "
-                f"{node_id} --quarantine; else delete the topic if its records are not needed, or let the partition go "
-                "on empty: quorumlog cluster reassign --no-wait it to another node, then quorumlog cluster recover it",
+                f"{node_id} --quarantine; else delete the topic if its records are not needed, or let the partition "
+                f"{GO_ON_EMPTY}",
             )
+
+
+def _out_of_reach(catalogue: CatalogueState, silent: set[int]) -> Iterator[client_pb2.Finding]:
+    """Partitions with all replicas on silent nodes: no replica is left to tell that they have no leader."""
+    if not silent:
+        return
+    away: list[tuple[Topic, Partition]] = []
+    holders: set[int] = set()
+    for topic in catalogue.topics.values():
+        for partition in topic.partitions:
+            if not partition.in_doubt and partition.holders <= silent:
+                away.append((topic, partition))
+                holders |= partition.holders
+    if away:
+        nodes = nodes_named(sorted(holders))
+        yield _finding(
+            client_pb2.PROBLEM,
+            nodes,
+            f"not heard of, and no other node has a replica of {_some(away)}",
+            f"start {nodes} again, or check the network; only if gone for good: delete the topic, or let the partition "
+            f"{GO_ON_EMPTY}",
+        )
+
+
+def nodes_named(node_ids: Sequence[int]) -> str:
+    """`node 3`, or `nodes 2, 3`."""
+    return f"node{'s' if len(node_ids) > 1 else ''} {', '.join(map(str, node_ids))}"
 
 
 def _some(found: Sequence[Found | tuple[Topic, Partition]]) -> str:

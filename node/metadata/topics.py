@@ -99,6 +99,11 @@ class Partition:
         """Node ids of the wish, the preferred leader first."""
         return tuple(one.node_id for one in self.placed)
 
+    @property
+    def holders(self) -> set[int]:
+        """Node ids of the wish, and of those that keep a replica until the group has settled there."""
+        return {one.node_id for one in (*self.placed, *self.leaving)}
+
     def may_be_on(self, node_id: int) -> bool:
         """Whether the group may have a replica on this node, under whichever incarnation."""
         return self.in_doubt or any(one.node_id == node_id for one in (*self.placed, *self.leaving))

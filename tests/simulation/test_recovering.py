@@ -1021,6 +1021,26 @@ def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says()
     acked(world, produce(other, batch([b"anew"])))
 
 
+def test_a_replica_that_waits_in_vain_for_what_is_on_a_dead_node_says_so() -> None:
+    world = founded()
+    create_topic(world, "t", 1, replicas=1)
+    settled(world)
+    node = leader(world)
+    node.crash()
+    world.run(5.0)
+    other = others(world, node)[0]
+    assert other.broker is not None
+    reassign(world, [other.node_id])
+    world.run(6.0)
+    (problem,) = (one for one in other.broker.reporting.status().findings if one.severity == pb.PROBLEM)
+    assert problem.subject == f"node {node.node_id}"
+    assert problem.message.endswith("t partition 0")
+    assert "quorumlog cluster recover" in problem.fix
+    node.start()
+    settled(world)
+    assert not other.broker.reporting.status().findings
+
+
 @pytest.mark.parametrize("since", [0, 1, 3])
 def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_so(since: int) -> None:
     world = founded()

@@ -135,3 +135,13 @@ def test_the_loss_of_an_only_replica_is_a_problem() -> None:
     assert "only replica of orders partition 0" in problem.message
     assert ANEW.hex() in problem.message
     assert f"quorumlog cluster recover TOPIC PARTITION --from {holder} --quarantine" in problem.fix
+
+
+def test_a_partition_with_all_replicas_on_silent_nodes_is_a_problem() -> None:
+    cluster = settled(4, 2)
+    holders = sorted(cluster.catalogue.topics["orders"].partitions[0].replicas)
+    assert told(cluster, down=holders[:1]) == [], "the other replica tells whether it has a leader"
+    (problem,) = told(cluster, down=holders)
+    assert (problem.severity, problem.subject) == (pb.PROBLEM, f"nodes {holders[0]}, {holders[1]}")
+    assert "no other node has a replica of orders partition 0" in problem.message
+    assert "quorumlog cluster recover" in problem.fix
