@@ -9,6 +9,9 @@ _NODES: Final = re.compile(r"nodes? (\d+(?:, \d+)*)")
 _SILENCE: Final = "not heard of by"
 """So begins what a node says of one that it does not hear of. Where nothing else follows from it, it adds nothing to
 "does not answer"."""
+_GONE_FOR_GOOD: Final = (
+    "only if gone for good: quorumlog cluster recover what has no leader, then quorumlog cluster drain and remove"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +72,7 @@ def _explained(roots: list[Diagnosis], consequences: list[Diagnosis]) -> Diagnos
         "PROBLEM",
         subject,
         _joined(diagnosis.message for diagnosis in (*roots, *consequences)),
-        _joined(root.fix for root in roots),
+        _joined([*(root.fix for root in roots), *([_GONE_FOR_GOOD] if consequences else [])]),
         ", ".join(root.address for root in roots),
         ", ".join(dict.fromkeys(root.stage for root in roots)),
     )

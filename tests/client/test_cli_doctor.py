@@ -59,9 +59,13 @@ def test_a_dead_majority_is_one_problem_however_much_follows_from_it() -> None:
         "orders partition 0, orders partition 1, orders partition 2 and 23 more; for its sake 4096 bytes are kept "
         "(failed at: tcp)"
     )
+    fix = (
+        "         fix: start the node; only if gone for good: quorumlog cluster recover what has no leader, then "
+        "quorumlog cluster drain and remove"
+    )
     assert report(found, judge(found)).splitlines() == [
         problem,
-        "         fix: start the node",
+        fix,
         "PROBLEM 1, WARNING 0, INFO 0; 1 node with 0 replicas answered, 2 did not",
     ]
 

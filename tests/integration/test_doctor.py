@@ -76,7 +76,10 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
         f"; not heard of by node 1, and without a majority {groups} of the {groups} groups on node 1 have no leader: "
         f"events partition 0, events partition 1, events partition 2 and {groups - 3} more (failed at: tcp)"
     )
-    assert fix == "         fix: start the node (quorumlog dev, or quorumlog node), or check the port"
+    assert fix == (
+        "         fix: start the node (quorumlog dev, or quorumlog node), or check the port; only if gone for good: "
+        "quorumlog cluster recover what has no leader, then quorumlog cluster drain and remove"
+    )
     assert summary == f"PROBLEM 1, WARNING 0, INFO 0; 1 node with {groups} replicas answered, 2 did not"
     status = survivor.status()
     assert status is not None
