@@ -14,14 +14,16 @@ from quorumlog.cli.arguments import add_common, open_client, positive_32, whole_
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
-from quorumlog.clock import sleep
+from quorumlog.clock import monotonic, sleep
 from quorumlog.descriptions import MovingPartition, PlacementChange
-from quorumlog.errors import QuorumlogError
+from quorumlog.errors import NotYetAvailable, QuorumlogError
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
 from quorumlog.waiting import Wait
 
 POLL_SECONDS = 0.25
+STALLED_SECONDS = 10.0
+"""A wait that has got no further for so long is told of."""
 AT_ONCE = 8
 """Partitions that `reassign` moves at the same time: each copies all its data."""
 INTERNAL_CONTENTS = {"__cluster": "topics, nodes and placements", "__groups": "consumer groups and their offsets"}
@@ -334,6 +336,7 @@ def _wait(what_is_left: Callable[[], str]) -> None:
     """Ask again and again until nothing is left, and show what is. A call that fails for a while is tried again, and
     its cause told."""
     progress, say = Progress(), Waiting()
+    before, since = "", monotonic()
     try:
         while True:
             try:
@@ -345,6 +348,11 @@ def _wait(what_is_left: Callable[[], str]) -> None:
             else:
                 if not left:
                     return
+                if left != before:
+                    before, since = left, monotonic()
+                elif monotonic() - since >= STALLED_SECONDS:
+                    hint = "copying takes its time; quorumlog doctor says whether something is in the way"
+                    say(Wait(NotYetAvailable(left, hint=hint), PATIENCE_SECONDS, hopeless=False))
                 progress.show(left)
             sleep(POLL_SECONDS)
     finally:
@@ -362,7 +370,7 @@ def _of_node(moving: Sequence[MovingPartition], node_id: int) -> list[MovingPart
 def _left(moving: Sequence[MovingPartition]) -> str:
     examples = ", ".join(f"{one.topic}[{one.partition}]" for one in moving[:3])
     more = f" and {len(moving) - 3} more" if len(moving) > 3 else ""
-    return f"waiting for {examples}{more}" if moving else ""
+    return f"not yet moved: {examples}{more}" if moving else ""
 
 
 # -------------------------------------------------------------------------------------------------------------- output

@@ -2,15 +2,18 @@
 
 import asyncio
 import random
-from unittest.mock import Mock
+from types import SimpleNamespace
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster
 from quorumlog.cli import members
+from quorumlog.cli.main import main
 from quorumlog.cli.waiting import Waiting
 from quorumlog.clock import monotonic
+from quorumlog.descriptions import MovingPartition
 from quorumlog.errors import ConnectionFailed, NoLeader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
@@ -86,3 +89,28 @@ def test_a_wait_for_moves_goes_on_though_no_node_answers_and_says_so(
     monkeypatch.setattr(members, "POLL_SECONDS", 0.0)
     members._wait(Mock(side_effect=[nobody, nobody, "waiting for orders[0]", ""]))
     assert capsys.readouterr().err == "quorumlog: waiting: cannot connect to a:1 (start the node)\n"
+
+
+ON_ITS_WAY = MovingPartition("orders", 0, replicas=(3,), leaving=(4,), replicas_wanted=1, settled=False)
+
+
+@pytest.fixture
+def admin(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
+    """The `client.cluster` of commands, at which a partition is on its way when they ask for the first three times."""
+    client = MagicMock()
+    monkeypatch.setattr(members, "open_client", lambda arguments: client)
+    monkeypatch.setattr(members, "POLL_SECONDS", 0.0)
+    cluster: MagicMock = client.__enter__().cluster
+    cluster.moving.side_effect = [[ON_ITS_WAY]] * 3 + [[]]
+    cluster.drain.return_value = cluster.reassign.return_value = ()
+    return cluster
+
+
+def test_a_move_that_gets_no_further_is_told_of_once_also_where_nobody_watches_the_progress(
+    admin: MagicMock, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(members, "STALLED_SECONDS", 0.0)
+    assert main(["cluster", "drain", "4"]) == 0
+    (told,) = capsys.readouterr().err.splitlines()
+    assert told.startswith("quorumlog: waiting: not yet moved: orders[0] (")
+    assert "quorumlog doctor" in told
