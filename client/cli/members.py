@@ -1,7 +1,8 @@
 """`quorumlog cluster add`, `remove`, `drain` and `reassign`: who is in the cluster, and where the data is.
 
 Each says what it will do, has it written down, and waits until it is done, because what follows in a script relies on
-it. What was begun goes on when the command is ended: the cluster carries it out, not the command.
+it. What was begun goes on when the command is ended: the cluster carries it out, not the command. But `reassign` begins
+only a few at a time.
 """
 
 import argparse
@@ -207,6 +208,7 @@ def run_reassign(arguments: argparse.Namespace) -> int:
     """Move partitions."""
     placements = _placements(arguments)
     changes: list[PlacementChange] = []
+    waited = not (arguments.dry_run or arguments.no_wait)
     with open_client(arguments) as client:
         if placements is None:
             begin = _balancing(client, arguments)
@@ -214,11 +216,11 @@ def run_reassign(arguments: argparse.Namespace) -> int:
             begin = _slices(client, placements, arguments)
         while slice_ := begin():
             changes.extend(slice_)
-            if arguments.dry_run or arguments.no_wait:
+            if not waited:
                 break
-            moved = {(change.topic, change.partition) for change in slice_}
-            _wait(lambda moved=moved: _left(_of(client.cluster.moving(timeout=arguments.timeout), moved)))  # type: ignore[misc] # a default
-    waited = not (arguments.dry_run or arguments.no_wait)
+            _wait_until_moved(client, {(change.topic, change.partition) for change in slice_}, arguments.timeout)
+        if waited and placements is not None:
+            _wait_until_moved(client, set(placements), arguments.timeout)  # some may have been on their way before
     if arguments.output == "json":
         print_json(_report(changes, arguments, waited))
         return 0
@@ -359,8 +361,12 @@ def _wait(what_is_left: Callable[[], str]) -> None:
         progress.clear()
 
 
-def _of(moving: Sequence[MovingPartition], named: set[tuple[str, int]]) -> list[MovingPartition]:
-    return [one for one in moving if (one.topic, one.partition) in named and not one.settled]
+def _wait_until_moved(client: Client, named: set[tuple[str, int]], timeout: float) -> None:
+    def left() -> str:
+        moving = client.cluster.moving(timeout=timeout)
+        return _left([one for one in moving if (one.topic, one.partition) in named and not one.settled])
+
+    _wait(left)
 
 
 def _of_node(moving: Sequence[MovingPartition], node_id: int) -> list[MovingPartition]:

@@ -114,3 +114,8 @@ def test_a_move_that_gets_no_further_is_told_of_once_also_where_nobody_watches_t
     (told,) = capsys.readouterr().err.splitlines()
     assert told.startswith("quorumlog: waiting: not yet moved: orders[0] (")
     assert "quorumlog doctor" in told
+
+
+def test_a_move_that_is_asked_for_again_is_waited_for_again(admin: MagicMock) -> None:
+    assert main(["cluster", "reassign", "orders", "0", "--to", "3"]) == 0
+    assert admin.moving.call_count == 4
