@@ -51,8 +51,9 @@ class ClusterAdmin:
                 moving[node.node_id] = moving_partitions(told)
                 return node_status(node, told)
             except QuorumlogError as error:
+                why = error.message or error.code
                 return NodeStatus(
-                    node.node_id, node.address, node.host, node.rack, "unreachable", error=error.message or error.code
+                    node.node_id, node.address, node.host, node.rack, "unreachable", error=why, draining=node.draining
                 )
 
         nodes = await asyncio.gather(*(one(node) for node in sorted(answer.nodes, key=lambda node: node.node_id)))

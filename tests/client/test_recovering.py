@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -14,7 +14,7 @@ from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.cli import members
 from quorumlog.cli.main import main
 from quorumlog.descriptions import Recovery
-from quorumlog.errors import InvalidRequest
+from quorumlog.errors import InvalidRequest, TimedOut
 from quorumlog.proto import client_pb2 as pb
 
 
@@ -120,3 +120,10 @@ def test_an_internal_topic_is_not_said_to_lose_all_from_offset_0_on(
     said = capsys.readouterr().out
     assert "offset 0" not in said
     assert "after that may be forgotten" in said
+
+
+def test_a_node_that_is_drained_is_told_as_that_also_while_it_does_not_answer() -> None:
+    nodes = pb.MetadataResponse(nodes=[pb.NodeInfo(node_id=4, address="a:1", draining=True)])
+    cluster = SimpleNamespace(ask_anyone=AsyncMock(return_value=nodes), ask=AsyncMock(side_effect=TimedOut("silence")))
+    (node,) = asyncio.run(ClusterAdmin(cast("Cluster", cluster)).status()).nodes
+    assert (node.reachable, node.draining) == (False, True)
