@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TypeGuard
 
 from quorumlog.cli.arguments import add_common, open_client, positive_32, whole_32
-from quorumlog.cli.errors import UsageError
+from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
 from quorumlog.clock import monotonic, sleep
@@ -190,6 +190,9 @@ def run_drain(arguments: argparse.Namespace) -> int:
         waits = not (arguments.dry_run or arguments.no_wait or arguments.end)
         if waits:
             _wait(lambda: _left(_of_node(client.cluster.moving(timeout=arguments.timeout), node_id)))
+            nodes = client.cluster.status(timeout=arguments.timeout).nodes
+            if any(node.node_id == node_id and not node.draining for node in nodes):
+                raise CommandFailed(f"the drain of node {node_id} was ended meanwhile", "it may still hold replicas")
     if arguments.output == "json":
         print_json({"node_id": node_id, "draining": not arguments.end, **_report(changes, arguments, waits)})
         return 0

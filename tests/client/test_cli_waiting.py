@@ -119,3 +119,12 @@ def test_a_move_that_gets_no_further_is_told_of_once_also_where_nobody_watches_t
 def test_a_move_that_is_asked_for_again_is_waited_for_again(admin: MagicMock) -> None:
     assert main(["cluster", "reassign", "orders", "0", "--to", "3"]) == 0
     assert admin.moving.call_count == 4
+
+
+def test_a_node_whose_drain_was_ended_meanwhile_is_not_called_empty(
+    admin: MagicMock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    admin.status.return_value.nodes = [SimpleNamespace(node_id=4, draining=False)]
+    assert main(["cluster", "drain", "4"]) == 1
+    said = capsys.readouterr()
+    assert (said.out, said.err.splitlines()[0]) == ("", "quorumlog: the drain of node 4 was ended meanwhile")
