@@ -139,23 +139,26 @@ def remove_node(field: Field, rng: random.Random) -> bool:
             node.crash()
         field.leaving.discard(node_id)
 
+    def on_staying(response: pb.DrainNodeResponse) -> None:
+        # Only a yes says so: a removal that was asked for before may have been decided first.
+        if not response.HasField("error"):
+            field.leaving.discard(node_id)
+
     def go_on() -> None:
+        if node_id not in field.leaving:
+            return
         deciders = [other.broker for other in field.nodes() if other.broker is not None and not other.paused]
         decider = next((broker for broker in deciders if broker.cluster.takes_requests), None)
         if decider is not None and node_id not in decider.catalogue.nodes:
             world.tell(f"{who} is out")
             world.count("nodes_removed")
             world.after(lingers, switch_off)
-        elif decider is not None and (field.over or world.clock.now() >= until):
-            # Nobody asks for its removal any more; whatever was asked before is decided by the time this is.
-            decide(field, f"{who} stays", lambda broker, reply: broker.members.drain_node(again, reply))
-            field.leaving.discard(node_id)
+            return
+        if field.over or world.clock.now() >= until:
+            decide(field, f"{who} stays", lambda broker, _: broker.members.drain_node(again, on_staying))
         else:
-            if decider is not None:
-                decide(
-                    field, f"{who} is to be removed", lambda broker, reply: broker.members.remove_node(removed, reply)
-                )
-            world.after(2.0, go_on)
+            decide(field, f"{who} is to be removed", lambda broker, reply: broker.members.remove_node(removed, reply))
+        world.after(2.0, go_on)
 
     world.after(2.0, go_on)
     return True

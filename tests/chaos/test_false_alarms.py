@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 
 import pytest
 
@@ -17,6 +18,7 @@ from quorumlog.chaos.sim.stories import Story
 from quorumlog.chaos.sim.swarm import Swarm
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker.members import MembersPath
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import log_key
 from quorumlog.node.storage.opened import NodeState
@@ -171,3 +173,25 @@ def test_members_are_waited_for_where_a_record_that_was_given_up_is_committed_af
     monkeypatch.setattr(run, "_check_disks", commit_late)
     run.go()
     assert run.load.deliveries["auditors"][-1].value == b"9 ledger 0 1 "
+
+
+def test_a_node_that_was_to_stay_is_switched_off_where_its_removal_was_decided_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    run = Run(Swarm(1, nodes=4, seconds=2.0), strokes=())
+    run.prepare()
+    assert any(operators.remove_node(run.field, random.Random(draw)) for draw in range(10))
+    (node_id,) = run.field.leaving
+    remove_node, drain_node = MembersPath.remove_node, MembersPath.drain_node
+
+    def remove_first(
+        members: MembersPath, request: pb.DrainNodeRequest, reply: Callable[[pb.DrainNodeResponse], None]
+    ) -> None:
+        remove_node(members, pb.RemoveNodeRequest(node_id=node_id), lambda _: None)
+        drain_node(members, request, reply)
+
+    monkeypatch.setattr(MembersPath, "remove_node", lambda *_: None)
+    monkeypatch.setattr(MembersPath, "drain_node", remove_first)
+    run.world.run(operators.GOING_SECONDS + 15.0)
+    assert run.world.counts["nodes_removed"] == 1
+    assert run.world.nodes[node_id].dead
