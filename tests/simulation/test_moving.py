@@ -441,6 +441,7 @@ def test_a_drained_voter_that_is_wiped_does_not_wait_for_one_that_has_died_befor
     catalogue = first.broker.catalogue
     (coming,) = world.nodes.keys() - set(catalogue.voters)
     leaving = world.nodes[next(voter for voter in catalogue.voters if voter != first.node_id)]
+    world.nodes[coming].hold_syncs()  # or it may have its vote in the moment in which it is chosen
     drain(world, leaving.node_id)
     world.run_until(lambda: coming in catalogue.voters, 5.0, "nobody takes the vote")
     world.nodes[coming].crash()

@@ -36,7 +36,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 from tests.simulation.test_mending import RECORDS, damaged, flip, fold_often
-from tests.simulation.test_moving import drain, reassign
+from tests.simulation.test_moving import decider, drain, reassign
 
 
 def lose_database(node: SimNode, *, disk_hangs: bool = False) -> None:
@@ -144,17 +144,18 @@ def test_it_tells_operators_in_a_word_for_all_its_replicas() -> None:
 
 def test_a_topic_that_is_made_meanwhile_does_without_it_where_others_have_room() -> None:
     world, _ = with_topic()
-    lossy = others(world, leader(world))[0]
+    # Not the leader of `__cluster`: with a disk that hangs it could tell the next one nothing of its repair.
+    lossy = next(node for node in others(world, leader(world)) if node is not decider(world))
     lose_database(lossy, disk_hangs=True)
     world.run(3.0)
 
     def create(name: str, replicas: int) -> list[tuple[int, ...]]:
         answers: list[pb.CreateTopicResponse] = []
-        decider = next(one for one in world.nodes.values() if one.broker is not None and one.broker.cluster.decides)
-        assert decider.broker is not None
+        node = decider(world)
+        assert node.broker is not None
         request = pb.CreateTopicRequest(name=name, partitions=4, replicas=replicas)
-        decider.broker.admin.create_topic(request, answers.append)
-        decider.pump()
+        node.broker.admin.create_topic(request, answers.append)
+        node.pump()
         created: pb.CreateTopicResponse = answer(world, answers)
         assert not created.HasField("error"), created.error
         return [tuple(partition.replicas) for partition in created.topic.partitions]
@@ -164,8 +165,10 @@ def test_a_topic_that_is_made_meanwhile_does_without_it_where_others_have_room()
     assert all(len(replicas) == 3 and replicas[0] != lossy.node_id for replicas in everywhere)
     world.run(1.0)
     acked(world, produce(leader(world, topic="everywhere"), batch([b"b"]), topic="everywhere"))
-    assert replica_of(lossy, topic="everywhere").counting, "it has promised nothing there yet"
     lossy.release_syncs()
+    world.run_until(lambda: find_replica(lossy, topic="everywhere") is not None, 5.0, "it does not hear of the topic")
+    assert in_repair(lossy)
+    assert replica_of(lossy, topic="everywhere").counting, "it has promised nothing there yet"
     world.run(2.0)
     assert replica_of(lossy, topic="everywhere").counting
     assert values_on(world, lossy, topic="everywhere") == [b"b"]
