@@ -81,6 +81,7 @@ class Swarm:
             produce_timeout_seconds=rng.choice([3.0, 10.0]),
             scrub_period_seconds=SCRUB_PERIOD_SECONDS,
             scarce_bytes=rng.choice([0, 0, 0, 1000]),
+            crowded=rng.random() < 0.25,
         )
         self.retention_bytes = rng.choice([-1, -1, 5_000, 40_000])
         self.handler_seconds = rng.choice([0.0, 0.0, 0.05])

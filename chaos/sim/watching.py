@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog.chaos.sim.shadow import Step
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.mending import ENTRY_COST_BYTES
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import EntryHeader
 from quorumlog.node.storage.interface import WriteBatch
@@ -72,6 +73,10 @@ class WatchedBroker(Broker):
         self.snapshots.chunk_size_bytes = self.mending.answer_size_bytes_max = PIECE_SIZE_BYTES
         if scarce_bytes := node.world.pace.scarce_bytes:
             self.multi.tails.size_bytes_max = self.multi.allowance.size_bytes_max = scarce_bytes
+        if node.world.pace.crowded:
+            self.ticker.groups_per_tick_max = 15  # about as many as are awake, so that the stretch comes and goes
+            self.retention.groups_per_tick_max, self.retention.patience_seconds = 2, 3.0
+            self.mending.tick_cost_bytes_max = 8 * ENTRY_COST_BYTES
         say = self.multi._send
 
         watchers = self._watchers

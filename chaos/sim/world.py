@@ -79,6 +79,8 @@ class Pace:
     scrub_period_seconds: float = 86_400.0
     scarce_bytes: int = 0
     """For the tails of all logs, and for what is read for peers in a pump; 0 leaves both as they are shipped."""
+    crowded: bool = False
+    """A dozen groups meet the limits that are there for thousands, and retention waits seconds, not a minute."""
 
 
 class Told(NamedTuple):

@@ -61,14 +61,14 @@ class Mending:
         self._asked: dict[tuple[int, int], tuple[float, float]] = {}  # by group and peer: not before, and the wait
         self._incoming: dict[tuple[int, int], IncomingSnapshot] = {}  # by group and sender: their logs may differ in it
         self._unanswered: dict[tuple[int, int], list[peer_pb2.EntriesRequest]] = {}  # by group and peer, in turn
-        self._cost_left_bytes = TICK_COST_BYTES_MAX
+        self._cost_left_bytes = self.tick_cost_bytes_max = TICK_COST_BYTES_MAX
         self.answer_size_bytes_max = ANSWER_SIZE_BYTES_MAX
         self.mended = 0
         """Entries mended since the start."""
 
     def tick(self, now: float) -> None:
         """Answer those who wait, and ask, now and then, for what is damaged."""
-        self._cost_left_bytes = TICK_COST_BYTES_MAX
+        self._cost_left_bytes = self.tick_cost_bytes_max
         self._answer_in_turn()
         if now < self._next_round:
             return

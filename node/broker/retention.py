@@ -82,6 +82,8 @@ class Retention:
         self._trimming: set[int] = set()
         self._standings: dict[int, dict[int, _Standing]] = {}  # by group and node
         self.held: dict[int, Held] = {}
+        self.groups_per_tick_max = GROUPS_PER_TICK_MAX
+        self.patience_seconds = PATIENCE_SECONDS
 
     def tick(self, now: float) -> None:
         """Look through the groups, now and then."""
@@ -91,10 +93,11 @@ class Retention:
             self.held = {group_id: one for group_id, one in self.held.items() if group_id in led}
             self._standings = {group_id: one for group_id, one in self._standings.items() if group_id in led}
             self._unchecked = sorted(led)
-        groups, self._unchecked = self._unchecked[:GROUPS_PER_TICK_MAX], self._unchecked[GROUPS_PER_TICK_MAX:]
+        groups = self._unchecked[: self.groups_per_tick_max]
+        del self._unchecked[: len(groups)]
         self._expired |= {group_id: None for group_id in groups if self._check(group_id, up_to_date=False)}
         if self._expired and not self._catching_up:
-            self._trim_expired(list(islice(self._expired, GROUPS_PER_TICK_MAX)))
+            self._trim_expired(list(islice(self._expired, self.groups_per_tick_max)))
 
     def _trim_expired(self, groups: list[int]) -> None:
         def on_caught_up(up_to_date: bool) -> None:
@@ -202,6 +205,6 @@ class Retention:
             if standing is None or held != standing.held_index or position > standing.snapshot_position:
                 standing = _Standing(held, position, now)
             self._standings.setdefault(replica.group_id, {})[member] = standing
-            if held < slowest[1] and now < standing.since + PATIENCE_SECONDS:
+            if held < slowest[1] and now < standing.since + self.patience_seconds:
                 slowest = (member, held)
         return slowest

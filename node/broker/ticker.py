@@ -24,6 +24,7 @@ class Ticker:
         self._multi = multi
         self._liveness = liveness
         self._waited_ticks = 0
+        self.groups_per_tick_max = GROUPS_PER_TICK_MAX
         self.awake_groups = 0
         """Here, when they were last counted; the peers are told."""
 
@@ -33,7 +34,7 @@ class Ticker:
         The busiest node that is alive decides for all: a follower must not time out between two of its heartbeats.
         """
         self.awake_groups = sum(not replica.raft.quiesced for replica in self._multi.replicas.values())
-        return 1 + max(self.awake_groups, self._liveness.awake_groups_max()) // GROUPS_PER_TICK_MAX
+        return 1 + max(self.awake_groups, self._liveness.awake_groups_max()) // self.groups_per_tick_max
 
     def tick(self) -> None:
         """A tick of the node has passed."""
