@@ -157,7 +157,8 @@ class ClusterAdmin:
         move, at once: see `moving` for how far it is.
 
         Args:
-            partitions_max: begin with so many; ask again when they have moved. None: all at once.
+            partitions_max: copy no more than so many; ask again when they have moved, until nothing does. A partition
+                may come up again, and more may get another preferred leader. None: all at once.
             validate_only: say what would move, and do nothing.
             timeout: for the answer.
         """

@@ -8,6 +8,7 @@ only a few at a time.
 import argparse
 import json
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TypeGuard
 
@@ -210,7 +211,7 @@ def run_drain(arguments: argparse.Namespace) -> int:
 def run_reassign(arguments: argparse.Namespace) -> int:
     """Move partitions."""
     placements = _placements(arguments)
-    changes: list[PlacementChange] = []
+    begun: list[PlacementChange] = []
     waited = not (arguments.dry_run or arguments.no_wait)
     with open_client(arguments) as client:
         if placements is None:
@@ -218,12 +219,13 @@ def run_reassign(arguments: argparse.Namespace) -> int:
         else:
             begin = _slices(client, placements, arguments)
         while slice_ := begin():
-            changes.extend(slice_)
+            begun.extend(slice_)
             if not waited:
                 break
             _wait_until_moved(client, {(change.topic, change.partition) for change in slice_}, arguments.timeout)
         if waited and placements is not None:
             _wait_until_moved(client, set(placements), arguments.timeout)  # some may have been on their way before
+    changes = _in_sum(begun)
     if arguments.output == "json":
         print_json(_report(changes, arguments, waited))
         return 0
@@ -235,6 +237,13 @@ def run_reassign(arguments: argparse.Namespace) -> int:
     elif not arguments.dry_run:
         print("they are moving; see quorumlog cluster status")
     return 0
+
+
+def _in_sum(changes: Sequence[PlacementChange]) -> list[PlacementChange]:
+    """One change for each partition, from where it was to where it is: a balance may take several steps with it."""
+    first = {(one.topic, one.partition): one for one in reversed(changes)}
+    last = {(one.topic, one.partition): one for one in changes}
+    return [replace(one, before=first[place].before) for place, one in last.items() if one.after != first[place].before]
 
 
 def _balancing(client: Client, arguments: argparse.Namespace) -> Callable[[], Sequence[PlacementChange]]:

@@ -132,9 +132,7 @@ class MembersPath:
             # Whoever names a node may know that it restarts just now.
             plan = reassigning.reassign(self._catalogue, request.placements, self._admin.unfit())
         else:
-            plan = reassigning.balance(self._catalogue, self._admin.unfit_to_copy_to()).first(
-                request.groups_max or None
-            )
+            plan = reassigning.balance(self._catalogue, self._admin.unfit_to_copy_to(), request.groups_max or None)
         if isinstance(plan, client_pb2.Error):
             self._cluster.refuse(plan, lambda error: reply(client_pb2.ReassignResponse(error=error)))
             return

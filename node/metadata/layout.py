@@ -8,7 +8,8 @@ change here is the best next one, and there are no more than it takes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 
 from quorumlog.node.metadata.placement import PlacementNode, crowding, leader_chain
 
@@ -77,20 +78,29 @@ class Layout:
         self.drop(number, node_id)
         return True
 
-    def even(self, numbers: Sequence[int]) -> None:
+    def even(self, numbers: Sequence[int], steps_max: int | None = None) -> None:
         """Even replicas and preferred leaders of these partitions out over the fit nodes, with what others have counted
         in.
 
         From the fullest node to the emptiest that may take a replica, while that is at least two emptier: without hosts
         and racks to regard these are as few moves as there can be, because each lessens what is too much on one node or
         too little on another.
+
+        A step moves one replica, or shifts preferred leaders along one chain, which copies nothing. Each leaves the
+        whole better than it was, so whoever takes `steps_max` at a time comes to an end. A part of a chain does not.
         """
+        for _ in islice(self._steps(numbers), steps_max):
+            pass
+
+    def _steps(self, numbers: Sequence[int]) -> Iterator[None]:
+        """Take one step after the other, and pause after each."""
         for number in numbers:
             while (apart := self._further_apart(number)) is not None:
                 self._exchange(number, *apart)
-        while self._even_replicas(numbers):
+                yield
+        while (yield from self._even_replicas(numbers)):
             pass
-        self._even_leaders(numbers)
+        yield from self._even_leaders(numbers)
 
     def _further_apart(self, number: int) -> tuple[int, int] | None:
         """The exchange (from, to) that spreads a partition best over hosts and racks; None when none spreads it."""
@@ -113,7 +123,7 @@ class Layout:
         _, _, source, target = min(found)
         return source, target
 
-    def _even_replicas(self, numbers: Sequence[int]) -> bool:
+    def _even_replicas(self, numbers: Sequence[int]) -> Generator[None, None, bool]:
         """One pass, in which each replica is offered to each node once at most: most may be held back by their hosts or
         racks, and there may be thousands of moves. Returns whether any has moved, which may have made way for others.
         """
@@ -127,6 +137,7 @@ class Layout:
         while (move := self._evening_move(offers)) is not None:
             self._exchange(*move)
             moved = True
+            yield
         return moved
 
     def _evening_move(self, offers: Mapping[int, Mapping[int, Iterator[int]]]) -> tuple[int, int, int] | None:
@@ -147,7 +158,7 @@ class Layout:
                         return number, source, target
         return None
 
-    def _even_leaders(self, numbers: Sequence[int]) -> None:
+    def _even_leaders(self, numbers: Sequence[int]) -> Iterator[None]:
         """Shift preferred leaderships along chains of partitions; see `placement.leader_chain`."""
         sets = [[one for one in self.sets[number] if self._nodes[one].fit] or self.sets[number] for number in numbers]
         leaders = [self.sets[number][0] for number in numbers]
@@ -156,6 +167,7 @@ class Layout:
                 leaders[position] = target
                 number = numbers[position]
                 self._put(number, [target, *(one for one in self.sets[number] if one != target)])
+            yield
 
     def _exchange(self, number: int, source: int, target: int) -> None:
         self._put(number, [*self.sets[number], target])

@@ -46,10 +46,6 @@ class Plan:
             )
         )
 
-    def first(self, groups_max: int | None) -> Plan:
-        """Return as much of the plan as these groups are; None: all of it."""
-        return Plan(self.groups[:groups_max], self.changes[:groups_max])
-
     @property
     def command(self) -> internal_pb2.ClusterCommand:
         """The command for `__cluster`; there must be something to change."""
@@ -144,8 +140,11 @@ def _refuse_nodes(
     return None
 
 
-def balance(catalogue: CatalogueState, unfit: Collection[int] = ()) -> Plan:
-    """Decide how to even everything out, with as few moves as possible. Partitions that move already are left alone."""
+def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: int | None = None) -> Plan:
+    """Decide how to even everything out, with as few moves as possible. Partitions that move already are left alone.
+
+    `steps_max`: only the beginning of that, in which no more replicas are copied; None: all of it.
+    """
     partitions = list(_partitions(catalogue))
     layout = Layout(_nodes(catalogue, unfit, catalogue.draining), [one.replicas for _, one in partitions])
     layout.even(
@@ -153,7 +152,8 @@ def balance(catalogue: CatalogueState, unfit: Collection[int] = ()) -> Plan:
             number
             for number, (_, partition) in enumerate(partitions)
             if partition.settled and not _earlier(catalogue, partition)
-        ]
+        ],
+        steps_max,
     )
     plan = Plan()
     for (topic, partition), replicas in zip(partitions, layout.sets, strict=True):

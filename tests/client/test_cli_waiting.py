@@ -1,6 +1,7 @@
 """What is told of partitions that nobody leads, and what to do about it."""
 
 import asyncio
+import json
 import random
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
@@ -13,7 +14,7 @@ from quorumlog.cli import members
 from quorumlog.cli.main import main
 from quorumlog.cli.waiting import Waiting
 from quorumlog.clock import monotonic
-from quorumlog.descriptions import MovingPartition
+from quorumlog.descriptions import MovingPartition, PlacementChange
 from quorumlog.errors import ConnectionFailed, NoLeader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
@@ -119,6 +120,17 @@ def test_a_move_that_gets_no_further_is_told_of_once_also_where_nobody_watches_t
 def test_a_move_that_is_asked_for_again_is_waited_for_again(admin: MagicMock) -> None:
     assert main(["cluster", "reassign", "orders", "0", "--to", "3"]) == 0
     assert admin.moving.call_count == 4
+
+
+def test_a_partition_that_a_balance_changes_twice_is_told_of_once(
+    admin: MagicMock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    admin.moving.side_effect = lambda timeout: []
+    slices = iter([[PlacementChange("orders", 0, (1, 2), (1, 3))], [PlacementChange("orders", 0, (1, 3), (3, 1))]])
+    admin.balance.side_effect = lambda **_: next(slices, [])
+    assert main(["cluster", "reassign", "--balance", "--output", "json"]) == 0
+    (change,) = json.loads(capsys.readouterr().out)["changes"]
+    assert (change["before"], change["after"]) == ([1, 2], [3, 1])
 
 
 def test_a_node_whose_drain_was_ended_meanwhile_is_not_called_empty(

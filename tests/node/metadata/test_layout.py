@@ -1,10 +1,11 @@
 """Moving replicas that exist: apart first, even second, and no more moves than it takes."""
 
 from collections import Counter
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quorumlog.node.metadata.layout import Layout
@@ -70,6 +71,42 @@ def test_what_is_even_is_left_alone(drawn: tuple[list[PlacementNode], Sets]) -> 
     nodes, before = drawn
     once = evened(nodes, before)
     assert evened(nodes, once) == once
+
+
+def in_slices(nodes: list[PlacementNode], sets: Sets, steps_max: int) -> list[Sets]:
+    """All that the sets go through when a few steps are planned at a time, each time anew."""
+    stages = [sets]
+    while True:
+        layout = Layout(nodes, stages[-1])
+        layout.even(range(len(sets)), steps_max)
+        if layout.sets == stages[-1]:
+            return stages
+        assert layout.sets not in stages, "it goes round in circles"
+        stages.append(layout.sets)
+
+
+@given(layouts(hosts=True), st.integers(1, 3))
+@example(
+    (
+        [PlacementNode(number, host) for number, host in enumerate("acdbb", start=1)],
+        [[2, 4], [4, 5], [1, 3, 5], [5, 3, 4], [2, 1], [1, 3, 4]],
+    ),
+    1,
+)
+def test_evening_out_a_few_steps_at_a_time_comes_to_an_end(
+    drawn: tuple[list[PlacementNode], Sets], steps_max: int
+) -> None:
+    nodes, before = drawn
+    stages = in_slices(nodes, before, steps_max)
+    assert evened(nodes, stages[-1]) == stages[-1], "nothing is left to do"
+    assert all(moves(*pair) <= steps_max for pair in pairwise(stages))
+
+
+@given(layouts(hosts=False))
+def test_one_step_at_a_time_copies_no_more_than_all_at_once(drawn: tuple[list[PlacementNode], Sets]) -> None:
+    nodes, before = drawn
+    copies = sum(moves(*pair) for pair in pairwise(in_slices(nodes, before, 1)))
+    assert copies == moves(before, evened(nodes, before))
 
 
 @given(layouts(hosts=False))
