@@ -9,6 +9,7 @@ import argparse
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TypeGuard
 
@@ -249,11 +250,21 @@ def _in_sum(changes: Sequence[PlacementChange]) -> list[PlacementChange]:
 def _balancing(client: Client, arguments: argparse.Namespace) -> Callable[[], Sequence[PlacementChange]]:
     """Each call begins with the next few; the first one with all when nobody waits for them."""
     whole = arguments.dry_run or arguments.no_wait
-    return lambda: client.cluster.balance(
+    balance = partial(
+        client.cluster.balance,
         partitions_max=None if whole else arguments.at_once,
         validate_only=arguments.dry_run,
         timeout=arguments.timeout,
     )
+
+    def begin() -> Sequence[PlacementChange]:
+        if (begun := balance()) or whole:
+            return begun
+        # What was on its way before has been left alone. It is waited for last, as it may never get there.
+        _wait(lambda: _left([one for one in client.cluster.moving(timeout=arguments.timeout) if not one.settled]))
+        return balance()
+
+    return begin
 
 
 def _slices(

@@ -122,6 +122,14 @@ def test_a_move_that_is_asked_for_again_is_waited_for_again(admin: MagicMock) ->
     assert admin.moving.call_count == 4
 
 
+def test_a_balance_that_is_asked_for_again_waits_for_what_was_begun_and_goes_on_from_there(admin: MagicMock) -> None:
+    rest = [[PlacementChange("orders", 0, (3,), (2,))]]
+    admin.moving.side_effect = lambda timeout: [ON_ITS_WAY] if admin.moving.call_count < 4 else []
+    admin.balance.side_effect = lambda **_: rest.pop() if rest and admin.moving.call_count >= 4 else []
+    assert main(["cluster", "reassign", "--balance"]) == 0
+    assert not rest
+
+
 def test_a_partition_that_a_balance_changes_twice_is_told_of_once(
     admin: MagicMock, capsys: pytest.CaptureFixture[str]
 ) -> None:
