@@ -176,10 +176,12 @@ class AdminPath:
         return (silent - {self._directory.node_id}) | self._unready()
 
     def _unready(self) -> set[int]:
-        """As the leader of `__cluster` sees them: gone, in repair, or so new that its group does not have them yet."""
+        """As the leader of `__cluster` sees them: gone, in repair, with a disk that hangs, or so new that its group
+        does not have them yet.
+        """
         leader = self._cluster.replica
         assert leader is not None
-        unfit = self.gone()
+        unfit = self.gone() | self._cluster.stalled()
         for node_id in self._catalogue.nodes.keys() - {self._directory.node_id}:
             progress = leader.raft.progress(NodeId(node_id))
             if progress is None or not progress.counting:

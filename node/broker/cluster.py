@@ -26,6 +26,8 @@ CATCH_UP_SECONDS: Final = 1.5
 """Shorter than the two seconds after which a client that asked for metadata turns to another node."""
 FORWARDS_MAX: Final = 1000
 """Forwarded commands waiting for an answer or for what it speaks of; beyond it callers are told so at once."""
+STALLED_SECONDS: Final = 60.0
+"""A node that has stored no further entry for as long is not merely slow."""
 
 Outcome = CatalogueChange | client_pb2.Error
 Reply = Callable[[Outcome], None]
@@ -51,6 +53,13 @@ class _Barrier(NamedTuple):
     index: int  # type: ignore[assignment]  # nobody looks for an element of a barrier
     deadline: float
     done: Callable[[bool], None]
+
+
+class _Standing(NamedTuple):
+    """How far a node that is behind has stored `__cluster`, and since when."""
+
+    held_index: int
+    since: float
 
 
 class ClusterGroup:
@@ -83,6 +92,7 @@ class ClusterGroup:
         self._forwards: dict[int, _Forward] = {}
         self._next_correlation_id = first_correlation_id
         self._barriers: list[_Barrier] = []
+        self._standings: dict[int, _Standing] = {}
 
     @property
     def replica(self) -> Replica | None:
@@ -118,6 +128,14 @@ class ClusterGroup:
         now = replica.configuration
         committed = replica.raft.configuration_index <= replica.raft.commit_index
         return committed and bool(now.voters) and node_id not in (*now.voters, *now.outgoing)
+
+    def stalled(self) -> set[int]:
+        """Nodes that store nothing, though they may be heard: their syncs hang. Known only to the leader.
+
+        Every node has a replica of `__cluster`, and whatever is placed on a node begins with an entry there.
+        """
+        now = self._clock.now()
+        return {node_id for node_id, one in self._standings.items() if now - one.since > STALLED_SECONDS}
 
     def not_leader(self) -> client_pb2.Error:
         """NOT_LEADER for a request that the leader of `__cluster` must decide."""
@@ -318,6 +336,19 @@ class ClusterGroup:
             self._barriers = [barrier for barrier in self._barriers if barrier.deadline > now]
             for barrier in late:
                 barrier.done(False)
+        self._note_standings(now)
+
+    def _note_standings(self, now: float) -> None:
+        before, self._standings = self._standings, {}
+        replica = self.replica
+        if replica is None or not replica.leads:
+            return
+        for member in replica.members:
+            progress = replica.raft.progress(member)
+            held = replica.raft.stable_index if progress is None else progress.match_index
+            if held < replica.raft.last_index:
+                known = before.get(member)
+                self._standings[member] = known if known and known.held_index == held else _Standing(held, now)
 
 
 def _error_of(payload: bytes) -> client_pb2.Error:

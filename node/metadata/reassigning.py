@@ -132,7 +132,7 @@ def _refuse_nodes(
         if node_id in unfit:
             return make_error(
                 pb.INVALID_REQUEST,
-                f"{name} is placed on node {node_id}, which is down, in repair or has a full disk",
+                f"{name} is placed on node {node_id}, which is down, in repair or has a full or hanging disk",
                 hint="choose another node; quorumlog doctor says what is wrong with this one",
             )
     if (why := wishes.refusal(partition, replicas, catalogue.nodes)) is not None:

@@ -472,3 +472,28 @@ def test_another_is_chosen_when_the_node_dies_that_was_to_vote_alone(wiped: bool
     (other,) = (broker for broker in world.brokers().values() if broker is not first.broker)
     world.run_until(lambda: other.cluster.has_parted_from(chosen.node_id), 20.0, "all waits for the dead one")
     world.run_until(lambda: other.cluster.decides and chosen.running == wiped, 20.0, "it does not go on")
+
+
+@pytest.mark.parametrize("deciding", [False, True])
+def test_moves_to_a_node_whose_syncs_hang_do_not_keep_others_from_moving(deciding: bool) -> None:
+    world = World(1, nodes=5, groups_partitions=1)
+    world.found()
+    create_topic(world, "t", GROUPS_MAX + 1)
+    world.run(5.0)
+    first = decider(world)
+    assert first.broker is not None
+    topics = first.broker.catalogue.topics
+    second, third, drained, last = (node_id for node_id in world.nodes if node_id != first.node_id)
+    hanging, sound = (first.node_id, last) if deciding else (last, first.node_id)
+    reassign(world, *[[second, third]] * GROUPS_MAX, [second, third, drained])
+    world.run_until(lambda: all(one.settled for one in topics["t"].partitions), 20.0, "they do not settle")
+    world.nodes[hanging].hold_syncs()
+    reassign(world, *[[second, third, hanging]] * GROUPS_MAX)
+    drain(world, drained)
+    world.run_until(lambda: drained not in topics["t"].partitions[-1].holders, 90.0, "it is held up")
+    assert topics["t"].partitions[-1].holders == {second, third, sound}
+    assert not any(one.settled for one in topics["t"].partitions[:-1])
+
+    world.nodes[hanging].release_syncs()
+    world.run_until(lambda: all(one.settled for one in topics["t"].partitions), 20.0, "they do not settle")
+    assert first.broker.admin.unfit() == set()
