@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from quorumlog.node.broker.cluster import ClusterGroup, Outcome
@@ -123,9 +124,11 @@ class AdminPath:
         if not self._cluster.takes_requests:
             reply(client_pb2.CreateTopicResponse(error=self._cluster.not_leader()))
             return
-        decision = decisions.create_topic(
-            self._catalogue, request, rng=self._rng, now_ms=self._clock.wall_ms(), unfit=self.unfit()
-        )
+        decide = partial(decisions.create_topic, self._catalogue, request, rng=self._rng, now_ms=self._clock.wall_ms())
+        decision = decide(unfit=self.unfit())
+        if not isinstance(decision, client_pb2.Error) and not self._can_elect(decision):
+            # A node that may only be restarting gets its share, but not where the topic would depend on its return.
+            decision = decide(unfit=self.unfit() | self._silent())
         if isinstance(decision, client_pb2.Error):
             self._cluster.refuse(decision, lambda error: reply(client_pb2.CreateTopicResponse(error=error)))
             return
@@ -144,6 +147,14 @@ class AdminPath:
                 reply(client_pb2.CreateTopicResponse(topic=self.topic_metadata(outcome.topic)))
 
         self._cluster.propose(internal_pb2.ClusterCommand(create_topic=decision), on_outcome)
+
+    def _can_elect(self, topic: internal_pb2.CreateTopic) -> bool:
+        """Whether of each partition a majority is on nodes that are heard of."""
+        silent = self._silent()
+        return all(2 * len(silent.intersection(one.replicas)) < len(one.replicas) for one in topic.placements)
+
+    def _silent(self) -> set[int]:
+        return {one for one in self._catalogue.nodes if not self._liveness.is_alive(one)} - {self._directory.node_id}
 
     def gone(self) -> set[int]:
         """Nodes that nothing should wait for: they have been silent for longer than a restart takes."""
@@ -172,8 +183,7 @@ class AdminPath:
         """Nodes that are given no vote just now: those that cannot take part, and those that are not heard of. A full
         disk is no reason: all nodes have the metadata group, whoever votes in it.
         """
-        silent = {one for one in self._catalogue.nodes if not self._liveness.is_alive(one)}
-        return (silent - {self._directory.node_id}) | self._unready()
+        return self._silent() | self._unready()
 
     def _unready(self) -> set[int]:
         """As the leader of `__cluster` sees them: gone, in repair, with a disk that hangs, or so new that its group

@@ -198,6 +198,15 @@ def survivor_that_lacks(world: World, lost: int) -> SimNode:
     return survivor
 
 
+def test_a_topic_that_is_made_right_after_a_recovery_goes_where_it_can_be_led() -> None:
+    world, _ = with_topic()
+    survivor = world.nodes[1]
+    go_on_from(world, survivor)
+    world.run(1.0)  # the others are learners again, and not yet silent for longer than a restart takes
+    create_topic(world, "later", 3, replicas=1)
+    assert {leader(world, partition, "later") for partition in range(3)} == {survivor}
+
+
 @pytest.mark.parametrize("lost", [1, 40])
 def test_whoever_has_what_was_given_up_takes_over_what_the_group_went_on_with(lost: int) -> None:
     world, _ = with_topic()
