@@ -3,8 +3,9 @@
 import argparse
 
 from quorumlog.cli.arguments import add_common, open_client, pair, pairs, positive_32
-from quorumlog.cli.errors import UsageError
+from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import plain, print_json, print_table
+from quorumlog.clock import monotonic
 from quorumlog.descriptions import TopicDescription
 
 CONFIG_HELP = "a configuration, such as retention.ms=3600000; `quorumlog topic describe` explains all of them"
@@ -55,6 +56,7 @@ def run_create(arguments: argparse.Namespace) -> int:
     """Create a topic."""
     configs = pairs("-c", arguments.config)
     with open_client(arguments) as client:
+        began = monotonic()
         created = client.topics.create(
             arguments.name,
             partitions=arguments.partitions,
@@ -63,6 +65,14 @@ def run_create(arguments: argparse.Namespace) -> int:
             if_not_exists=arguments.if_not_exists,
             validate_only=arguments.dry_run,
             timeout=arguments.timeout,
+        )
+    # Neither a dry run nor a topic that was there before is waited for.
+    time_is_over = monotonic() - began >= arguments.timeout and not arguments.dry_run
+    if time_is_over and (leaderless := sum(part.leader is None for part in created.partitions)):
+        raise CommandFailed(
+            f"topic {created.name} was created, but nobody leads {leaderless} of its {len(created.partitions)} "
+            "partitions",
+            "quorumlog doctor says why; where nodes are gone for good, delete it, drain them and create it again",
         )
     return _changed(arguments, created, "would be created" if arguments.dry_run else "created")
 

@@ -10,11 +10,11 @@ import pytest
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster
-from quorumlog.cli import members
+from quorumlog.cli import members, topic
 from quorumlog.cli.main import main
 from quorumlog.cli.waiting import Waiting
 from quorumlog.clock import monotonic
-from quorumlog.descriptions import MovingPartition, PlacementChange
+from quorumlog.descriptions import MovingPartition, PartitionDescription, PlacementChange, TopicDescription
 from quorumlog.errors import ConnectionFailed, NoLeader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
@@ -41,8 +41,8 @@ def hint_of(
     cluster = Cluster([address_of(1)], "test", random.Random(0), told.append)
     partitions = [pb.PartitionMetadata(partition=number, replicas=[1, 2, 3]) for number in range(leaderless)]
     nodes = [pb.NodeInfo(node_id=n, address=address_of(n), up=n not in down) for n in range(1, 5)]
-    topic = pb.TopicMetadata(name="orders", topic_id=b"t" * 16, partitions=partitions)
-    cluster.cache.update(pb.MetadataResponse(cluster_id=b"c" * 16, nodes=nodes, topics=[topic]))
+    orders = pb.TopicMetadata(name="orders", topic_id=b"t" * 16, partitions=partitions)
+    cluster.cache.update(pb.MetadataResponse(cluster_id=b"c" * 16, nodes=nodes, topics=[orders]))
 
     async def wait() -> None:
         for number in silent:
@@ -90,6 +90,23 @@ def test_a_wait_for_moves_goes_on_though_no_node_answers_and_says_so(
     monkeypatch.setattr(members, "POLL_SECONDS", 0.0)
     members._wait(Mock(side_effect=[nobody, nobody, "waiting for orders[0]", ""]))
     assert capsys.readouterr().err == "quorumlog: waiting: cannot connect to a:1 (start the node)\n"
+
+
+@pytest.mark.parametrize(("leader", "waited_seconds", "code"), [(None, 30.0, 1), (1, 30.0, 0), (None, 0.0, 0)])
+def test_the_creation_of_a_topic_fails_when_it_has_waited_for_leaders_in_vain(
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    leader: int | None,
+    waited_seconds: float,
+    code: int,
+) -> None:
+    client = MagicMock()
+    partition = PartitionDescription(0, leader, "", 0, (1, 2, 3))
+    client.__enter__().topics.create.return_value = TopicDescription("orders", b"t" * 16, (partition,), {})
+    monkeypatch.setattr(topic, "open_client", lambda arguments: client)
+    monkeypatch.setattr(topic, "monotonic", Mock(side_effect=[0.0, waited_seconds]))
+    assert main(["topic", "create", "orders", "--if-not-exists", "--timeout", "30"]) == code
+    assert ("topic orders was created, but nobody leads 1 of its 1 partitions" in capsys.readouterr().err) == bool(code)
 
 
 ON_ITS_WAY = MovingPartition("orders", 0, replicas=(3,), leaving=(4,), replicas_wanted=1, settled=False)
