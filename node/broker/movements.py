@@ -14,11 +14,11 @@ from typing import Final
 from quorumlog.node.broker.cluster import ClusterGroup
 from quorumlog.node.broker.hosting import era_of
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, HostedGroup
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, HostedGroup, Partition, hosted_group
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import internal_pb2
-from quorumlog.raft import ConfigurationRefused, NodeId, NotLeader, Term
+from quorumlog.raft import Configuration, ConfigurationRefused, NodeId, NotLeader, Term
 
 MOVE_SECONDS: Final = 0.2
 REPORT_SECONDS: Final = 5.0
@@ -54,6 +54,8 @@ class Movements:
         self._asking: set[int] = set()
         self._caught_up: dict[int, Term] = {}
         """The term in which the catalogue was found to be the latest, though a group has seen a later wish."""
+        self._at_rest: dict[int, tuple[Partition, Configuration, Term]] = {}
+        """Groups with which there was nothing to do in the last round, and all that this was concluded from."""
 
     def tick(self, now: float) -> None:
         """Look through the groups, now and then."""
@@ -61,6 +63,7 @@ class Movements:
             return
         self._next_round = now + MOVE_SECONDS
         settled: list[tuple[Replica, HostedGroup]] = []
+        rested, self._at_rest = self._at_rest, {}
         for replica in self._multi.replicas.values():
             if not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
@@ -68,10 +71,15 @@ class Movements:
                 voters = self._catalogue.voters
                 self._move(replica, voters, self._catalogue.nodes.keys() - set(voters), 0)
                 continue
-            group = self._catalogue.group(replica.group_id)
-            if group is None:
+            found = self._catalogue.partition_of(replica.group_id)
+            if found is None:
                 continue
-            if group.names_another(replica.node_id, self._incarnation):
+            state = found[1], replica.configuration, replica.raft.term
+            if rested.get(replica.group_id) == state:
+                self._at_rest[replica.group_id] = state
+                continue
+            group = hosted_group(*found)
+            if inherits := group.names_another(replica.node_id, self._incarnation):
                 self._inherit(replica)
             if group.placement_version == 0 and not group.settled:
                 # It has committed, which is all that is asked of the first wish. Its replicas may not be had any more,
@@ -82,6 +90,8 @@ class Movements:
             reported = group.settled and era_of(replica) <= group.settled_era
             there = replica.voters == tuple(sorted(group.replicas)) and not replica.configuration.learners
             if reported and there:
+                if not inherits:
+                    self._at_rest[replica.group_id] = state
                 continue
             if self._is_behind(replica, group):
                 continue
