@@ -16,6 +16,7 @@ from quorumlog.descriptions import (
     TopicDescription,
 )
 from quorumlog.durations import Timeout
+from quorumlog.errors import QuorumlogError
 from quorumlog.portal import Portal
 from quorumlog.positions import Where
 from quorumlog.records import TopicPartition
@@ -196,3 +197,9 @@ class ClusterFace:
                 timeout=timeout,
             )
         )
+
+    def recover_all(
+        self, *, accept_loss: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> dict[TopicPartition, Recovery | QuorumlogError]:
+        """`recover` every partition whose majority is gone; returns for each what may be gone, or its error."""
+        return self._portal.call(self._cluster.recover_all(accept_loss=accept_loss, timeout=timeout))

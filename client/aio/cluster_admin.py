@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
@@ -22,6 +23,17 @@ from quorumlog.records import TopicPartition
 from quorumlog.status import moving_partitions, node_status, placement_changes
 
 COPYING_SECONDS_MAX = 86_400.0
+RECOVERED_AT_ONCE = 32
+"""Partitions; each is answered for only after a sync and a tick of its node."""
+CLUSTER = TopicPartition("__cluster", 0)
+GROUPS_TOPIC = "__groups"
+
+
+class _Held(NamedTuple):
+    """A replica on a node that has answered."""
+
+    node: NodeStatus
+    replica: ReplicaDescription
 
 
 class ClusterAdmin:
@@ -232,33 +244,20 @@ class ClusterAdmin:
         if from_quarantine and from_node is None:
             raise InvalidRequest("whose quarantine is to be looked at?", hint="name the node: --from NODE_ID")
         nodes = (await self.status(timeout=deadline.left())).nodes
-        place = topic, partition
-        named = [(node, one) for node in nodes for one in node.replicas if (one.topic, one.partition) == place]
-        # A topic of this name that a recovered `__cluster` has forgotten may still have replicas, which nobody wants.
-        wanted = {one.group_id for _, one in named if one.wanted}
-        replicas = {node: one for node, one in named if not wanted or one.group_id in wanted}
-        for node, replica in replicas.items():
-            if replica.role == "leader":  # a node that is cut off from it alone knows of none
-                raise InvalidRequest(
-                    f"{topic}[{partition}] is led by node {node.node_id}: there is nothing to recover",
-                    hint="quorumlog doctor says what heals by itself",
-                )
-        held = {node: replica for node, replica in replicas.items() if from_node in (None, node.node_id)}
+        place = TopicPartition(topic, partition)
+        replicas = _by_partition(nodes).get(place, [])
+        _refuse_led(place, replicas)
+        held = [one for one in replicas if from_node in (None, one.node.node_id)]
         best = next((node for node in nodes if node.node_id == from_node), None)
         if from_node is not None and best is None:
             raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status says who is")
         if best is not None and not best.reachable:
             raise InvalidRequest(f"node {from_node} does not answer: {best.error}", hint="start it, or name another")
         if best is None or not from_quarantine:
-            best = _furthest(held) if held else None
+            best = _furthest(held).node if held else None
         if best is None:
             who = "no node that answers has a" if from_node is None else f"node {from_node} has no"
-            raise InvalidRequest(
-                f"{who} replica of {topic}[{partition}]",
-                hint="quorumlog cluster status says which nodes are there; --from NODE_ID --quarantine looks at what a "
-                "node has set aside; where no copy is left it can go on empty, after quorumlog cluster reassign "
-                f"{topic} {partition} --to NODE_ID --no-wait",
-            )
+            raise InvalidRequest(f"{who} replica of {place}", hint=_without_replica(place))
         request = pb.RecoverRequest(
             topic=topic,
             partition=partition,
@@ -266,20 +265,65 @@ class ClusterAdmin:
             from_quarantine=bool(from_quarantine),
             folder=from_quarantine if isinstance(from_quarantine, str) else "",
         )
+        seconds = deadline.remaining(COPYING_SECONDS_MAX if from_quarantine else ATTEMPT_SECONDS)
+        return await self._recover(best, request, seconds)
 
+    async def recover_all(
+        self, *, accept_loss: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> dict[TopicPartition, Recovery | QuorumlogError]:
+        """`recover` every partition of whose voters no majority answers and remembers, `__cluster` first, each from the
+        replica that reaches furthest. One of which these nodes have nothing does not go on empty: that takes `recover`.
+
+        Args:
+            accept_loss: do it.
+            timeout: for finding them, and then for each.
+
+        Returns:
+            For each what may be gone, or the error that it has met; the others go on all the same.
+        """
+        seconds = limit("timeout", timeout)
+        deadline = Deadline(seconds)
+
+        async def metadata(connection: Connection, seconds: float) -> pb.MetadataResponse:
+            answer = await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
+            if answer.catalogue_version:  # or it knows of no topic at all
+                internal = await connection.log.Metadata(pb.MetadataRequest(topics=[GROUPS_TOPIC]), timeout=seconds)
+                answer.topics.extend(internal.topics)
+            return answer
+
+        topics = (await self._cluster.ask_anyone(metadata, deadline.left())).topics
+        found = _by_partition((await self.status(timeout=deadline.left())).nodes)
+        places = {CLUSTER, *(TopicPartition(topic.name, one.partition) for topic in topics for one in topic.partitions)}
+        # The node that has named the topics may be behind.
+        places.update(place for place, held in found.items() if any(one.replica.wanted for one in held))
+        lost = sorted(place for place in places if not _has_majority(found.get(place, [])))
+        room = asyncio.Semaphore(RECOVERED_AT_ONCE)
+
+        async def recover(place: TopicPartition) -> Recovery | QuorumlogError:
+            request = pb.RecoverRequest(topic=place.topic, partition=place.partition, accept_loss=accept_loss)
+            try:
+                node = _source(place, found.get(place, []))
+                async with room:
+                    return await self._recover(node, request, Deadline(seconds).remaining(ATTEMPT_SECONDS))
+            except QuorumlogError as error:
+                return error
+
+        first = {CLUSTER: await recover(CLUSTER)} if CLUSTER in lost else {}
+        rest = [place for place in lost if place != CLUSTER]
+        return first | dict(zip(rest, await asyncio.gather(*map(recover, rest)), strict=True))
+
+    async def _recover(self, node: NodeStatus, request: pb.RecoverRequest, seconds: float) -> Recovery:
         async def call(connection: Connection, seconds: float) -> pb.RecoverResponse:
             return await connection.admin.Recover(request, timeout=seconds)
 
-        seconds = deadline.remaining(COPYING_SECONDS_MAX if from_quarantine else ATTEMPT_SECONDS)
-        told = await self._cluster.ask(best.address, call, seconds)
-        folder = told.from_folder or None
+        told = await self._cluster.ask(node.address, call, seconds)
         return Recovery(
-            topic,
-            partition,
+            request.topic,
+            request.partition,
             told.from_node_id,
             told.last_index,
             told.first_offset_in_doubt,
-            folder,
+            told.from_folder or None,
             told.damaged_entries,
         )
 
@@ -310,9 +354,65 @@ class ClusterAdmin:
         await self._cluster.ask_partition_leader(topic, partition, call, deadline.left())
 
 
-def _furthest(held: Mapping[NodeStatus, ReplicaDescription]) -> NodeStatus:
+def _by_partition(nodes: Sequence[NodeStatus]) -> dict[TopicPartition, list[_Held]]:
+    """Return the replicas that these nodes have of each partition."""
+    found: dict[TopicPartition, list[_Held]] = {}
+    for node in nodes:
+        for replica in node.replicas:
+            found.setdefault(TopicPartition(replica.topic, replica.partition), []).append(_Held(node, replica))
+    for held in found.values():
+        # A topic of this name that a recovered `__cluster` has forgotten may still have replicas, which nobody wants.
+        if wanted := {one.replica.group_id for one in held if one.replica.wanted}:
+            held[:] = [one for one in held if one.replica.group_id in wanted]
+    return found
+
+
+def _refuse_led(place: TopicPartition, held: Sequence[_Held]) -> None:
+    for node, replica in held:
+        if replica.role == "leader":  # a node that is cut off from it alone knows of none
+            raise InvalidRequest(
+                f"{place} is led by node {node.node_id}: there is nothing to recover",
+                hint="quorumlog doctor says what heals by itself",
+            )
+
+
+def _without_replica(place: TopicPartition) -> str:
+    return (
+        "quorumlog cluster status says which nodes are there; --from NODE_ID --quarantine looks at what a node has set "
+        "aside; where no copy is left it can go on empty, after quorumlog cluster reassign "
+        f"{place.topic} {place.partition} --to NODE_ID --no-wait"
+    )
+
+
+def _has_majority(held: Sequence[_Held]) -> bool:
+    """Whether these replicas can elect a leader, by the configuration of the one that reaches furthest."""
+    if not held:
+        return False
+    latest = _furthest(held).replica
+    whole = {node.node_id for node, replica in held if replica.counting}
+    halves = (latest.voters, latest.outgoing) if latest.outgoing else (latest.voters,)
+    return all(2 * len(whole.intersection(voters)) > len(voters) for voters in halves)
+
+
+def _source(place: TopicPartition, held: Sequence[_Held]) -> NodeStatus:
+    """Return the node from which a partition goes on that nobody has named; raises where there is none."""
+    _refuse_led(place, held)
+    if not held:
+        raise InvalidRequest(f"no node that answers has a replica of {place}", hint=_without_replica(place))
+    node, replica = _furthest(held)
+    if not replica.last_index:
+        # A copy may be in a quarantine, from which nothing is taken for a partition that is led.
+        raise InvalidRequest(
+            f"the nodes that answer have nothing of {place} but an empty replica",
+            hint=f"name it to let it go on empty: quorumlog cluster recover {place.topic} {place.partition}; with "
+            "--from NODE_ID --quarantine that looks at what a node has set aside",
+        )
+    return node
+
+
+def _furthest(held: Sequence[_Held]) -> _Held:
     """Return whose log is the latest, as in an election. One in repair may have everything all the same, unless its
     entries are damaged; what the others have beyond the chosen one is deleted."""
-    any_whole = any(one.counting for one in held.values())
-    fit = [node for node, one in held.items() if one.counting or not one.damaged_entries or not any_whole]
-    return max(fit, key=lambda node: (held[node].last_term, held[node].last_index, held[node].counting))
+    any_whole = any(one.replica.counting for one in held)
+    fit = [one for one in held if one.replica.counting or not one.replica.damaged_entries or not any_whole]
+    return max(fit, key=lambda one: (one.replica.last_term, one.replica.last_index, one.replica.counting))

@@ -18,7 +18,7 @@ from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
 from quorumlog.clock import monotonic, sleep
-from quorumlog.descriptions import MovingPartition, PlacementChange
+from quorumlog.descriptions import MovingPartition, PlacementChange, Recovery
 from quorumlog.errors import NotYetAvailable, QuorumlogError
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
@@ -78,8 +78,9 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "gone for good, or has forgotten what it promised. Without --accept-loss nothing is done; the answer says from "
         "which offset on records may be gone.",
     )
-    recover.add_argument("topic", help="an internal one as well: __cluster, __groups")
-    recover.add_argument("partition", type=whole_32)
+    recover.add_argument("topic", nargs="?", help="an internal one as well: __cluster, __groups")
+    recover.add_argument("partition", nargs="?", type=whole_32)
+    recover.add_argument("--all", action="store_true", help="every partition whose majority is gone, __cluster first")
     recover.add_argument("--from", dest="from_node", type=positive_32, metavar="NODE_ID", help="whose replica")
     recover.add_argument(
         "--quarantine",
@@ -136,6 +137,10 @@ def run_remove(arguments: argparse.Namespace) -> int:
 
 def run_recover(arguments: argparse.Namespace) -> int:
     """Say what may be gone or, with --accept-loss, go on from one replica."""
+    if arguments.all:
+        return _recover_all(arguments)
+    if arguments.partition is None:
+        raise UsageError("what shall be recovered?", "write: recover TOPIC PARTITION, or recover --all")
     with open_client(arguments) as client:
         told = client.cluster.recover(
             arguments.topic,
@@ -147,18 +152,7 @@ def run_recover(arguments: argparse.Namespace) -> int:
         )
     name = f"{told.topic}[{told.partition}]"
     if arguments.output == "json":
-        print_json(
-            {
-                "topic": told.topic,
-                "partition": told.partition,
-                "from_node": told.from_node,
-                "from_folder": told.from_folder,
-                "last_index": told.last_index,
-                "first_offset_in_doubt": told.first_offset_in_doubt,
-                "damaged_entries": told.damaged_entries,
-                "recovered": arguments.accept_loss,
-            }
-        )
+        print_json(_recovery_json(told, arguments))
         return 0
     goes_on = "goes on" if arguments.accept_loss else "would go on"
     folder = f"{told.from_folder} of " if told.from_folder else ""
@@ -180,6 +174,66 @@ def run_recover(arguments: argparse.Namespace) -> int:
     else:
         print("nothing was done; say --accept-loss to do it")
     return 0
+
+
+def _recover_all(arguments: argparse.Namespace) -> int:
+    if arguments.topic is not None or arguments.from_node is not None or arguments.quarantine:
+        raise UsageError("--all finds the partitions and their replicas itself", "give it alone, or name one partition")
+    with open_client(arguments) as client:
+        outcomes = client.cluster.recover_all(accept_loss=arguments.accept_loss, timeout=arguments.timeout)
+    told = [one for one in outcomes.values() if isinstance(one, Recovery)]
+    failed = {place: one for place, one in outcomes.items() if isinstance(one, QuorumlogError)}
+    if arguments.output == "json":
+        print_json(
+            {
+                "partitions": [_recovery_json(one, arguments) for one in told],
+                "failed": [
+                    {"topic": place.topic, "partition": place.partition, "message": error.message, "hint": error.hint}
+                    for place, error in failed.items()
+                ],
+            }
+        )
+    elif told:
+        _print_recoveries(told, arguments)
+    elif not failed:
+        print("nothing to recover: every partition has a majority of its replicas")
+    if failed:
+        failure = CommandFailed(f"it has failed for {len(failed)} of {len(outcomes)} partitions")
+        for place, error in failed.items():
+            failure.add_note(f"{place}: {error}")
+        raise failure
+    return 0
+
+
+def _print_recoveries(told: Sequence[Recovery], arguments: argparse.Namespace) -> None:
+    def loss(one: Recovery) -> str:
+        if one.topic in INTERNAL_CONTENTS:
+            return f"later changes of {INTERNAL_CONTENTS[one.topic]}"
+        damaged = f", and damaged batches before ({one.damaged_entries} are known)" if one.damaged_entries else ""
+        return f"records from offset {one.first_offset_in_doubt} on{damaged}"
+
+    print_table(
+        ("topic", "partition", "from node", "last index", "may be gone"),
+        [(one.topic, one.partition, one.from_node, one.last_index, loss(one)) for one in told],
+    )
+    print("from these offsets on, records may also stand there although they were never acknowledged")
+    if arguments.accept_loss:
+        print("they go on; keep these nodes up until others have joined them, which otherwise go on with what they had")
+    else:
+        print("nothing was done; say --accept-loss to do it")
+
+
+def _recovery_json(told: Recovery, arguments: argparse.Namespace) -> dict[str, object]:
+    return {
+        "topic": told.topic,
+        "partition": told.partition,
+        "from_node": told.from_node,
+        "from_folder": told.from_folder,
+        "last_index": told.last_index,
+        "first_offset_in_doubt": told.first_offset_in_doubt,
+        "damaged_entries": told.damaged_entries,
+        "recovered": arguments.accept_loss,
+    }
 
 
 def run_drain(arguments: argparse.Namespace) -> int:

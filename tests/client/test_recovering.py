@@ -16,6 +16,7 @@ from quorumlog.cli.main import main
 from quorumlog.descriptions import Recovery
 from quorumlog.errors import InvalidRequest, TimedOut
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import TopicPartition
 
 
 class Replica(NamedTuple):
@@ -29,6 +30,8 @@ class Replica(NamedTuple):
     last_index: int = 5
     last_term: int = 1
     damaged_entries: int = 0
+    voters: tuple[int, ...] = (1, 2, 3)
+    outgoing: tuple[int, ...] = ()
 
 
 class Node(NamedTuple):
@@ -68,7 +71,9 @@ def admin_of(monkeypatch: pytest.MonkeyPatch, *nodes: Node) -> ClusterAdmin:
         return pb.RecoverResponse(from_node_id=int(address))
 
     monkeypatch.setattr(ClusterAdmin, "status", status)
-    return ClusterAdmin(cast("Cluster", SimpleNamespace(ask=ask)))
+    return ClusterAdmin(
+        cast("Cluster", SimpleNamespace(ask=ask, ask_anyone=AsyncMock(return_value=pb.MetadataResponse())))
+    )
 
 
 @pytest.mark.parametrize(
@@ -91,13 +96,37 @@ def test_the_replica_whose_log_reaches_furthest_is_chosen(
     assert asyncio.run(admin.recover("orders", 0)).from_node == 2
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "outcome"),
+    [
+        pytest.param({}, {}, None, id="an election is under way"),
+        pytest.param({}, {"counting": False}, Recovery, id="one has forgotten"),
+        pytest.param({}, {"voters": (2, 3, 4), "last_index": 6}, Recovery, id="one does not vote any more"),
+        pytest.param({"outgoing": (1, 3, 4)}, {"last_index": 4}, Recovery, id="those who voted before are gone"),
+        pytest.param({"voters": (1,), "last_term": 1 << 20}, {"counting": False}, None, id="recovered before"),
+        pytest.param({"wanted": ()}, {"wanted": (), "counting": False}, None, id="of a forgotten topic"),
+        pytest.param({"role": "leader"}, {"counting": False}, InvalidRequest, id="led with nodes out of reach"),
+        pytest.param({"last_index": 0}, {"last_index": 0, "counting": False}, InvalidRequest, id="empty"),
+    ],
+)
+def test_of_all_partitions_those_are_recovered_that_cannot_elect_and_have_something(
+    monkeypatch: pytest.MonkeyPatch, first: dict[str, Any], second: dict[str, Any], outcome: type | None
+) -> None:
+    cluster, orders = Replica("follower", topic="__cluster"), Replica("follower")
+    admin = admin_of(
+        monkeypatch, Node(1, (cluster, orders._replace(**first))), Node(2, (cluster, orders._replace(**second)))
+    )
+    outcomes = {place: type(one) for place, one in asyncio.run(admin.recover_all(accept_loss=True)).items()}
+    assert outcomes == ({TopicPartition("orders", 0): outcome} if outcome else {})
+
+
 def test_an_operator_hears_of_damage_before_the_records_in_doubt(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     client = MagicMock()
     client.__enter__().cluster.recover.return_value = Recovery("orders", 0, 3, 50, 40, damaged_entries=20)
     monkeypatch.setattr(members, "open_client", lambda _: client)
-    members.run_recover(MagicMock(output="text", accept_loss=False))
+    members.run_recover(MagicMock(output="text", accept_loss=False, all=False))
     assert "batches are damaged there (20 are known): their records are gone as well" in capsys.readouterr().out
 
 

@@ -353,6 +353,42 @@ def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
     assert program.lines("consume", TOPIC, "-o", "start", "-n", "1") == ["only here"]
 
 
+def test_all_that_has_lost_its_majority_is_recovered_by_one_command(cluster: LocalCluster) -> None:
+    cluster.create_topic(TOPIC, PARTITIONS)
+    cluster.create_topic("Single", 2, replicas=1)  # by name it comes before __cluster
+    until_settled(cluster)
+    survivor = cluster.node(1)
+    program, recover = Program(survivor.client_address), ("cluster", "recover", "--all")
+    program.run("cluster", "reassign", "Single", 0, "--to", 1)
+    program.run("cluster", "reassign", "Single", 1, "--to", 2)
+    assert program.lines(*recover, "--accept-loss")[0].startswith("nothing to recover")
+    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+        producer.send(TOPIC, b"before", partition=0)
+    eventually("node 1 has it", lambda: (survivor.replica(TOPIC, 0) or pb.ReplicaStatus()).high_watermark == 1)
+    for node_id in (2, 3):
+        cluster.node(node_id).kill()
+
+    def led() -> list[str]:
+        status = survivor.status()
+        assert status is not None
+        return [one.topic for one in status.replicas if one.leader_node_id]
+
+    eventually("nothing else is led", lambda: led() == ["Single"])
+    told = program.run(*recover, code=1)
+    assert "records from offset 1 on" in told.stdout
+    assert "nothing was done" in told.stdout
+    assert "no node that answers has a replica of Single[1]" in told.stderr
+    assert led() == ["Single"]
+
+    done = json.loads(program.run(*recover, "--accept-loss", "--output", "json", code=1).stdout)
+    assert [one["topic"] for one in done["partitions"]] == ["__cluster", *["__groups"] * 16, *[TOPIC] * PARTITIONS]
+    assert [(one["topic"], one["partition"]) for one in done["failed"]] == [("Single", 1)]
+    program.run("topic", "delete", "Single")
+    assert program.json(*recover, "--accept-loss") == {"partitions": [], "failed": []}
+    program.run("produce", TOPIC, stdin="after\n")
+    assert sorted(program.lines("consume", TOPIC, "-g", "billing", "-n", 2)) == ["after", "before"]
+
+
 def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its_identity(
     cluster: LocalCluster,
 ) -> None:
