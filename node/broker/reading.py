@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol, TypeVar
@@ -9,17 +10,17 @@ from typing import Final, Protocol, TypeVar
 from quorumlog.node.broker.directory import Directory, Found
 from quorumlog.node.broker.limits import OPEN_LIMITS
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
-from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.entry import HEADER_BYTES, decode_header, why_unknown
+from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
+from quorumlog.node.storage.entry import HEADER_BYTES, decode_header, payload_of, why_unknown
 from quorumlog.node.storage.group_read import SLICE_BYTES, ReadPlan, read_records
 from quorumlog.node.storage.interface import Storage
-from quorumlog.proto import client_pb2
+from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.batch import to_wire
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import batch_to_rows
-from quorumlog.raft import Entry, EntryKind, NotLeader
+from quorumlog.raft import Entry, EntryKind, LogIndex, NotLeader
 
 READ_SIZE_BYTES_MAX: Final = 8 << 20
 """Bytes of one read of one partition, whatever the client asks for."""
@@ -251,7 +252,7 @@ def _divergence(
     replica: Replica, wanted: client_pb2.FetchPartition, *, committed_only: bool = False
 ) -> client_pb2.Error | None:
     """DIVERGED where the log contradicts what the reader has read: the highest epoch known at or below the reader's
-    ends before the reader's position.
+    ends before the reader's position, or the log was recovered without the reader's epoch and is in doubt before that.
 
     With `committed_only` the end of that epoch must be committed here. Otherwise it may be the end of a log that is
     merely behind, or of a tail that will be replaced: a deposed leader and a follower have both.
@@ -263,9 +264,14 @@ def _divergence(
         return None  # no epoch at all, or no entry to hold against it
     # Where all entries are of later epochs, as in a partition that went on empty, nothing in the log is the reader's.
     epoch, end_offset = known or (0, replica.log_start_offset)
+    here = f"epoch {epoch} ends at offset {end_offset}" if known else "the whole log is of later epochs"
+    if known and epoch < wanted.last_leader_epoch:
+        # The end of the earlier epoch may be what a deposed leader alone had appended, and the reader has never seen.
+        in_doubt = _first_offset_in_doubt(replica, epoch)
+        if in_doubt is not None and in_doubt < end_offset:
+            end_offset, here = in_doubt, f"is no such epoch, and other records may stand from offset {in_doubt} on"
     if end_offset >= wanted.offset or (committed_only and end_offset >= replica.high_watermark):
         return None
-    here = f"epoch {epoch} ends at offset {end_offset}" if known else "the whole log is of later epochs"
     return make_error(
         client_pb2.DIVERGED,
         f"a record of leader epoch {wanted.last_leader_epoch} before offset {wanted.offset} of topic "
@@ -273,6 +279,25 @@ def _divergence(
         end_offset=end_offset,
         leader_epoch=epoch,
     )
+
+
+def _first_offset_in_doubt(replica: Replica, epoch: int) -> int | None:
+    """What the recovery has noted that ended `epoch`; None where none did, or nothing before it is in the log."""
+    log = replica.log
+    indexes = range(log.first_index(), log.last_index() + 1)
+    before = bisect_right(indexes, epoch, key=lambda index: log.term(LogIndex(index)) or 0)
+    note = LogIndex(log.first_index() + before + 1)  # behind the entry that says who votes
+    if not before or (log.term(note) or 0) - epoch < RECOVERED_TERMS:
+        return None
+    try:
+        (entry,) = log.entries(note, note, 0)
+    except EntryDamaged:
+        replica.note_damage(note)
+        return replica.log_start_offset
+    if entry.kind is not EntryKind.CONTROL:
+        return None
+    control = internal_pb2.ControlRecord.FromString(payload_of(entry.data))
+    return control.recovered.first_offset_in_doubt if control.HasField("recovered") else None
 
 
 def _out_of_range(found: Found, replica: Replica, wanted: client_pb2.FetchPartition) -> client_pb2.Error:
