@@ -195,7 +195,7 @@ class FetchCore:
                 self._redirect(cursor, refusal, lookup.address)
                 self.back_off(cursor, from_wire(refusal), now)
                 continue
-            self._resolve(cursor, None if start is None else start.offset, None if stop is None else stop.offset)
+            self._resolve(cursor, start, None if stop is None else stop.offset)
             if self._unresolved(cursor):
                 left_out = f"{lookup.address} did not answer where {cursor.tp} is to be read"
                 self.back_off(cursor, Retriable(left_out, hint="look into the node's log"), now)
@@ -206,10 +206,13 @@ class FetchCore:
     def _lacks_stop(self, cursor: Cursor) -> bool:
         return self.settings.stop is not None and cursor.stop is None
 
-    def _resolve(self, cursor: Cursor, start: int | None, stop: int | None) -> None:
+    def _resolve(self, cursor: Cursor, start: pb.ListedOffset | None, stop: int | None) -> None:
         if start is not None and not cursor.resolved:
             first = cursor.start
-            cursor.move(Offset(start), looked_up=first != "earliest")
+            if first == "earliest":
+                cursor.move(Offset(start.offset))
+            else:
+                cursor.move(told_position(start.offset, start), looked_up=True)
             cursor.start = first  # nothing was consumed yet: should retention overtake it, it begins anew
         if stop is not None:
             cursor.stop = stop
@@ -335,11 +338,11 @@ class FetchCore:
     def _refused(self, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
         error = from_wire(wire)
         if isinstance(error, OffsetOutOfRange):
-            self._out_of_range(cursor, error)
+            self._out_of_range(cursor, error, wire)
         elif isinstance(error, Diverged) and self.settings.on_diverged == "reset":
             cursor.rewind()  # the logs may part ahead of the user, among what was only fetched
             if cursor.next_offset() > error.end_offset:
-                cursor.move(Offset(error.end_offset))
+                cursor.move(told_position(error.end_offset, wire))
         else:
             self._redirect(cursor, wire, address)
             self.back_off(cursor, error, now)
@@ -362,7 +365,7 @@ class FetchCore:
         if news and wire.leader.address not in self._cache.addresses():
             self.leaderless.add(tp.topic)  # ask who the nodes are now, while some that are known still answer
 
-    def _out_of_range(self, cursor: Cursor, error: OffsetOutOfRange) -> None:
+    def _out_of_range(self, cursor: Cursor, error: OffsetOutOfRange, wire: pb.Error) -> None:
         reset = self.settings.reset
         start = cursor.start if cursor.handed is None and not cursor.buffered else None
         if start is not None and start != "latest":  # another end would leave out what was appended since
@@ -373,7 +376,8 @@ class FetchCore:
             error.message = f"{cursor.tp}: {error.message}"
             cursor.error = error
         else:
-            cursor.move(Offset(error.log_start_offset if reset == "earliest" else error.log_end_offset), looked_up=True)
+            offset = error.log_start_offset if reset == "earliest" else error.log_end_offset
+            cursor.move(told_position(offset, wire), looked_up=True)
             cursor.start = start  # still nothing was consumed
 
     def back_off(self, cursor: Cursor, error: QuorumlogError, now: float) -> None:
@@ -434,6 +438,12 @@ def list_offsets_partition(topic_id: bytes, topic: str, partition: int, position
     else:
         message.timestamp_ms = position
     return message
+
+
+def told_position(offset: int, answer: pb.ListedOffset | pb.Error) -> Offset:
+    """Return an offset that a node has told, with the epoch of its answer: without one, nobody would notice that the
+    log was recovered since, and has other records before that offset."""
+    return Offset(offset, answer.leader_epoch or None)
 
 
 def _where(cursor: Cursor, position: Start) -> pb.ListOffsetsPartition:

@@ -69,7 +69,8 @@ class AppendedRange:
 class Offset(NamedTuple):
     """A position to consume from.
 
-    The next offset, and the leader epoch of the record before it where one was consumed.
+    The next offset, and the leader epoch of the record before it where one was consumed, or else the one that a node
+    has told with the offset.
     """
 
     offset: int

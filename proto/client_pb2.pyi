@@ -289,7 +289,7 @@ class Error(_message.Message):
     end_offset: _builtins.int
     """DIVERGED: first offset after the last record both logs share"""
     leader_epoch: _builtins.int
-    """DIVERGED: the highest epoch this log knows at or below the one asked; 0: none"""
+    """DIVERGED: the highest epoch this log knows at or below the one asked; OUT_OF_RANGE: that of its end; 0: none"""
     retry_after_ms: _builtins.int
     log_start_offset: _builtins.int
     """OUT_OF_RANGE, and NOT_YET_AVAILABLE of a replica that cannot tell"""
@@ -1030,7 +1030,7 @@ class FetchPartition(_message.Message):
     offset: _builtins.int
     """next one wanted"""
     last_leader_epoch: _builtins.int
-    """of the record before it, where one was consumed"""
+    """of the record before it, where one was consumed; else the one that was told with the offset"""
     max_bytes: _builtins.int
     """0: no limit of its own"""
     def __init__(
@@ -1461,7 +1461,7 @@ class OffsetAndEpoch(_message.Message):
     offset: _builtins.int
     """next one to consume"""
     leader_epoch: _builtins.int
-    """of the last record consumed"""
+    """of the last record consumed; else the one that was told with the offset"""
     metadata: _builtins.str
     @_builtins.property
     def partition(self) -> Global___TopicPartition: ...

@@ -194,7 +194,8 @@ class Client:
         deadline = Deadline(limit("timeout", timeout))
         position = to_start("at", at)
         known = await self._cluster.topic(topic, deadline.left())
-        return dict(await list_offsets(self._cluster, known, None, position, deadline))
+        listed = await list_offsets(self._cluster, known, None, position, deadline)
+        return {partition: at.offset for partition, at in listed.items()}
 
     async def close(self, *, timeout: Timeout = None) -> None:
         """Close consumers and producers that are still open, then the connections.

@@ -16,7 +16,7 @@ from quorumlog.durations import Timeout, limit
 from quorumlog.errors import NoLeader, Outcome, QuorumlogError, UnknownGroup, from_wire
 from quorumlog.positions import Where, to_start
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.records import TopicPartition
+from quorumlog.records import Offset, TopicPartition
 from quorumlog.waiting import Causes
 
 _A = TypeVar("_A")
@@ -117,9 +117,9 @@ class Groups:
                 return []  # deleted; its committed offsets mean nothing any more
             raise
         progress = []
-        for partition, high_watermark in latest.items():
+        for partition, (high_watermark, _) in latest.items():
             offset = committed.get(TopicPartition(topic, partition))
-            behind = high_watermark - (offset if offset is not None else earliest[partition])
+            behind = high_watermark - (offset if offset is not None else earliest[partition].offset)
             progress.append(GroupOffset(topic, partition, offset, high_watermark, max(0, behind)))
         return progress
 
@@ -145,7 +145,11 @@ class Groups:
         deadline = Deadline(limit("timeout", timeout))
         known = await self._cluster.topic(topic, deadline.left())
         if isinstance(to, Mapping):
-            offsets = dict(to)
+            ends = await list_offsets(self._cluster, known, to, "latest", deadline)
+            offsets = {
+                partition: Offset(offset, ends[partition].leader_epoch if offset <= ends[partition].offset else None)
+                for partition, offset in to.items()
+            }
         else:
             position = to_start("to", to, "to={0: 5}")
             offsets = dict(await list_offsets(self._cluster, known, None, position, deadline))
@@ -155,8 +159,9 @@ class Groups:
                 pb.OffsetAndEpoch(
                     partition=pb.TopicPartition(topic_id=known.topic_id, topic=topic, partition=partition),
                     offset=offset,
+                    leader_epoch=leader_epoch,
                 )
-                for partition, offset in offsets.items()
+                for partition, (offset, leader_epoch) in offsets.items()
             ],
         )
 
@@ -168,7 +173,7 @@ class Groups:
             return answer
 
         await self._ask(group, call, deadline)
-        return offsets
+        return {partition: at.offset for partition, at in offsets.items()}
 
     async def delete(self, group: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Delete a group and its committed offsets. Only while it has no members.

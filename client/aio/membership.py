@@ -359,7 +359,7 @@ class Membership:
         for cursor in self._cursors():
             position = _after(cursor.done if self._auto_commit else cursor.told)
             if position is None and cursor.reading.looked_up:
-                position = Offset(cursor.position)
+                position = cursor.reading.position
             if position is not None and position.offset != cursor.committed:
                 positions[cursor.tp] = cursor.topic_id, position
         return positions

@@ -7,14 +7,15 @@ from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.cursor import Start
 from quorumlog.errors import from_wire
-from quorumlog.fetching import list_offsets_partition
+from quorumlog.fetching import list_offsets_partition, told_position
 from quorumlog.metadata import Topic
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import Offset
 
 
 async def list_offsets(
     cluster: Cluster, topic: Topic, partitions: Iterable[int] | None, position: Start, deadline: Deadline
-) -> Mapping[int, int]:
+) -> Mapping[int, Offset]:
     """Return, per partition (None: all), the offset of `position`: earliest, latest, or the first at or after a time
     in ms.
 
@@ -22,15 +23,15 @@ async def list_offsets(
         QuorumlogError: a leader refused for good, or did not answer in time.
     """
 
-    async def one(partition: int) -> tuple[int, int]:
+    async def one(partition: int) -> tuple[int, Offset]:
         question = list_offsets_partition(topic.topic_id, topic.name, partition, position)
 
-        async def call(connection: Connection, seconds: float) -> int:
+        async def call(connection: Connection, seconds: float) -> Offset:
             answer = await connection.log.ListOffsets(pb.ListOffsetsRequest(partitions=[question]), timeout=seconds)
             listed = answer.offsets[0]
             if listed.HasField("error") and listed.error.code != pb.OK:
                 raise from_wire(listed.error)
-            return listed.offset
+            return told_position(listed.offset, listed)
 
         offset = await cluster.ask_partition_leader(topic.name, partition, call, deadline.left())
         return partition, offset

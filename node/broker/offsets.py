@@ -78,7 +78,8 @@ class OffsetsPath:
         leader_epoch = replica.raft.term
 
         def on_confirmed(leads: bool) -> None:
-            if not leads:
+            # Readers go on from an offset under this epoch, so it must not count records of a later one.
+            if not leads or replica.log.term(replica.applied) != leader_epoch:
                 done(_failed(wanted, self._directory.not_leader(found)))
                 return
             start, end = replica.log_start_offset, replica.high_watermark

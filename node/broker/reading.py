@@ -308,6 +308,7 @@ def _out_of_range(found: Found, replica: Replica, wanted: client_pb2.FetchPartit
         f"{end}",
         log_start_offset=start,
         log_end_offset=end,
+        leader_epoch=replica.log.term(replica.applied) or 0,
     )
 
 

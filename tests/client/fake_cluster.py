@@ -336,7 +336,9 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
             listed = response.offsets.add(topic_id=wanted.topic_id, topic=wanted.topic, partition=wanted.partition)
             if error is not None:
                 listed.error.CopyFrom(error)
-            elif wanted.WhichOneof("position") == "earliest":
+                continue
+            listed.leader_epoch = partition.leader_epoch
+            if wanted.WhichOneof("position") == "earliest":
                 listed.offset = partition.log_start_offset
             elif wanted.WhichOneof("position") == "latest":
                 listed.offset = partition.next_offset
@@ -483,7 +485,8 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
         for entry in request.offsets:
             result = answer.results.add(partition=entry.partition, offset=entry.offset)
             if entry.partition.topic_id == self.topic(entry.partition.topic).topic_id:
-                group.committed[(entry.partition.topic, entry.partition.partition)] = (entry.offset, None)
+                epoch = entry.leader_epoch if entry.HasField("leader_epoch") else None
+                group.committed[(entry.partition.topic, entry.partition.partition)] = (entry.offset, epoch)
             else:
                 result.error.CopyFrom(make_error(pb.UNKNOWN_TOPIC, "no topic has this id"))
         return answer

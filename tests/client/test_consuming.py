@@ -633,6 +633,19 @@ def test_groups_are_listed_described_and_reset(cluster: FakeCluster) -> None:
             client.groups.describe("nobody")
 
 
+def test_an_end_is_committed_with_the_epoch_of_the_leader_that_told_it(cluster: FakeCluster) -> None:
+    fill(cluster, "orders", 1, 5)
+    epoch = cluster.topics["orders"][0].leader_epoch
+    with quorumlog.connect(cluster.bootstrap) as client:
+        with client.consumer("orders", group="began", start="latest", stop="latest") as consumer:
+            assert list(consumer) == []
+        client.groups.reset("reset", "orders", to="latest")
+        client.groups.reset("set", "orders", to={0: 5})
+        client.groups.reset("beyond", "orders", to={0: 6})
+    committed = {name: group.committed["orders", 0] for name, group in cluster.groups.items()}
+    assert committed == {"began": (5, epoch), "reset": (5, epoch), "set": (5, epoch), "beyond": (6, None)}
+
+
 def test_a_topic_that_is_made_again_during_a_reset_is_not_given_the_offsets_of_the_one_before(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

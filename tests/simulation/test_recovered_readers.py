@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from quorumlog.chaos.sim.members import Delivery, SimMember
+from quorumlog.fetching import FetchSettings
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import Offset, TopicPartition
 from tests.simulation.scenes import (
     acked,
     batch,
@@ -41,3 +44,43 @@ def test_the_logs_part_before_what_a_deposed_leader_alone_had_appended(position:
     assert (error.code, error.end_offset) == (pb.DIVERGED, 1)
     assert "offset 1" in error.message
     assert not fetched(world, fetch(deposed, 1, epoch=error.leader_epoch)).HasField("error")
+
+
+@pytest.mark.parametrize(
+    ("committed", "settings"),
+    [
+        (None, FetchSettings(start="latest", on_diverged="reset")),
+        (99, FetchSettings(reset="latest", on_diverged="reset")),
+    ],
+    ids=["start", "reset"],
+)
+def test_a_consumer_that_waits_at_the_end_passes_over_nothing_that_is_appended_after_a_recovery(
+    committed: int | None, settings: FetchSettings
+) -> None:
+    world, _ = with_topic()
+    node = leader(world)
+    acked(world, produce(node, batch([b"a"])))
+    world.run(0.5)
+    survivor = others(world, node)[0]
+    survivor.crash()
+    acked(world, produce(node, batch([b"b", b"c"])))
+    deliveries: list[Delivery] = []
+    member = SimMember(world, 1, "g", ["t"], deliveries, settings=settings, session_timeout=120.0)
+    tp = TopicPartition("t", 0)
+    world.run_until(lambda: tp in member.core.cursors, 20.0, "it is not assigned")
+    cursor = member.core.cursors[tp]
+    if committed is not None:
+        cursor.move(Offset(committed))
+    world.run_until(lambda: cursor.position == 3, 20.0, "the end is not found")
+    for one in others(world, survivor):
+        one.crash()
+    world.run(1.0)
+    survivor.start()
+    world.run(3.0)
+    member.dead = True  # for a while
+    recovered(world, survivor, "t")
+    acked(world, produce(survivor, batch([b"d", b"e", b"f"])))
+    member.dead = False
+    member.pump()
+    world.run_until(lambda: b"f" in {one.value for one in deliveries}, 30.0, "it does not read on")
+    assert [one.value for one in deliveries][-3:] == [b"d", b"e", b"f"]

@@ -98,6 +98,22 @@ def test_an_offset_has_the_epoch_in_which_its_leader_proved_to_lead(
     assert (answers[0].offsets[0].offset, answers[0].offsets[0].leader_epoch) == (6, term)
 
 
+def test_an_end_that_has_records_of_a_later_leader_is_not_told_under_the_epoch_before(
+    node: LoneBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They may come in the turn of the proof as well, and a reader from there would be told that the logs part."""
+    group = node.broker.catalogue.topics["t"].partitions[0].group_id
+    replica = node.broker.multi.replicas[group]
+    confirm: list[Callable[[bool], None]] = []
+    monkeypatch.setattr(replica, "read_index", confirm.append)
+    answers: list[pb.ListOffsetsResponse] = []
+    wanted = pb.ListOffsetsPartition(topic="t", latest=True)
+    node.broker.offsets.list_offsets(pb.ListOffsetsRequest(partitions=[wanted]), answers.append)
+    monkeypatch.setattr(type(replica.log), "term", lambda *_: replica.raft.term + 1)
+    confirm[0](True)
+    assert answers[0].offsets[0].error.code == pb.NOT_LEADER
+
+
 @pytest.mark.parametrize(
     ("wanted", "code"),
     [
