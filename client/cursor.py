@@ -58,6 +58,9 @@ class Cursor:
     `generation` grows when the position is moved or the partition is given away: what was fetched or handed out
     before is void then. Only the loop's thread does either: where the user's meets a batch that cannot be opened it
     sets `unreadable`, and the loop's rewinds before it hands out more.
+
+    `in_doubt`: it began at its stop or beyond, under an earlier leader. Only a fetch tells whether the log has been
+    recovered since, and has other records before the stop.
     """
 
     __slots__ = (
@@ -73,6 +76,7 @@ class Cursor:
         "fetching",
         "generation",
         "high_watermark",
+        "in_doubt",
         "in_hand",
         "reading",
         "retry_at",
@@ -99,6 +103,7 @@ class Cursor:
         self.retry_at = 0.0
         self.fetching = False
         self.asked_at = -math.inf
+        self.in_doubt = False
         self.in_hand = False
         self.unreadable = False
         self.buffered: deque[pb.RecordBatch] = deque()
@@ -139,7 +144,7 @@ class Cursor:
     @property
     def at_stop(self) -> bool:
         """Whether everything up to the stop was handed out."""
-        return self.stop is not None and self.resolved and self.next_offset() >= self.stop
+        return self.stop is not None and self.resolved and not self.in_doubt and self.next_offset() >= self.stop
 
     def next_offset(self) -> int:
         """Return the offset of the next record to hand out."""

@@ -67,10 +67,11 @@ class Fetch:
                     max_bytes=max(1, settings.partition_bytes // self.slowness),
                 )
             )
+        in_doubt = any(cursor.in_doubt for cursor, _ in self.wanted.values())
         return pb.FetchRequest(
             partitions=partitions,
             max_bytes=self.max_bytes,
-            max_wait_ms=round(settings.max_wait * 1000),
+            max_wait_ms=0 if in_doubt else round(settings.max_wait * 1000),
             min_bytes=1,
             any_replica=settings.any_replica,
         )
@@ -195,7 +196,7 @@ class FetchCore:
                 self._redirect(cursor, refusal, lookup.address)
                 self.back_off(cursor, from_wire(refusal), now)
                 continue
-            self._resolve(cursor, start, None if stop is None else stop.offset)
+            self._resolve(cursor, start, stop)
             if self._unresolved(cursor):
                 left_out = f"{lookup.address} did not answer where {cursor.tp} is to be read"
                 self.back_off(cursor, Retriable(left_out, hint="look into the node's log"), now)
@@ -206,7 +207,7 @@ class FetchCore:
     def _lacks_stop(self, cursor: Cursor) -> bool:
         return self.settings.stop is not None and cursor.stop is None
 
-    def _resolve(self, cursor: Cursor, start: pb.ListedOffset | None, stop: int | None) -> None:
+    def _resolve(self, cursor: Cursor, start: pb.ListedOffset | None, stop: pb.ListedOffset | None) -> None:
         if start is not None and not cursor.resolved:
             first = cursor.start
             if first == "earliest":
@@ -214,16 +215,20 @@ class FetchCore:
             else:
                 cursor.move(told_position(start.offset, start), looked_up=True)
             cursor.start = first  # nothing was consumed yet: should retention overtake it, it begins anew
-        if stop is not None:
-            cursor.stop = stop
-            if self.settings.stop == "latest" and self.settings.reset == "raise" and cursor.fetch_offset > stop:
-                # There is nothing to read up to the end, but a position beyond it is no end that was reached.
-                cursor.error = OffsetOutOfRange(
-                    f"{cursor.tp}: offset {cursor.fetch_offset} is beyond the end, {stop}",
-                    hint="begin at earliest, latest or an offset up to the end",
-                    log_start_offset=-1,
-                    log_end_offset=stop,
-                )
+        if stop is None:
+            return
+        cursor.stop = stop.offset
+        cursor.in_doubt = cursor.fetch_offset >= stop.offset and cursor.fetch_epoch not in (None, stop.leader_epoch)
+        if cursor.in_doubt or cursor.reading.looked_up:  # that was done after the stop, and may well be beyond it
+            return
+        if self.settings.stop == "latest" and self.settings.reset == "raise" and cursor.fetch_offset > stop.offset:
+            # There is nothing to read up to the end, but a position beyond it is no end that was reached.
+            cursor.error = OffsetOutOfRange(
+                f"{cursor.tp}: offset {cursor.fetch_offset} is beyond the end, {stop.offset}",
+                hint="begin at earliest, latest or an offset up to the end",
+                log_start_offset=-1,
+                log_end_offset=stop.offset,
+            )
 
     def fetches(self, now: float) -> list[Fetch]:
         """Return the requests to make now."""
@@ -254,6 +259,8 @@ class FetchCore:
     def _wants(self, cursor: Cursor, now: float) -> bool:
         if not cursor.resolved or cursor.fetching or cursor.error is not None or now < cursor.retry_at:
             return False
+        if cursor.in_doubt:
+            return True
         if self._lacks_stop(cursor) or (cursor.stop is not None and cursor.fetch_offset >= cursor.stop):
             return False
         return cursor.buffered_bytes < self.settings.partition_bytes // 2
@@ -301,6 +308,7 @@ class FetchCore:
         if self._replicas is not None and cursor.failures:
             self._replicas.served(cursor.tp)
         cursor.failures = 0
+        cursor.in_doubt = False
         cursor.high_watermark = part.high_watermark
         for batch in part.batches:
             end = batch.base_offset + batch.last_offset_delta + 1

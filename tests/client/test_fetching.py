@@ -11,7 +11,7 @@ import pytest
 
 from quorumlog.cursor import Chunk, Cursor
 from quorumlog.errors import BatchCorrupt, Diverged, OffsetOutOfRange, TimedOut, UnknownTopic
-from quorumlog.fetching import Fetch, FetchCore, FetchSettings
+from quorumlog.fetching import Fetch, FetchCore, FetchSettings, Reset
 from quorumlog.metadata import MetadataCache
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import encode_columns, header_for, seal
@@ -58,8 +58,8 @@ def start(core: FetchCore, offset: int, epoch: int | None = None) -> Cursor:
     return core.add(TP, ID, Offset(offset, epoch))
 
 
-def listed(offset: int, error: pb.Error | None = None) -> pb.ListOffsetsResponse:
-    found = pb.ListedOffset(topic_id=ID, topic="orders", partition=0, offset=offset, error=error)
+def listed(offset: int, error: pb.Error | None = None, epoch: int = 0) -> pb.ListOffsetsResponse:
+    found = pb.ListedOffset(topic_id=ID, topic="orders", partition=0, offset=offset, error=error, leader_epoch=epoch)
     return pb.ListOffsetsResponse(offsets=[found])
 
 
@@ -479,3 +479,40 @@ def test_a_position_beyond_the_end_that_was_to_be_the_stop_is_out_of_range() -> 
     assert isinstance(cursor.error, OffsetOutOfRange)
     assert "offset 9999 is beyond the end, 3" in cursor.error.message
     assert cursor.error.hint
+
+
+@pytest.mark.parametrize("end", [8, 10])
+@pytest.mark.parametrize("reset", ["raise", "earliest"])
+def test_a_position_that_a_recovered_log_does_not_have_is_no_stop_that_was_reached(end: int, reset: Reset) -> None:
+    consumer = core(settings=FetchSettings(stop="latest", reset=reset, on_diverged="reset"))
+    start(consumer, 10, 1)
+    (lookup,) = consumer.lookups(0.0)
+    consumer.looked_up(lookup, listed(end, epoch=7), pb.ListOffsetsResponse(), 0.0)
+    assert consumer.take() is None
+    assert not consumer.at_stop
+    answer(consumer, only(consumer.fetches(0.0)), error=make_error(pb.DIVERGED, "parted", end_offset=6, leader_epoch=1))
+    answer(consumer, only(consumer.fetches(0.0)), batch(6, end - 6, epoch=7))
+    chunk = consumer.take()
+    assert chunk is not None
+    assert [record.offset for record in chunk.records()] == list(range(6, end))
+    assert consumer.at_stop
+
+
+def test_a_position_at_the_stop_that_a_later_leader_has_as_well_is_reached_without_a_wait() -> None:
+    consumer = core(settings=FetchSettings(stop="latest"))
+    start(consumer, 10, 1)
+    (lookup,) = consumer.lookups(0.0)
+    consumer.looked_up(lookup, listed(10, epoch=2), pb.ListOffsetsResponse(), 0.0)
+    fetch = only(consumer.fetches(0.0))
+    assert fetch.request(consumer.settings).max_wait_ms == 0
+    answer(consumer, fetch)
+    assert consumer.at_stop
+    assert consumer.fetches(10.0) == []
+
+
+def test_a_start_at_the_end_is_at_its_stop_though_records_came_between_the_two_questions() -> None:
+    consumer = core(settings=FetchSettings(start="latest", stop="latest"))
+    consumer.add(TP, ID, None)
+    look_up(consumer, start=5, stop=3)
+    assert consumer.take() is None
+    assert consumer.at_stop
