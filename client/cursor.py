@@ -69,6 +69,7 @@ class Cursor:
         "buffered",
         "buffered_bytes",
         "committed",
+        "committed_epoch",
         "error",
         "failures",
         "fetch_epoch",
@@ -96,6 +97,7 @@ class Cursor:
         self.generation = 0
         self.active = True
         self.committed = -1
+        self.committed_epoch: int | None = None
         self.told: Record | Mark | None = None
         self.high_watermark = -1
         self.error: QuorumlogError | None = None

@@ -280,7 +280,7 @@ class Membership:
                 self._fetch.take_back(self._draining.pop(tp))
             elif tp not in self._fetch.cursors:
                 cursor = self._fetch.add(tp, topic_id, position)
-                cursor.committed = position.offset if position is not None else -1
+                cursor.committed, cursor.committed_epoch = position or Offset(-1)
         taken = self._fetch.cursors.keys() - self._told
         self._told |= taken
         await self._call_back(self._on_assign, taken)
@@ -360,7 +360,8 @@ class Membership:
             position = _after(cursor.done if self._auto_commit else cursor.told)
             if position is None and cursor.reading.looked_up:
                 position = cursor.reading.position
-            if position is not None and position.offset != cursor.committed:
+            # With its epoch: in a log that was recovered, the same offset is another position.
+            if position is not None and position != (cursor.committed, cursor.committed_epoch):
                 positions[cursor.tp] = cursor.topic_id, position
         return positions
 
@@ -370,7 +371,9 @@ class Membership:
             return None
         self._out.set()
         # It may be made though its answer never comes: until one does, no position is known to be committed.
-        self._note_committed(dict.fromkeys(positions, -1))
+        for cursor in self._cursors():
+            if cursor.tp in positions:
+                cursor.committed, cursor.committed_epoch = -1, positions[cursor.tp][1].leader_epoch
         answer: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
         self._commits[commit_id] = answer
         return answer

@@ -179,6 +179,22 @@ def test_a_commit_is_not_about_what_went_away_before_the_records_in_hand(auto_co
     asyncio.run(scenario())
 
 
+def test_a_recovered_log_that_is_read_up_to_the_same_offset_is_committed_again() -> None:
+    async def scenario() -> None:
+        async with joined() as scene:
+            cursor = await scene.hand_out(P, 41)
+            for epoch in (1, 7):
+                cursor.move(Offset(30))
+                cursor.reading.handed = Mark(41, epoch)
+                committing = asyncio.create_task(scene.membership.commit(20.0))
+                request = await scene.coordinator.hears("commit")
+                assert [(entry.offset, entry.leader_epoch) for entry in request.commit.offsets] == [(42, epoch)]
+                scene.coordinator.confirm(request)
+                await committing
+
+    asyncio.run(scenario())
+
+
 def test_an_assignment_from_before_a_loss_begins_nowhere() -> None:
     async def scenario() -> None:
         async with joined(start="latest") as scene:
