@@ -26,6 +26,8 @@ from quorumlog.raft.types import NodeId
 _logger = logging.getLogger(__name__)
 
 _MAX_VOTERS = 5
+_SEQUENCE_BITS = 32
+"""Announcements that a plane may make before those of a later one count as earlier: decades of four a second."""
 
 
 def choose_voters(member_ids: Collection[NodeId]) -> list[NodeId]:
@@ -85,7 +87,7 @@ class CoordinationPlane:
         self._start_engine_at = float("-inf")
         self._stopped = False
         self._announcement: Announcement | None = None
-        self._sequence = 0
+        self._sequence = generation << _SEQUENCE_BITS
         self._announce_at = float("-inf")
         self._announced_to: tuple[NodeId, int] | None = None
         self.failures = 0

@@ -36,20 +36,31 @@ class Network:
         node_id = NodeId(node_id)
         self._session_count += 1
         session_id = self._session_count
-        rng = random.Random(f"{self.seed}/{session_id}")
-
-        def send(peer: NodeId, payload: bytes) -> None:
-            if peer in self.planes and not self.drop(node_id, peer):
-                self.queue.append((node_id, peer, session_id, payload))
-                self.history.append((node_id, peer, session_id, payload))
-
-        plane = CoordinationPlane(node_id, self.member_ids, session_id, send, rng, self.settings)
+        plane = self._make(node_id, session_id, generation=0)
         for peer_id, peer in self.planes.items():
             plane.on_peer_up(peer_id, self.sessions[peer_id])
             peer.on_peer_up(node_id, session_id)
         self.planes[node_id] = plane
         self.sessions[node_id] = session_id
         return plane
+
+    def renew(self, node_id: int) -> None:
+        """Let a process go on with its second plane, as it does when it hears that the members have changed."""
+        node_id = NodeId(node_id)
+        self.planes[node_id].stop()
+        plane = self.planes[node_id] = self._make(node_id, self.sessions[node_id], generation=1)
+        for peer_id in self.planes.keys() - {node_id}:
+            plane.on_peer_up(peer_id, self.sessions[peer_id])
+
+    def _make(self, node_id: NodeId, session_id: int, generation: int) -> CoordinationPlane:
+        rng = random.Random(f"{self.seed}/{session_id}" + "'" * generation)
+
+        def send(peer: NodeId, payload: bytes) -> None:
+            if peer in self.planes and not self.drop(node_id, peer):
+                self.queue.append((node_id, peer, session_id, payload))
+                self.history.append((node_id, peer, session_id, payload))
+
+        return CoordinationPlane(node_id, self.member_ids, session_id, send, rng, self.settings, generation)
 
     def kill(self, node_id: int) -> None:
         """End the process of a node; what it had sent still arrives."""

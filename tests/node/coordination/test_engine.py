@@ -195,3 +195,10 @@ def test_a_follower_far_behind_gets_one_snapshot_and_then_the_rest() -> None:
     assert "serialized" in first
     assert rest
     assert all("prevLogIdx" in message for message in rest)
+
+
+def test_a_leader_that_has_committed_less_in_its_term_than_was_applied_of_it_has_another_log() -> None:
+    voter = Voter()
+    voter.append(5, (1, 0), [5, 5, 5], commit_index=4)
+    with pytest.raises(LogContradiction):
+        voter.append(5, (1, 0), [5], commit_index=1)

@@ -117,6 +117,25 @@ def test_two_voters_that_restart_empty_while_the_third_is_cut_off_agree_with_it_
     assert all(plane.failures <= 2 for plane in network.planes.values())
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_nodes_that_hear_of_a_removal_one_after_the_other_know_everything_again_within_seconds(seed: int) -> None:
+    network = settled(5, seed)
+    network.run(30.0)
+    network.kill(5)
+    network.member_ids.remove(NodeId(5))
+    for node_id in random.Random(seed).sample(network.member_ids, 4):
+        network.renew(node_id)
+        network.run(0.6)
+    for node_id in network.member_ids:
+        network.announce(node_id, {node_id * 10: 99})
+
+    def known() -> bool:
+        pairs = itertools.product(network.planes.values(), network.member_ids)
+        return all(plane.leader_hint(node_id * 10) == LeaderHint(node_id, Term(99)) for plane, node_id in pairs)
+
+    network.run_until(known, 8.0)
+
+
 def test_the_higher_term_wins_in_whichever_order_it_is_said() -> None:
     network = settled(3)
     for order in itertools.permutations([(1, 5), (2, 7), (3, 6)]):
