@@ -53,7 +53,7 @@ class AdminPath:
         self._next_producer_id = 0
         self._producer_ids_end = 0
         self._producers_waiting: list[Callable[[client_pb2.InitProducerResponse], None]] = []
-        self._turns = Turns()
+        self._turns = Turns(lambda: cluster.takes_requests)
         """Of all decisions on one version of the catalogue only the first is applied, and the rest made anew."""
 
     # ------------------------------------------------------------------------------------------------------ metadata

@@ -11,9 +11,15 @@ ResponseT = TypeVar("ResponseT")
 
 
 class Turns:
-    """Begins a request when the one before it is answered."""
+    """Begins a request when the one before it is answered.
 
-    def __init__(self) -> None:
+    Args:
+        decides: whether requests are decided here. Where not they are only sent on, and need no turn: the one before
+            may stay unanswered for as long as the database pushes back.
+    """
+
+    def __init__(self, decides: Callable[[], bool]) -> None:
+        self._decides = decides
         self._waiting: deque[Callable[[], None]] = deque()
         self._unanswered = False
         self._beginning = False
@@ -25,6 +31,9 @@ class Turns:
         reply: Callable[[ResponseT], None],
     ) -> None:
         """Have `begin` called in its turn; it must reply once, at once or later."""
+        if not self._decides():
+            begin(request, reply)
+            return
 
         def on_response(response: ResponseT) -> None:
             self._unanswered = False

@@ -108,6 +108,21 @@ def test_all_who_wait_for_their_turn_hear_that_the_leader_is_none_any_more() -> 
     assert all(response.error.retriable for response in made)
 
 
+def test_a_deposed_leader_whose_database_pushes_back_sends_later_requests_on() -> None:
+    world = founded()
+    node = decider(world.nodes.values())
+    assert node is not None
+    assert node.broker is not None
+    node.storage.refusing = True
+    node.broker.admin.create_topic(pb.CreateTopicRequest(name="stuck"), lambda _: None)
+    node.pump()
+    world.run_until(lambda: decider(world.nodes.values()) not in (None, node), 10.0, "nobody else leads")
+    world.run_until(lambda: decider([node]) is None, 10.0, "it does not hear of that")
+    made: list[pb.CreateTopicResponse] = []
+    node.broker.admin.create_topic(pb.CreateTopicRequest(name="later"), made.append)
+    assert answer(world, made).error.code in (pb.NOT_LEADER, pb.NO_LEADER)
+
+
 def rows_of(node: SimNode, group_id: int) -> int:
     """How many rows a node's database has of a group, without the one of its term and vote, which stays."""
     storage = node.database.storage
