@@ -59,6 +59,7 @@ class Mending:
         self._next_round = 0.0
         self._turns: dict[int, int] = {}
         self._asked: dict[tuple[int, int], tuple[float, float]] = {}  # by group and peer: not before, and the wait
+        self._asked_upto: dict[tuple[int, int], int] = {}  # by group and peer: where the last question broke off
         self._incoming: dict[tuple[int, int], IncomingSnapshot] = {}  # by group and sender: their logs may differ in it
         self._unanswered: dict[tuple[int, int], list[peer_pb2.EntriesRequest]] = {}  # by group and peer, in turn
         self._cost_left_bytes = self.tick_cost_bytes_max = TICK_COST_BYTES_MAX
@@ -76,6 +77,7 @@ class Mending:
         damaged = {group_id: replica for group_id, replica in self._multi.replicas.items() if replica.log.has_damage}
         self._incoming = {key: one for key, one in self._incoming.items() if key[0] in damaged}
         self._asked = {key: one for key, one in self._asked.items() if key[0] in damaged}
+        self._asked_upto = {key: one for key, one in self._asked_upto.items() if key[0] in damaged}
         for replica in damaged.values():
             if replica.stopped is None:
                 self._ask(replica, now)
@@ -98,13 +100,23 @@ class Mending:
         self._asked[replica.group_id, peer] = now + wait, min(2 * wait, ASK_SECONDS_MAX)
         requests = [
             peer_pb2.EntriesRequest(group_id=replica.group_id, first_index=first, last_index=last)
-            for first, last in islice(_ranges(sorted(replica.log.damaged)), RANGES_AT_ONCE_MAX)
+            for first, last in self._next_ranges(replica, peer)
         ]
         # One snapshot stands for all that lies before a log, so it is asked for once.
         incoming = self._incoming.get((replica.group_id, peer))
         requests[0].snapshot_position = incoming.position if incoming is not None else 0
         requests[0].snapshot_crc = incoming.crc if incoming is not None else 0
         self._outbox.control(peer).entries_requests.extend(requests)
+
+    def _next_ranges(self, replica: Replica, peer: int) -> list[tuple[int, int]]:
+        """The first range, which a snapshot may stand for, and the others by turns: the peer may lack some for good."""
+        key, indexes = (replica.group_id, peer), sorted(replica.log.damaged)
+        first = next(_ranges(indexes))
+        behind = bisect_right(indexes, max(first[1], self._asked_upto.pop(key, 0)))
+        ranges = [first, *islice(_ranges(indexes[behind:]), RANGES_AT_ONCE_MAX - 1)]
+        if len(ranges) == RANGES_AT_ONCE_MAX and ranges[-1][1] < indexes[-1]:
+            self._asked_upto[key] = ranges[-1][1]
+        return ranges
 
     def on_request(self, sender: int, request: peer_pb2.EntriesRequest) -> None:
         """A peer has lost entries."""

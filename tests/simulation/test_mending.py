@@ -631,3 +631,21 @@ def test_an_entry_that_the_other_replica_lacks_too_holds_up_none_behind_it() -> 
     assert damaged(replica_of(one)) == [4]
     gone.start()
     world.run_until(lambda: not damaged(replica_of(one)), 20.0, "the third replica does not help")
+
+
+def test_more_holes_in_common_than_a_question_names_hold_up_none_behind_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mending, "RANGES_AT_ONCE_MAX", 2)
+    world, node = filled()
+    one, _ = others(world, node)
+    group_id = replica_of(node).group_id
+    for each in world.nodes.values():
+        each.crash()
+    common = [3, 5, 7]
+    for index in common:
+        flip(node, group_id, index)
+    for index in (*common, 9, 11):
+        flip(one, group_id, index)
+    node.start()
+    one.start()
+    assert damaged(replica_of(one)) == [*common, 9, 11]
+    world.run_until(lambda: damaged(replica_of(one)) == common, 60.0, "what the other one has is not asked for")
