@@ -87,7 +87,7 @@ class Placing:
         room = self._groups_max - self._on_their_way(unfit, full)
         if room <= 0:
             return None
-        plan = reassigning.heal(self._catalogue, unfit | full, groups_max=room)
+        plan = reassigning.heal(self._catalogue, unfit | full, only_full=full - unfit, groups_max=room)
         for change in plan.changes:
             log.info(
                 "%s partition %d shall move from nodes %s to %s",

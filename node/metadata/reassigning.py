@@ -284,6 +284,7 @@ def heal(
     catalogue: CatalogueState,
     unfit: Collection[int] = (),
     *,
+    only_full: Collection[int] = (),
     draining: Collection[int] | None = None,
     groups_max: int | None = None,
 ) -> Plan:
@@ -292,6 +293,7 @@ def heal(
     Args:
         catalogue: as it is.
         unfit: nodes that are given nothing: gone, in repair, or full.
+        only_full: those of them that lack nothing but room, and can keep what they have.
         draining: the nodes to empty; None: as the catalogue says.
         groups_max: no more groups than this; None: all.
     """
@@ -317,7 +319,7 @@ def heal(
                 layout.drop(number, node_id)
             # Who was to leave stays in their place, or it would delete its copy before there is another.
             for node_id in _leaving_holders(catalogue, partition, unfit):
-                if node_id not in unfit and len(layout.sets[number]) < wanted:
+                if (node_id not in unfit or node_id in only_full) and len(layout.sets[number]) < wanted:
                     layout.keep(number, node_id)
         else:
             _empty(layout, number, partition, catalogue, emptied, wanted)

@@ -400,15 +400,21 @@ def test_a_node_that_is_taken_back_before_it_has_left_gets_a_replica_where_it_ha
     assert values_on(world, node) == values
 
 
+@pytest.mark.parametrize("full", [False, True])
 @pytest.mark.parametrize("drained", [False, True])
-def test_a_node_keeps_its_copy_when_the_one_that_was_to_take_it_is_wiped_on_the_way(drained: bool) -> None:
+def test_a_node_keeps_its_copy_when_the_one_that_was_to_take_it_is_wiped_on_the_way(drained: bool, full: bool) -> None:
     world = world_of(4)
     Admission(world)
     settled(world)
     values, before = written(world, 0), group_of(world).replicas
     (new,) = (node for node in world.nodes.values() if node.node_id not in before)
+    if new is decider(world):
+        new.crash()
+        world.run(1.0)
+        new.start()
+    world.run(1.0)
     leaving = next(one for one in before if world.nodes[one] is not decider(world))
-    new.hold_syncs()  # so the move does not end
+    world.brokers()[leaving].gate.disk_full = "full" if full else None
     if drained:
         drain(world, leaving)
     else:
@@ -416,7 +422,6 @@ def test_a_node_keeps_its_copy_when_the_one_that_was_to_take_it_is_wiped_on_the_
     world.run_until(lambda: new.node_id in hosts(world), 5.0, "it does not begin to move")
     new.crash()
     new.lose_disk()
-    new.release_syncs()
     new.start()
     group_id = group_of(world).group_id
 
