@@ -280,6 +280,13 @@ def run_reassign(arguments: argparse.Namespace) -> int:
             _wait_until_moved(client, {(change.topic, change.partition) for change in slice_}, arguments.timeout)
         if waited and placements is not None:
             _wait_until_moved(client, set(placements), arguments.timeout)  # some may have been on their way before
+            if elsewhere := client.cluster.reassign(placements, validate_only=True, timeout=arguments.timeout):
+                one = elsewhere[0]
+                raise CommandFailed(
+                    f"{one.topic}[{one.partition}] has settled on nodes {_listed(one.before)}, not on "
+                    f"{_listed(one.after)}",
+                    "a node was wiped on the way, or somebody asked for another move; run the command again",
+                )
     changes = _in_sum(begun)
     if arguments.output == "json":
         print_json(_report(changes, arguments, waited))

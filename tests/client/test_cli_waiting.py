@@ -165,3 +165,14 @@ def test_a_node_whose_drain_was_ended_meanwhile_is_not_called_empty(
     assert main(["cluster", "drain", "4"]) == 1
     said = capsys.readouterr()
     assert (said.out, said.err.splitlines()[0]) == ("", "quorumlog: the drain of node 4 was ended meanwhile")
+
+
+def test_a_partition_that_has_turned_back_is_not_said_to_have_moved(
+    admin: MagicMock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """As it does when the node that it goes to is wiped: it settles, and the same move is still to be made."""
+    admin.reassign.return_value = [PlacementChange("orders", 0, before=(4,), after=(3,))]
+    admin.moving.side_effect = [[ON_ITS_WAY], [], []]
+    assert main(["cluster", "reassign", "orders", "0", "--to", "3"]) == 1
+    said = capsys.readouterr()
+    assert (said.out, said.err.splitlines()[0]) == ("", "quorumlog: orders[0] has settled on nodes 4, not on 3")
