@@ -238,7 +238,8 @@ class ClusterAdmin:
             timeout: for all of it.
 
         Raises:
-            InvalidRequest: the partition has a leader, or no replica of it answers.
+            InvalidRequest: the partition has a leader, or no replica of it answers; or `from_node` is needed, because
+                the replica that reaches furthest is damaged and another one is not.
         """
         deadline = Deadline(limit("timeout", timeout))
         if from_quarantine and from_node is None:
@@ -388,7 +389,7 @@ def _has_majority(held: Sequence[_Held]) -> bool:
     """Whether these replicas can elect a leader, by the configuration of the one that reaches furthest."""
     if not held:
         return False
-    latest = _furthest(held).replica
+    latest = max(held, key=_reach).replica
     whole = {node.node_id for node, replica in held if replica.counting}
     halves = (latest.voters, latest.outgoing) if latest.outgoing else (latest.voters,)
     return all(2 * len(whole.intersection(voters)) > len(voters) for voters in halves)
@@ -410,9 +411,27 @@ def _source(place: TopicPartition, held: Sequence[_Held]) -> NodeStatus:
     return node
 
 
+def _reach(held: _Held) -> tuple[int, int, bool, bool]:
+    """The greater has the later log, as in an election; one in repair may have everything all the same."""
+    replica = held.replica
+    return replica.last_term, replica.last_index, not replica.damaged_entries, replica.counting
+
+
 def _furthest(held: Sequence[_Held]) -> _Held:
-    """Return whose log is the latest, as in an election. One in repair may have everything all the same, unless its
-    entries are damaged; what the others have beyond the chosen one is deleted."""
-    any_whole = any(one.replica.counting for one in held)
-    fit = [one for one in held if one.replica.counting or not one.replica.damaged_entries or not any_whole]
-    return max(fit, key=lambda one: (one.replica.last_term, one.replica.last_index, one.replica.counting))
+    """Return the replica to go on from.
+
+    Raises:
+        InvalidRequest: the one that reaches furthest is damaged, and a shorter one is not. Nothing here tells which of
+            them keeps more, and what the other has beyond the chosen one is deleted.
+    """
+    best = max(held, key=_reach)
+    undamaged = [one for one in held if one.replica.last_index and not one.replica.damaged_entries]
+    sound = max(undamaged, key=_reach, default=best)
+    if sound is not best:
+        raise InvalidRequest(
+            f"the log of node {best.node.node_id} reaches furthest, to index {best.replica.last_index}, but entries of "
+            f"it are damaged ({best.replica.damaged_entries} are known); node {sound.node.node_id} knows of no damage, "
+            f"and its log ends at index {sound.replica.last_index}",
+            hint="choose with --from NODE_ID; without --accept-loss that says what each one would keep",
+        )
+    return best

@@ -83,7 +83,8 @@ def admin_of(monkeypatch: pytest.MonkeyPatch, *nodes: Node) -> ClusterAdmin:
         pytest.param({"leader_epoch": 2}, {"last_index": 900}, id="further, though it has missed an election"),
         pytest.param({"last_index": 900}, {"last_term": 2}, id="of a later leader"),
         pytest.param({"counting": False}, {}, id="as far, and whole"),
-        pytest.param({"counting": False, "last_index": 900, "damaged_entries": 800}, {}, id="whole, not in shreds"),
+        pytest.param({"counting": False, "damaged_entries": 4}, {"counting": False}, id="as far, and not in shreds"),
+        pytest.param({"last_index": 0}, {"counting": False, "damaged_entries": 1}, id="damaged, not whole and empty"),
         pytest.param(
             {"counting": False, "last_index": 0}, {"counting": False, "damaged_entries": 1}, id="damaged, not empty"
         ),
@@ -118,6 +119,17 @@ def test_of_all_partitions_those_are_recovered_that_cannot_elect_and_have_someth
     )
     outcomes = {place: type(one) for place, one in asyncio.run(admin.recover_all(accept_loss=True)).items()}
     assert outcomes == ({TopicPartition("orders", 0): outcome} if outcome else {})
+
+
+@pytest.mark.parametrize("counting", [False, True])
+def test_the_operator_chooses_between_a_damaged_replica_and_a_shorter_one(
+    monkeypatch: pytest.MonkeyPatch, counting: bool
+) -> None:
+    salvaged = Replica("follower", counting=False, last_index=900, damaged_entries=1)
+    admin = admin_of(monkeypatch, Node(1, (salvaged,)), Node(2, (Replica("follower", counting=counting),)))
+    with pytest.raises(InvalidRequest, match=r"node 1 .* index 900, .* \(1 are known\); node 2 .* index 5 .*--from"):
+        asyncio.run(admin.recover("orders", 0, accept_loss=True))
+    assert asyncio.run(admin.recover("orders", 0, from_node=1)).from_node == 1
 
 
 def test_an_operator_hears_of_damage_before_the_records_in_doubt(
