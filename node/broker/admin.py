@@ -135,18 +135,29 @@ class AdminPath:
         if request.validate_only:
             reply(client_pb2.CreateTopicResponse(topic=_preview(decision)))
             return
+        self._propose_topic(
+            internal_pb2.ClusterCommand(create_topic=decision),
+            decide_anew=lambda: self._create_topic(request, reply),
+            reply=lambda topic, error: reply(client_pb2.CreateTopicResponse(topic=topic, error=error)),
+        )
 
+    def _propose_topic(
+        self,
+        command: internal_pb2.ClusterCommand,
+        *,
+        decide_anew: Callable[[], None],
+        reply: Callable[[client_pb2.TopicMetadata | None, client_pb2.Error | None], None],
+    ) -> None:
         def on_outcome(outcome: Outcome) -> None:
-            if isinstance(outcome, client_pb2.Error):
-                if outcome.code == client_pb2.NOT_YET_AVAILABLE:
-                    self._create_topic(request, reply)  # the catalogue moved on meanwhile: decide anew
-                else:
-                    reply(client_pb2.CreateTopicResponse(error=outcome))
-            else:
+            if isinstance(outcome, CatalogueChange):
                 assert outcome.topic is not None
-                reply(client_pb2.CreateTopicResponse(topic=self.topic_metadata(outcome.topic)))
+                reply(self.topic_metadata(outcome.topic), None)
+            elif outcome.code == client_pb2.NOT_YET_AVAILABLE:
+                decide_anew()  # the catalogue moved on meanwhile
+            else:
+                reply(None, outcome)
 
-        self._cluster.propose(internal_pb2.ClusterCommand(create_topic=decision), on_outcome)
+        self._cluster.propose(command, on_outcome)
 
     def _can_elect(self, topic: internal_pb2.CreateTopic) -> bool:
         """Whether of each partition a majority is on nodes that are heard of."""
@@ -218,18 +229,11 @@ class AdminPath:
             preview = client_pb2.TopicMetadata(name=decision.name, topic_id=decision.topic_id, configs=decision.configs)
             reply(client_pb2.AlterTopicResponse(topic=preview))
             return
-
-        def on_outcome(outcome: Outcome) -> None:
-            if isinstance(outcome, client_pb2.Error):
-                if outcome.code == client_pb2.NOT_YET_AVAILABLE:
-                    self._alter_topic(request, reply)  # the catalogue moved on meanwhile: decide anew
-                else:
-                    reply(client_pb2.AlterTopicResponse(error=outcome))
-            else:
-                assert outcome.topic is not None
-                reply(client_pb2.AlterTopicResponse(topic=self.topic_metadata(outcome.topic)))
-
-        self._cluster.propose(internal_pb2.ClusterCommand(alter_topic=decision), on_outcome)
+        self._propose_topic(
+            internal_pb2.ClusterCommand(alter_topic=decision),
+            decide_anew=lambda: self._alter_topic(request, reply),
+            reply=lambda topic, error: reply(client_pb2.AlterTopicResponse(topic=topic, error=error)),
+        )
 
     def delete_topic(
         self, request: client_pb2.DeleteTopicRequest, reply: Callable[[client_pb2.DeleteTopicResponse], None]

@@ -106,7 +106,7 @@ class Partition:
 
     def may_be_on(self, node_id: int) -> bool:
         """Whether the group may have a replica on this node, under whichever incarnation."""
-        return self.in_doubt or any(one.node_id == node_id for one in (*self.placed, *self.leaving))
+        return self.in_doubt or node_id in self.holders
 
 
 @dataclass(frozen=True, slots=True)
