@@ -45,6 +45,13 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
     )
 
 
+def unreachable(node: pb.NodeInfo, why: str) -> NodeStatus:
+    """Return the view of a node that has not answered."""
+    return NodeStatus(
+        node.node_id, node.address, node.host, node.rack, "unreachable", error=why, draining=node.draining
+    )
+
+
 def _severity(severity: int) -> str:
     known = pb.Severity.DESCRIPTOR.values_by_number.get(severity)
     return str(known.name) if known is not None else f"SEVERITY_{severity}"

@@ -20,7 +20,7 @@ from quorumlog.durations import Timeout, limit
 from quorumlog.errors import InvalidRequest, NotLeader, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
-from quorumlog.status import moving_partitions, node_status, placement_changes
+from quorumlog.status import moving_partitions, node_status, placement_changes, unreachable
 
 COPYING_SECONDS_MAX = 86_400.0
 RECOVERED_AT_ONCE = 32
@@ -54,23 +54,32 @@ class ClusterAdmin:
 
         answer = await self._cluster.ask_anyone(metadata, deadline.left())
         leader = answer.cluster_leader.node_id if answer.HasField("cluster_leader") else None
-        moving: dict[int, tuple[MovingPartition, ...]] = {}
+        members = {node.node_id: node for node in answer.nodes}
+        told: dict[str, pb.StatusResponse] = {}
+        failures: dict[str, str] = {}
 
-        async def one(node: pb.NodeInfo) -> NodeStatus:
+        async def ask(address: str) -> None:
             try:
-                seconds = deadline.remaining(ATTEMPT_SECONDS)
-                told = await self._cluster.ask(node.address, status, seconds)
-                moving[node.node_id] = moving_partitions(told)
-                return node_status(node, told)
+                told[address] = await self._cluster.ask(address, status, deadline.remaining(ATTEMPT_SECONDS))
             except QuorumlogError as error:
-                why = error.message or error.code
-                return NodeStatus(
-                    node.node_id, node.address, node.host, node.rack, "unreachable", error=why, draining=node.draining
-                )
+                failures[address] = error.message or error.code
 
-        nodes = await asyncio.gather(*(one(node) for node in sorted(answer.nodes, key=lambda node: node.node_id)))
-        told_by = leader if leader in moving else min(moving, default=None)
-        return ClusterStatus(answer.cluster_id, leader, tuple(nodes), moving[told_by] if told_by is not None else ())
+        # Without a leader that node may never hear of later members, which have the most to recover from.
+        others = self._cluster.bootstrap if leader is None else ()
+        while unasked := {*others, *(node.address for node in members.values())} - {*told, *failures}:
+            await asyncio.gather(*map(ask, sorted(unasked)))
+            if leader is None:
+                named = (node for one in told.values() if one.cluster_id == answer.cluster_id for node in one.nodes)
+                members = {node.node_id: node for node in named} | members
+
+        nodes = tuple(
+            node_status(node, told[node.address]) if node.address in told else unreachable(node, failures[node.address])
+            for _, node in sorted(members.items())
+        )
+        answered = {node.node_id: told[node.address] for node in nodes if node.reachable}
+        told_by = leader if leader in answered else min(answered, default=None)
+        moving = moving_partitions(answered[told_by]) if told_by is not None else ()
+        return ClusterStatus(answer.cluster_id, leader, nodes, moving)
 
     async def moving(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> tuple[MovingPartition, ...]:
         """Return what is not yet where it shall be, as the leader of the cluster's metadata says."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.cluster import Call, Cluster
 from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.cli import members
 from quorumlog.cli.main import main
@@ -165,6 +166,44 @@ def test_an_internal_topic_is_not_said_to_lose_all_from_offset_0_on(
 
 def test_a_node_that_is_drained_is_told_as_that_also_while_it_does_not_answer() -> None:
     nodes = pb.MetadataResponse(nodes=[pb.NodeInfo(node_id=4, address="a:1", draining=True)])
-    cluster = SimpleNamespace(ask_anyone=AsyncMock(return_value=nodes), ask=AsyncMock(side_effect=TimedOut("silence")))
+    cluster = SimpleNamespace(
+        bootstrap=[], ask_anyone=AsyncMock(return_value=nodes), ask=AsyncMock(side_effect=TimedOut("silence"))
+    )
     (node,) = asyncio.run(ClusterAdmin(cast("Cluster", cluster)).status()).nodes
     assert (node.reachable, node.draining) == (False, True)
+
+
+def told_by(node_id: int, members: int, last_index: int) -> pb.StatusResponse:
+    """Of a node that knows so many members, and has nothing but `__cluster`, in which nodes 1 to 3 vote."""
+    replica = pb.ReplicaStatus(topic="__cluster", counting=True, voters=[1, 2, 3], last_term=1, last_index=last_index)
+    nodes = [pb.NodeInfo(node_id=one, address=str(one)) for one in range(1, members + 1)]
+    return pb.StatusResponse(node_id=node_id, nodes=nodes, replicas=[replica])
+
+
+def cluster_of(answers: Mapping[int, pb.StatusResponse], bootstrap: list[str]) -> MagicMock:
+    """In which only these nodes answer, and the first of them is asked for metadata."""
+
+    async def ask(address: str, call: Call[object], seconds: float) -> object:
+        if int(address) not in answers:
+            raise TimedOut("silence")
+        connection = AsyncMock()
+        connection.admin.Status.return_value = answers[int(address)]
+        connection.admin.Recover.return_value = pb.RecoverResponse(from_node_id=int(address))
+        return await call(connection, seconds)
+
+    metadata = pb.MetadataResponse(nodes=next(iter(answers.values())).nodes)
+    return MagicMock(bootstrap=bootstrap, ask=ask, ask_anyone=AsyncMock(return_value=metadata))
+
+
+def sources(cluster: MagicMock, timeout: float = 30.0) -> list[object]:
+    outcomes = asyncio.run(ClusterAdmin(cluster).recover_all(accept_loss=True, timeout=timeout))
+    return [one.from_node if isinstance(one, Recovery) else one for one in outcomes.values()]
+
+
+def test_a_node_is_found_whose_admission_the_one_that_is_asked_first_has_missed() -> None:
+    behind, admitted = told_by(3, members=3, last_index=5), told_by(4, members=5, last_index=9)
+    assert sources(cluster_of({3: behind, 4: admitted}, ["3", "4"])) == [4]
+    named_by_it = told_by(5, members=5, last_index=10)
+    assert sources(cluster_of({3: behind, 4: admitted, 5: named_by_it}, ["3", "4"])) == [5]
+    admitted.cluster_id = b"another"
+    assert sources(cluster_of({3: behind, 4: admitted}, ["3", "4"])) == [3]
