@@ -372,8 +372,9 @@ def _by_partition(nodes: Sequence[NodeStatus]) -> dict[TopicPartition, list[_Hel
             found.setdefault(TopicPartition(replica.topic, replica.partition), []).append(_Held(node, replica))
     for held in found.values():
         # A topic of this name that a recovered `__cluster` has forgotten may still have replicas, which nobody wants.
-        if wanted := {one.replica.group_id for one in held if one.replica.wanted}:
-            held[:] = [one for one in held if one.replica.group_id in wanted]
+        # One that was deleted is still wanted by a node that is behind; its successor has higher ids.
+        if wanted := [one.replica.group_id for one in held if one.replica.wanted]:
+            held[:] = [one for one in held if one.replica.group_id == max(wanted)]
     return found
 
 

@@ -62,6 +62,15 @@ def test_a_forgotten_topic_of_the_same_name_is_not_in_the_way(monkeypatch: pytes
     assert asyncio.run(admin.recover("orders", 0)).from_node == 3
 
 
+def test_a_deleted_topic_that_a_node_has_not_heard_of_does_not_stand_for_its_successor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    deleted = Replica("follower", group_id=19, last_index=99)
+    admin = admin_of(monkeypatch, Node(1, (deleted,)), Node(2, (Replica("follower"),)))
+    assert asyncio.run(admin.recover("orders", 0)).from_node == 2
+    assert TopicPartition("orders", 0) in asyncio.run(admin.recover_all())
+
+
 def admin_of(monkeypatch: pytest.MonkeyPatch, *nodes: Node) -> ClusterAdmin:
     """Whose cluster has these nodes, each of which is ready to go on alone."""
 
