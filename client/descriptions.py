@@ -163,6 +163,7 @@ class NodeStatus:
     """One node as it sees itself, or the reason why it could not be asked.
 
     `state`: waiting, joining, member, repair or stopping; "unreachable" where `error` says why.
+    `heard_lately`: the nodes that it hears, or that have been silent for no longer than a restart takes.
     """
 
     node_id: int
@@ -177,6 +178,7 @@ class NodeStatus:
     storage: StorageDescription | None = None
     error: str = ""
     draining: bool = False
+    heard_lately: tuple[int, ...] = ()
 
     @property
     def reachable(self) -> bool:

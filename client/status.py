@@ -42,6 +42,7 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
             entries_mended=answer.storage.entries_mended,
         ),
         draining=node.draining,
+        heard_lately=tuple(answer.heard_lately),
     )
 
 

@@ -2794,6 +2794,7 @@ class StatusResponse(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     MOVING_FIELD_NUMBER: _builtins.int
     CLUSTER_VOTERS_FIELD_NUMBER: _builtins.int
+    HEARD_LATELY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
     incarnation: _builtins.bytes
@@ -2822,6 +2823,10 @@ class StatusResponse(_message.Message):
     def cluster_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """who shall vote in the metadata group"""
 
+    @_builtins.property
+    def heard_lately(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """nodes that this one hears, or that may only be restarting"""
+
     def __init__(
         self,
         *,
@@ -2838,10 +2843,11 @@ class StatusResponse(_message.Message):
         version: _builtins.str = ...,
         moving: _abc.Iterable[Global___MovingPartition] | None = ...,
         cluster_voters: _abc.Iterable[_builtins.int] | None = ...,
+        heard_lately: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "findings", b"findings", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "replicas", b"replicas", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "replicas", b"replicas", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,7 +17,7 @@ from quorumlog.descriptions import (
     ReplicaDescription,
 )
 from quorumlog.durations import Timeout, limit
-from quorumlog.errors import InvalidRequest, NotLeader, QuorumlogError
+from quorumlog.errors import InvalidRequest, NotLeader, NotYetAvailable, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
 from quorumlog.status import moving_partitions, node_status, placement_changes, unreachable
@@ -25,6 +25,7 @@ from quorumlog.status import moving_partitions, node_status, placement_changes, 
 COPYING_SECONDS_MAX = 86_400.0
 RECOVERED_AT_ONCE = 32
 """Partitions; each is answered for only after a sync and a tick of its node."""
+LOOK_AGAIN_SECONDS = 1.0
 CLUSTER = TopicPartition("__cluster", 0)
 GROUPS_TOPIC = "__groups"
 
@@ -290,9 +291,30 @@ class ClusterAdmin:
 
         Returns:
             For each what may be gone, or the error that it has met; the others go on all the same.
+
+        Raises:
+            NotYetAvailable: within `timeout` a node has neither answered nor been silent to the others for longer than
+                a restart takes. Nothing was done.
         """
         seconds = limit("timeout", timeout)
-        deadline = Deadline(seconds)
+        lost = await self._without_majority(Deadline(seconds))
+        room = asyncio.Semaphore(RECOVERED_AT_ONCE)
+
+        async def recover(place: TopicPartition) -> Recovery | QuorumlogError:
+            request = pb.RecoverRequest(topic=place.topic, partition=place.partition, accept_loss=accept_loss)
+            try:
+                node = _source(place, lost[place])
+                async with room:
+                    return await self._recover(node, request, Deadline(seconds).remaining(ATTEMPT_SECONDS))
+            except QuorumlogError as error:
+                return error
+
+        first = {CLUSTER: await recover(CLUSTER)} if CLUSTER in lost else {}
+        rest = [place for place in lost if place != CLUSTER]
+        return first | dict(zip(rest, await asyncio.gather(*map(recover, rest)), strict=True))
+
+    async def _without_majority(self, deadline: Deadline) -> dict[TopicPartition, list[_Held]]:
+        """Return what is left of each partition that cannot elect, once every node has answered or is gone."""
 
         async def metadata(connection: Connection, seconds: float) -> pb.MetadataResponse:
             answer = await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
@@ -302,25 +324,27 @@ class ClusterAdmin:
             return answer
 
         topics = (await self._cluster.ask_anyone(metadata, deadline.left())).topics
-        found = _by_partition((await self.status(timeout=deadline.left())).nodes)
-        places = {CLUSTER, *(TopicPartition(topic.name, one.partition) for topic in topics for one in topic.partitions)}
-        # The node that has named the topics may be behind.
-        places.update(place for place, held in found.items() if any(one.replica.wanted for one in held))
-        lost = sorted(place for place in places if not _has_majority(found.get(place, [])))
-        room = asyncio.Semaphore(RECOVERED_AT_ONCE)
-
-        async def recover(place: TopicPartition) -> Recovery | QuorumlogError:
-            request = pb.RecoverRequest(topic=place.topic, partition=place.partition, accept_loss=accept_loss)
-            try:
-                node = _source(place, found.get(place, []))
-                async with room:
-                    return await self._recover(node, request, Deadline(seconds).remaining(ATTEMPT_SECONDS))
-            except QuorumlogError as error:
-                return error
-
-        first = {CLUSTER: await recover(CLUSTER)} if CLUSTER in lost else {}
-        rest = [place for place in lost if place != CLUSTER]
-        return first | dict(zip(rest, await asyncio.gather(*map(recover, rest)), strict=True))
+        named = {CLUSTER, *(TopicPartition(topic.name, one.partition) for topic in topics for one in topic.partitions)}
+        while True:
+            # Not with what is left of the time: a node that is given none would seem not to answer.
+            nodes = (await self.status(timeout=deadline.timeout)).nodes
+            found = _by_partition(nodes)
+            # The node that has named the topics may be behind.
+            places = named | {place for place, held in found.items() if any(one.replica.wanted for one in held)}
+            lost = {place: held for place in sorted(places) if not _has_majority(held := found.get(place, []))}
+            heard = {node_id for node in nodes for node_id in node.heard_lately}
+            missed = next((node for node in nodes if not node.reachable and node.node_id in heard), None)
+            if not lost or missed is None:
+                return lost
+            undecided = NotYetAvailable(
+                f"node {missed.node_id} does not answer ({missed.error}), but to others it is not gone, and it may "
+                "have more than they",
+                hint="nothing is recovered until it answers or has been silent for longer; stop it to give it up",
+            )
+            if deadline.passed:
+                raise undecided
+            self._cluster.waiting(undecided, deadline.began)
+            await asyncio.sleep(deadline.remaining(LOOK_AGAIN_SECONDS))
 
     async def _recover(self, node: NodeStatus, request: pb.RecoverRequest, seconds: float) -> Recovery:
         async def call(connection: Connection, seconds: float) -> pb.RecoverResponse:

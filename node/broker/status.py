@@ -68,6 +68,7 @@ class StatusPath:
         response.replicas.extend(self._replica(replica) for _, replica in sorted(self._multi.replicas.items()))
         response.findings.extend(self._findings.look(speaking))
         response.cluster_voters.extend(catalogue.voters)
+        response.heard_lately.extend(sorted(catalogue.nodes.keys() - self._admin.gone()))
         response.moving.extend(self._cluster_moving())
         for topic, partition, wanted in reassigning.moving(catalogue):
             leaving = [one.node_id for one in partition.leaving]

@@ -10,12 +10,13 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from quorumlog.aio import cluster_admin
 from quorumlog.aio.cluster import Call, Cluster
 from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.cli import members
 from quorumlog.cli.main import main
 from quorumlog.descriptions import Recovery
-from quorumlog.errors import InvalidRequest, TimedOut
+from quorumlog.errors import InvalidRequest, NotYetAvailable, TimedOut
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
 
@@ -41,6 +42,7 @@ class Node(NamedTuple):
     address: str = ""
     reachable: bool = True
     error: str = ""
+    heard_lately: tuple[int, ...] = ()
 
 
 def test_a_node_that_is_cut_off_from_the_leader_does_not_go_on_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -216,3 +218,27 @@ def test_a_node_is_found_whose_admission_the_one_that_is_asked_first_has_missed(
     assert sources(cluster_of({3: behind, 4: admitted, 5: named_by_it}, ["3", "4"])) == [5]
     admitted.cluster_id = b"another"
     assert sources(cluster_of({3: behind, 4: admitted}, ["3", "4"])) == [3]
+
+
+def test_nothing_is_recovered_without_a_node_that_does_not_answer_but_is_heard() -> None:
+    survivor = told_by(3, members=3, last_index=5)
+    survivor.heard_lately.extend([2, 3])
+    with pytest.raises(NotYetAvailable, match="node 2 does not answer"):
+        sources(cluster_of({3: survivor}, []), timeout=0.01)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_node_that_may_be_restarting_is_waited_for(monkeypatch: pytest.MonkeyPatch, returns: bool) -> None:
+    monkeypatch.setattr(cluster_admin, "LOOK_AGAIN_SECONDS", 0.0)
+    answers = {3: told_by(3, members=3, last_index=5)}
+    answers[3].heard_lately.extend([2, 3])
+
+    def meanwhile(*_: object) -> None:
+        if returns:
+            answers[2] = told_by(2, members=3, last_index=9)
+        else:
+            answers[3].heard_lately.remove(2)
+
+    cluster = cluster_of(answers, [])
+    cluster.waiting = meanwhile
+    assert sources(cluster) == ([] if returns else [3])

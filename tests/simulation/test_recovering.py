@@ -12,6 +12,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.producers import SimProducer
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker.liveness import GONE_SECONDS
 from quorumlog.node.broker.movements import Movements
 from quorumlog.node.broker.recovery import IDS_SKIPPED_MIN
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
@@ -1111,3 +1112,14 @@ def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_c
     recovered(world, other, "t")
     settled(world)
     acked(world, produce(other, batch([b"anew"])))
+
+
+def test_a_node_tells_whom_it_has_heard_too_lately_to_be_given_up() -> None:
+    world = founded()
+    survivor, restarting, gone = world.nodes.values()
+    assert survivor.broker is not None
+    gone.crash()
+    world.run(GONE_SECONDS)
+    restarting.crash()
+    world.run(3.0)
+    assert survivor.broker.reporting.status().heard_lately == [survivor.node_id, restarting.node_id]
