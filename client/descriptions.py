@@ -64,7 +64,8 @@ class GroupOffset:
     """How far a group has come in one partition.
 
     `offset` is the next record to consume, None where nothing was committed; `lag` counts the records from there
-    (from the beginning of the log, where nothing was committed) to the high watermark.
+    (from the beginning of the log, where nothing was committed; from where the logs part, where a recovery has
+    given up records before `offset`) to the high watermark.
     """
 
     topic: str

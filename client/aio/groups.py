@@ -9,11 +9,12 @@ from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline
 from quorumlog.aio.membership import find_coordinator
-from quorumlog.aio.offsets import list_offsets
+from quorumlog.aio.offsets import list_offsets, parting_offset
 from quorumlog.backoff import full_jitter
 from quorumlog.descriptions import GroupDescription, GroupOffset, GroupSummary, MemberDescription
 from quorumlog.durations import Timeout, limit
 from quorumlog.errors import NoLeader, Outcome, QuorumlogError, UnknownGroup, from_wire
+from quorumlog.metadata import Topic
 from quorumlog.positions import Where, to_start
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
@@ -90,7 +91,9 @@ class Groups:
 
         answer = await self._ask(group, call, deadline)
         committed = {
-            TopicPartition(entry.partition.topic, entry.partition.partition): entry.offset
+            TopicPartition(entry.partition.topic, entry.partition.partition): Offset(
+                entry.offset, entry.leader_epoch or None
+            )
             for entry in answer.offsets
             if entry.offset >= 0
         }
@@ -105,23 +108,35 @@ class Groups:
         )
 
     async def _progress(
-        self, topic: str, committed: Mapping[TopicPartition, int], deadline: Deadline
+        self, topic: str, committed: Mapping[TopicPartition, Offset], deadline: Deadline
     ) -> builtins.list[GroupOffset]:
         try:
             known = await self._cluster.topic(topic, deadline.left())
             latest = await list_offsets(self._cluster, known, None, "latest", deadline)
-            fresh = [partition for partition in latest if TopicPartition(topic, partition) not in committed]
-            earliest = await list_offsets(self._cluster, known, fresh, "earliest", deadline) if fresh else {}
+            return await asyncio.gather(
+                *(
+                    self._progress_in(known, partition, committed.get(TopicPartition(topic, partition)), end, deadline)
+                    for partition, end in latest.items()
+                )
+            )
         except QuorumlogError as error:
             if error.code == "UNKNOWN_TOPIC":
                 return []  # deleted; its committed offsets mean nothing any more
             raise
-        progress = []
-        for partition, (high_watermark, _) in latest.items():
-            offset = committed.get(TopicPartition(topic, partition))
-            behind = high_watermark - (offset if offset is not None else earliest[partition].offset)
-            progress.append(GroupOffset(topic, partition, offset, high_watermark, max(0, behind)))
-        return progress
+
+    async def _progress_in(
+        self, topic: Topic, partition: int, committed: Offset | None, end: Offset, deadline: Deadline
+    ) -> GroupOffset:
+        if committed is None:
+            offset = None
+            unread = (await list_offsets(self._cluster, topic, [partition], "earliest", deadline))[partition].offset
+        else:
+            offset = unread = committed.offset
+            if committed.leader_epoch not in (None, end.leader_epoch):  # the log may have been recovered since
+                beyond = Offset(end.offset + 1, committed.leader_epoch)
+                parted = await parting_offset(self._cluster, topic, partition, beyond, deadline)
+                unread = offset if parted is None else min(offset, parted)
+        return GroupOffset(topic.name, partition, offset, end.offset, max(0, end.offset - unread))
 
     async def reset(
         self,

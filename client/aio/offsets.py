@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.cursor import Start
-from quorumlog.errors import from_wire
+from quorumlog.errors import Diverged, OffsetOutOfRange, from_wire
 from quorumlog.fetching import list_offsets_partition, told_position
 from quorumlog.metadata import Topic
 from quorumlog.proto import client_pb2 as pb
@@ -38,3 +38,36 @@ async def list_offsets(
 
     wanted = range(len(topic.leaders)) if partitions is None else partitions
     return dict(sorted(await asyncio.gather(*(one(partition) for partition in wanted))))
+
+
+async def parting_offset(
+    cluster: Cluster, topic: Topic, partition: int, position: Offset, deadline: Deadline
+) -> int | None:
+    """Return where the log parts from that of a reader at `position`; None where it does not. From beyond the end no
+    records are read, and the answer is how far the log has that epoch.
+
+    Raises:
+        QuorumlogError: the leader refused for good, or did not answer in time.
+    """
+    wanted = pb.FetchPartition(
+        topic_id=topic.topic_id,
+        topic=topic.name,
+        partition=partition,
+        offset=position.offset,
+        last_leader_epoch=position.leader_epoch,
+    )
+
+    async def call(connection: Connection, seconds: float) -> pb.FetchResponse:
+        answer = await connection.log.Fetch(pb.FetchRequest(partitions=[wanted], max_bytes=1), timeout=seconds)
+        for fetched in answer.partitions:
+            if fetched.error.code != pb.OK:
+                raise from_wire(fetched.error)
+        return answer
+
+    try:
+        await cluster.ask_partition_leader(topic.name, partition, call, deadline.left())
+    except Diverged as diverged:
+        return diverged.end_offset
+    except OffsetOutOfRange:
+        pass
+    return None

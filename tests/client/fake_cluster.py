@@ -309,6 +309,8 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
         for wanted in request.partitions:
             partition, error = self.find(wanted)
             part = response.partitions.add(topic=wanted.topic, topic_id=wanted.topic_id, partition=wanted.partition)
+            if error is None and wanted.last_leader_epoch > partition.leader_epoch:
+                error = make_error(pb.DIVERGED, "the logs part", end_offset=1, leader_epoch=partition.leader_epoch)
             if error is None and not partition.log_start_offset <= wanted.offset <= partition.next_offset:
                 error = make_error(
                     pb.OUT_OF_RANGE,
@@ -316,8 +318,6 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
                     log_start_offset=partition.log_start_offset,
                     log_end_offset=partition.next_offset,
                 )
-            if error is None and wanted.last_leader_epoch > partition.leader_epoch:
-                error = make_error(pb.DIVERGED, "the logs part", end_offset=1, leader_epoch=partition.leader_epoch)
             if error is not None:
                 part.error.CopyFrom(error)
                 continue

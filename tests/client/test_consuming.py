@@ -633,6 +633,17 @@ def test_groups_are_listed_described_and_reset(cluster: FakeCluster) -> None:
             client.groups.describe("nobody")
 
 
+@pytest.mark.parametrize("offset", [3, 5, 9])
+def test_the_lag_in_a_recovered_log_counts_from_where_the_logs_part(cluster: FakeCluster, offset: int) -> None:
+    fill(cluster, "orders", 1, 5)
+    lost_epoch = cluster.topics["orders"][0].leader_epoch + 1
+    with quorumlog.connect(cluster.bootstrap) as client:
+        client.groups.reset("billing", "orders", to="latest")
+        cluster.groups["billing"].committed["orders", 0] = offset, lost_epoch
+        (progress,) = client.groups.describe("billing").offsets
+    assert (progress.offset, progress.high_watermark, progress.lag) == (offset, 5, 4)
+
+
 def test_an_end_is_committed_with_the_epoch_of_the_leader_that_told_it(cluster: FakeCluster) -> None:
     fill(cluster, "orders", 1, 5)
     epoch = cluster.topics["orders"][0].leader_epoch
