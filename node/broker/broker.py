@@ -297,6 +297,7 @@ class Broker(ReplicaHooks):
             retention=self.retention,
             gate=self.gate,
             full=self.admin.full,
+            stalled=self.cluster.stalled,
             mending=self.mending,
             clock=clock,
         )

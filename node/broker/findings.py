@@ -63,6 +63,7 @@ class Findings:
 
     Args:
         full: the nodes whose disks are full.
+        stalled: the nodes that store nothing, as far as this one knows.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class Findings:
         retention: Retention,
         gate: ProduceGate,
         full: Callable[[], Collection[int]],
+        stalled: Callable[[], Collection[int]],
         mending: Mending,
         clock: ClusterClock,
     ) -> None:
@@ -87,6 +89,7 @@ class Findings:
         self._retention = retention
         self._gate = gate
         self._full = full
+        self._stalled = stalled
         self._mending = mending
         self._clock = clock
         self._node_id = hosting.node_id
@@ -147,6 +150,7 @@ class Findings:
             self._catalogue,
             lambda node_id: node_id == self._node_id or self._liveness.is_alive(node_id),
             self._full(),
+            self._stalled(),
         )
 
     def _forgotten(self) -> Iterator[client_pb2.Finding]:

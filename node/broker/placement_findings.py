@@ -24,7 +24,10 @@ Found = tuple[Topic, Partition, int]
 
 
 def placement_findings(
-    catalogue: CatalogueState, is_alive: Callable[[int], bool], full: Collection[int] = ()
+    catalogue: CatalogueState,
+    is_alive: Callable[[int], bool],
+    full: Collection[int] = (),
+    stalled: Collection[int] = (),
 ) -> Iterator[client_pb2.Finding]:
     """What every node says alike, once it has applied the same.
 
@@ -32,6 +35,7 @@ def placement_findings(
         catalogue: what shall be.
         is_alive: whether a node is heard of.
         full: nodes that are given nothing, because their disks are full.
+        stalled: nodes that store nothing. Only the leader of `__cluster` knows them, and says so much more.
     """
     moving = list(reassigning.moving(catalogue))
     silent = {one for one in catalogue.nodes if not is_alive(one)}
@@ -58,7 +62,18 @@ def placement_findings(
                 f"not heard of, and {_some(waiting)} cannot be settled without it",
                 f"start node {node_id} again, or send them elsewhere: quorumlog cluster reassign",
             )
-    going_on = [one for one in under_way if all(map(is_alive, one[1].replicas)) and not one[1].in_doubt]
+    for node_id in sorted(set(stalled) - silent):
+        waiting = [one for one in under_way if node_id in one[1].replicas]
+        held_up = f", and {_some(waiting)} cannot be settled without it" if waiting else ""
+        yield _finding(
+            client_pb2.WARNING,
+            f"node {node_id}",
+            f"heard of, but it has stored no further entry of {CLUSTER_TOPIC} for a minute: it is given nothing"
+            f"{held_up}",
+            "nothing if it has just come back; if this stays, check its disk (dmesg, smartctl), whose syncs may hang, "
+            "or drain it",
+        )
+    going_on = [one for one in under_way if {*silent, *stalled}.isdisjoint(one[1].replicas) and not one[1].in_doubt]
     if going_on:
         yield _finding(client_pb2.INFO, "placement", f"on the way to other nodes: {_some(going_on)}", WAIT)
     missing = [one for one in moving if len(one[1].placed) < one[2] and one[1].settled and one not in going_on]

@@ -21,8 +21,10 @@ def settled(nodes: int, replicas: int) -> Cluster:
     return cluster
 
 
-def told(cluster: Cluster, down: Collection[int] = (), full: Collection[int] = ()) -> list[pb.Finding]:
-    return list(placement_findings(cluster.catalogue, lambda node_id: node_id not in down, full))
+def told(
+    cluster: Cluster, down: Collection[int] = (), full: Collection[int] = (), stalled: Collection[int] = ()
+) -> list[pb.Finding]:
+    return list(placement_findings(cluster.catalogue, lambda node_id: node_id not in down, full, stalled))
 
 
 def test_nothing_is_told_of_what_is_as_it_should_be_whoever_is_down() -> None:
@@ -40,6 +42,18 @@ def test_a_partition_on_its_way_is_told() -> None:
     (stuck,) = told(cluster, down=[spare])
     assert (stuck.severity, stuck.subject) == (pb.WARNING, f"node {spare}")
     assert f"start node {spare}" in stuck.fix
+
+
+def test_a_node_that_stores_nothing_is_told_with_the_moves_that_wait_for_it() -> None:
+    cluster = settled(4, 3)
+    partition = cluster.catalogue.topics["orders"].partitions[0]
+    [spare] = {1, 2, 3, 4} - set(partition.replicas)
+    (idle,) = told(cluster, stalled=[spare])
+    assert (idle.severity, idle.subject) == (pb.WARNING, f"node {spare}")
+    assert told(cluster, down=[spare], stalled=[spare]) == [], "that is no matter of its disk"
+    good(cluster.move(partition, [*partition.replicas[:2], spare]))
+    (stuck,) = told(cluster, stalled=[spare])
+    assert stuck.message == f"{idle.message}, and orders partition 0 cannot be settled without it"
 
 
 def test_a_drained_node_is_told_until_it_is_empty_and_then_what_to_do_with_it() -> None:
