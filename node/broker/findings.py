@@ -7,13 +7,13 @@ A finding that is about other nodes has them as its subject, `node 3` or `nodes 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
 from quorumlog.node.broker.hosting import Hosting
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.mending import Mending
-from quorumlog.node.broker.placement_findings import nodes_named, placement_findings
+from quorumlog.node.broker.placement_findings import nodes_named, placement_findings, some
 from quorumlog.node.broker.produce import ProduceGate
 from quorumlog.node.broker.retention import Held, Retention
 from quorumlog.node.clock import ClusterClock
@@ -24,7 +24,6 @@ from quorumlog.node.storage.opened import NodeState, Opened, Severity
 from quorumlog.node.storage.opening import REPAIR_FIX
 from quorumlog.proto import client_pb2
 
-EXAMPLES_MAX: Final = 3
 LEADERLESS_SECONDS: Final = 3.0
 """A group that can elect is told of when it has had no leader for as long: an election takes less."""
 
@@ -317,13 +316,6 @@ class Findings:
                 f"{_count(len(logs), 'log', 'logs')} that retention would drop in part: {some(places)}",
                 fix=f"nothing while node {node_id} catches up; if this stays, check its disk and the network to it",
             )
-
-
-def some(names: Sequence[str]) -> str:
-    """The first few, and how many there are besides."""
-    more = len(names) - EXAMPLES_MAX
-    shown = ", ".join(names[:EXAMPLES_MAX])
-    return f"{shown} and {more} more" if more > 0 else shown
 
 
 def _duration(seconds: float) -> str:

@@ -185,12 +185,16 @@ def nodes_named(node_ids: Sequence[int]) -> str:
     return f"node{'s' if len(node_ids) > 1 else ''} {', '.join(map(str, node_ids))}"
 
 
-def _some(found: Sequence[Found | tuple[Topic, Partition]]) -> str:
-    names = [f"{one[0].name} partition {one[1].partition}" for one in found]
-    names.sort(key=lambda name: name.startswith("__"))
+def some(names: Sequence[str]) -> str:
+    """The first few, and how many there are besides."""
     more = len(names) - EXAMPLES_MAX
     shown = ", ".join(names[:EXAMPLES_MAX])
     return f"{shown} and {more} more" if more > 0 else shown
+
+
+def _some(found: Sequence[Found | tuple[Topic, Partition]]) -> str:
+    names = [f"{one[0].name} partition {one[1].partition}" for one in found]
+    return some(sorted(names, key=lambda name: name.startswith("__")))
 
 
 def _finding(severity: client_pb2.Severity.ValueType, subject: str, message: str, fix: str) -> client_pb2.Finding:
