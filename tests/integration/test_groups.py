@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+import quorumlog
 from quorumlog import aio
-from quorumlog.errors import GroupNotEmpty, UnknownGroup
-from quorumlog.proto import client_pb2 as pb
+from quorumlog.errors import GroupNotEmpty, UnknownGroup, UnknownPartition
 from tests.integration.cluster import LocalCluster, eventually
 
 PARTITIONS = 6
@@ -56,12 +56,10 @@ def make_member(tmp_path: Path) -> Iterator[MakeMember]:
 
 
 def produce(cluster: LocalCluster, topic: str, values: range) -> None:
-    """These numbers into every partition."""
-    for partition in range(PARTITIONS):
-        rows = pb.Rows(records=[pb.Record(value=str(value).encode()) for value in values])
-        batch = pb.PartitionBatch(topic=topic, partition=partition, rows=rows)
-        answer = cluster.leader(topic, partition).log.ProduceOnce(pb.ProduceRequest(batches=[batch]), timeout=20.0)
-        assert not answer.results[0].HasField("error"), answer.results[0].error
+    """These numbers into every partition. By the client: a new topic's leaders may still move to the preferred ones."""
+    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+        for partition in range(PARTITIONS):
+            producer.send_many(topic, [b"%d" % value for value in values], partition=partition)
 
 
 def handled_offsets(members: list[MemberProcess]) -> dict[int, set[int]]:
@@ -76,14 +74,12 @@ def test_group_of_three_whose_member_dies_skips_nothing(shared: LocalCluster, ma
     topic = group = "member-dies"
     shared.create_topic(topic, PARTITIONS)
     members = [make_member(shared, topic, group) for _ in range(3)]
-
-    def shares() -> bool:
-        request = pb.DescribeGroupRequest(group=group)
-        described = shared.coordinator(group).groups.DescribeGroup(request, timeout=5.0)
-        return sorted(len(member.owned) for member in described.members) == [2, 2, 2]
-
-    eventually("a member has joined", lambda: group in _group_names(shared))
-    eventually("each of three members has two partitions", shares)
+    with quorumlog.connect(shared.bootstrap) as client:
+        eventually("a member has joined", lambda: group in {one.group for one in client.groups.list()})
+        eventually(
+            "each of three members has two partitions",
+            lambda: [len(member.owned) for member in client.groups.describe(group).members] == [2, 2, 2],
+        )
     produce(shared, topic, range(SOME))
     eventually("every member has handled something", lambda: all(member.lines() for member in members))
     produce(shared, topic, range(SOME, 2 * SOME))
@@ -104,16 +100,9 @@ def test_group_of_three_whose_member_dies_skips_nothing(shared: LocalCluster, ma
             last[partition] = offset
     for member in members[1:]:
         assert member.end(signal.SIGTERM) == 0
-    request = pb.FetchOffsetsRequest(group=group)
-    committed = shared.coordinator(group).groups.FetchOffsets(request, timeout=5.0).offsets
-    assert {row.partition.partition: row.offset for row in committed} == dict.fromkeys(range(PARTITIONS), 3 * SOME)
-
-
-def _group_names(cluster: LocalCluster) -> set[str]:
-    names = set()
-    for node in cluster.nodes:
-        names |= {row.group for row in node.groups.ListGroups(pb.ListGroupsRequest(), timeout=5.0).groups}
-    return names
+    with quorumlog.connect(shared.bootstrap) as client:
+        committed = client.groups.describe(group).offsets
+    assert {row.partition: row.offset for row in committed} == dict.fromkeys(range(PARTITIONS), 3 * SOME)
 
 
 def test_committed_offsets_survive_the_coordinator(cluster: LocalCluster) -> None:
@@ -160,6 +149,10 @@ def test_lag_reset_and_delete(shared: LocalCluster) -> None:
             assert (await client.groups.describe(group)).lag == 0
             assert await client.groups.reset(group, topic, to={0: 5}) == {0: 5}
             assert (await client.groups.describe(group)).lag == SOME - 5
+            await client.cluster.transfer(topic, 0, shared.leader(topic).node_id % len(shared.nodes) + 1)
+            assert (await client.groups.describe(group)).lag == SOME - 5, "the logs do not part at a new leader"
+            with pytest.raises(UnknownPartition):
+                await client.groups.reset(group, topic, to={PARTITIONS: 0})
             await client.groups.delete(group)
             with pytest.raises(UnknownGroup):
                 await client.groups.describe(group)
