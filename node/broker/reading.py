@@ -265,7 +265,13 @@ def _divergence(
     # Where all entries are of later epochs, as in a partition that went on empty, nothing in the log is the reader's.
     epoch, end_offset = known or (0, replica.log_start_offset)
     here = f"epoch {epoch} ends at offset {end_offset}" if known else "the whole log is of later epochs"
-    if known and epoch < wanted.last_leader_epoch:
+    if known and wanted.last_leader_epoch - epoch >= RECOVERED_TERMS // 2:
+        # The reader has followed a recovery of which this log knows nothing, not even how much that had kept.
+        if committed_only and end_offset >= replica.high_watermark:
+            return None  # it may be still to come
+        end_offset = replica.log_start_offset
+        here = f"is nothing of that recovery, and other records may stand from offset {end_offset} on"
+    elif known and epoch < wanted.last_leader_epoch:
         # The end of the earlier epoch may be what a deposed leader alone had appended, and the reader has never seen.
         in_doubt = _first_offset_in_doubt(replica, epoch)
         if in_doubt is not None and in_doubt < end_offset:

@@ -6,6 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.members import Delivery, SimMember
 from quorumlog.fetching import FetchSettings
+from quorumlog.node.replica.replica import RECOVERED_TERMS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
 from tests.simulation.scenes import (
@@ -44,6 +45,44 @@ def test_the_logs_part_before_what_a_deposed_leader_alone_had_appended(position:
     assert (error.code, error.end_offset) == (pb.DIVERGED, 1)
     assert "offset 1" in error.message
     assert not fetched(world, fetch(deposed, 1, epoch=error.leader_epoch)).HasField("error")
+
+
+@pytest.mark.parametrize("again", [False, True], ids=["elected", "recovered again"])
+def test_the_logs_part_at_their_beginning_for_a_reader_of_a_recovery_that_was_lost(again: bool) -> None:
+    world, _ = with_topic()
+    node = leader(world)
+    acked(world, produce(node, batch([b"a"])))
+    world.run(0.5)
+    lost, third = others(world, node)
+    lost.crash()
+    acked(world, produce(node, batch([b"b", b"c"])))
+    world.run(0.5)
+    node.crash()
+    third.crash()
+    lost.start()
+    world.run(3.0)
+    recovered(world, lost, "t")
+    epoch = acked(world, produce(lost, batch([b"x"]))).leader_epoch
+    lost.crash()
+    node.start()
+    world.run(3.0)
+    if again:
+        recovered(world, node, "t")
+    third.start()
+    world.run(5.0)
+    node = leader(world)
+    assert values_on(world, node) == [b"a", b"b", b"c"]
+    error = fetched(world, fetch(node, 2, epoch=epoch)).error
+    assert (error.code, error.end_offset) == (pb.DIVERGED, 0)
+
+
+def test_a_follower_that_has_not_heard_of_a_recovery_sends_its_readers_on() -> None:
+    world, _ = with_topic()
+    node = leader(world)
+    epoch = acked(world, produce(node, batch([b"a", b"b"]))).leader_epoch
+    world.run(0.5)
+    answer = fetched(world, fetch(others(world, node)[0], 1, epoch=epoch + RECOVERED_TERMS, any_replica=True))
+    assert answer.error.code == pb.NOT_YET_AVAILABLE
 
 
 @pytest.mark.parametrize(
