@@ -49,6 +49,11 @@ class Recoveries(Watcher):
         self.losses.end(group_id, term)
         self.world.count("recoveries")
 
+    def on_deleted(self, node: SimNode, group_id: int, *, ended: bool) -> None:
+        """See Watcher. Where `__cluster` forgets that a topic was deleted, it is back with what other nodes have."""
+        if ended:
+            self.losses.end(group_id)
+
     def places(self) -> list[Place]:
         """Every partition of which a running node has a replica, `__cluster` first."""
         found = {

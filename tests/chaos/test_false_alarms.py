@@ -159,6 +159,23 @@ def test_nothing_is_taken_from_the_quarantine_of_a_removed_node_which_in_earnest
     assert not story.recoveries.from_quarantine(story.field, rng)
 
 
+def test_a_deleted_topic_has_promised_nothing_should_a_recovered_cluster_know_it_again() -> None:
+    story = Story(1, strokes=())
+    world = story.world
+    world.found()
+    create_topic(world, "t", 1)
+    world.run(3.0)
+    story.promises.write("t")
+    world.run(1.0)
+    (written,) = story.promises.written
+    promise = written.group_id, written.at, written.results[0].leader_epoch
+    assert story.losses.stands(*promise)
+    request = pb.DeleteTopicRequest(name="t")
+    assert operators.decide(story.field, "it goes", lambda broker, reply: broker.admin.delete_topic(request, reply))
+    world.run(1.0)
+    assert not story.losses.stands(*promise)
+
+
 def test_members_are_waited_for_where_a_record_that_was_given_up_is_committed_after_they_had_caught_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
