@@ -75,9 +75,7 @@ class Recoveries(Watcher):
         if not unseen and any(replica.raft.is_leader for replica in held.values()):
             return None
         if node is None:  # the next best, where a node refuses
-            ranked = sorted(
-                held, key=lambda one: (held[one].counting, held[one].raft.term, held[one].raft.last_index), reverse=True
-            )
+            ranked = sorted(held, key=lambda one: _reach(held[one]), reverse=True)
             return next((one for one in ranked if self.recover(place, one, unseen=unseen) is not None), None)
         if node not in held or (place == CLUSTER and self._is_too_soon(node)):
             return None
@@ -193,3 +191,9 @@ class Recoveries(Watcher):
 
 def _place(replica: Replica) -> Place:
     return Place(replica.descriptor.topic, replica.descriptor.partition)
+
+
+def _reach(replica: Replica) -> tuple[int, int, bool, bool]:
+    """As the command ranks replicas. Where it leaves the choice to the operator, this one takes the furthest."""
+    log = replica.log
+    return log.term(log.last_index()) or 0, replica.raft.last_index, not log.has_damage, replica.counting
