@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -35,7 +36,76 @@ class Delivery(NamedTuple):
     at: float
 
 
-class SimMember:
+class Fetcher(ABC):
+    """The shipped fetch core, carried by a channel."""
+
+    def __init__(self, world: World, settings: FetchSettings, *, coordinated: bool) -> None:
+        self.world = world
+        self.rng = random.Random(world.rng.getrandbits(64))
+        self.channel = Channel(world)
+        self.metadata = Metadata(self.channel, self.rng)
+        self.core = FetchCore(settings, self.metadata.cache, self.rng, coordinated=coordinated)
+        self.dead = False
+        self._wake_at: float | None = None
+
+    def pump(self) -> None:
+        """Ask for what is wanted, hand out what is there."""
+        if self.dead:
+            return
+        now = self.world.clock.now()
+        for lookup in self.core.lookups(now):
+            self._look_up(lookup)
+        for fetch in self.core.fetches(now):
+            self._fetch(fetch)
+        leaderless, self.core.leaderless = self.core.leaderless, set()
+        self.metadata.refresh(leaderless, self.pump)
+        self._handle()
+        due = self.core.next_wakeup(now)
+        if due is not None and (self._wake_at is None or due < self._wake_at):
+            self._wake_at = due
+            self.world.at(due, lambda: self._wake(due))
+
+    def _wake(self, at: float) -> None:
+        if self._wake_at == at:
+            self._wake_at = None
+            self.pump()
+
+    def _look_up(self, lookup: Lookup) -> None:
+        def answered(response: pb.ListOffsetsResponse) -> None:
+            self.core.looked_up(lookup, pb.ListOffsetsResponse(), response, self.world.clock.now())
+            self.pump()
+
+        def lost() -> None:
+            self.core.failed(lookup, _broken(lookup.address), self.world.clock.now())
+            self.pump()
+
+        assert not lookup.stops.partitions, "nobody has a stop here"
+        self.channel.ask(
+            lookup.address, lambda broker, reply: broker.offsets.list_offsets(lookup.starts, reply), answered, lost
+        )
+
+    def _fetch(self, fetch: Fetch) -> None:
+        self.world.count("operations")
+        request = fetch.request(self.core.settings)
+
+        def answered(response: pb.FetchResponse) -> None:
+            self.core.fetched(fetch, response, self.world.clock.now())
+            self.pump()
+
+        def lost() -> None:
+            self.core.failed(fetch, _broken(fetch.address), self.world.clock.now())
+            self.pump()
+
+        self.channel.ask(
+            fetch.address, lambda broker, reply: _keep(broker.fetching.fetch(request, reply)), answered, lost
+        )
+
+    @abstractmethod
+    def _handle(self) -> None:
+        """Take what the core has to hand out."""
+
+
+class SimMember(Fetcher):
     """Joins, fetches, handles, commits, releases. `stuck` stops its background loop; `handler_seconds` is how long a
     chunk of records takes.
     """
@@ -52,19 +122,12 @@ class SimMember:
         handler_seconds: Callable[[], float] = lambda: 0.0,
         settings: FetchSettings | None = None,
     ) -> None:
-        self.world = world
+        super().__init__(world, settings or FetchSettings(reset="earliest", max_wait=0.5), coordinated=True)
         self.number = number
-        self.rng = random.Random(world.rng.getrandbits(64))
-        self.channel = Channel(world)
-        self.metadata = Metadata(self.channel, self.rng)
-        self.core = FetchCore(
-            settings or FetchSettings(reset="earliest", max_wait=0.5), self.metadata.cache, self.rng, coordinated=True
-        )
         self.member = Member(group, topics, f"member{number}", session_timeout)
         self.deliveries = deliveries
         self.handler_seconds = handler_seconds
         self.stuck = False
-        self.dead = False
         self.committed: dict[tuple[bytes, int], int] = {}
         self.errors: list[QuorumlogError] = []
         self._stream: GroupStream | None = None
@@ -78,7 +141,6 @@ class SimMember:
         self._unread: list[tuple[GroupStream, pb.GroupResponse]] = []
         self._busy = False
         self._heard_at = 0.0
-        self._wake_at: float | None = None
         self._find_coordinator()
         self.world.after(COMMIT_SECONDS, self._tick)
 
@@ -285,59 +347,7 @@ class SimMember:
         if go_on is not None:
             go_on()
 
-    # Fetching and handling
-
-    def pump(self) -> None:
-        """Ask for what is wanted, hand out what is there."""
-        if self.dead:
-            return
-        now = self.world.clock.now()
-        for lookup in self.core.lookups(now):
-            self._look_up(lookup)
-        for fetch in self.core.fetches(now):
-            self._fetch(fetch)
-        leaderless, self.core.leaderless = self.core.leaderless, set()
-        self.metadata.refresh(leaderless, self.pump)
-        self._handle()
-        due = self.core.next_wakeup(now)
-        if due is not None and (self._wake_at is None or due < self._wake_at):
-            self._wake_at = due
-            self.world.at(due, lambda: self._wake(due))
-
-    def _wake(self, at: float) -> None:
-        if self._wake_at == at:
-            self._wake_at = None
-            self.pump()
-
-    def _look_up(self, lookup: Lookup) -> None:
-        def answered(response: pb.ListOffsetsResponse) -> None:
-            self.core.looked_up(lookup, pb.ListOffsetsResponse(), response, self.world.clock.now())
-            self.pump()
-
-        def lost() -> None:
-            self.core.failed(lookup, _broken(lookup.address), self.world.clock.now())
-            self.pump()
-
-        assert not lookup.stops.partitions, "members have no stop"
-        self.channel.ask(
-            lookup.address, lambda broker, reply: broker.offsets.list_offsets(lookup.starts, reply), answered, lost
-        )
-
-    def _fetch(self, fetch: Fetch) -> None:
-        self.world.count("operations")
-        request = fetch.request(self.core.settings)
-
-        def answered(response: pb.FetchResponse) -> None:
-            self.core.fetched(fetch, response, self.world.clock.now())
-            self.pump()
-
-        def lost() -> None:
-            self.core.failed(fetch, _broken(fetch.address), self.world.clock.now())
-            self.pump()
-
-        self.channel.ask(
-            fetch.address, lambda broker, reply: _keep(broker.fetching.fetch(request, reply)), answered, lost
-        )
+    # Handling
 
     def _handle(self) -> None:
         """One chunk after the other: the handler's thread may be busy while the background loop goes on."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from functools import partial
+from itertools import permutations
 from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim import operators, processes
@@ -174,15 +175,34 @@ class Recoveries(Watcher):
         processes.crash(field, behind, first + ALONE_SECONDS)
         if rng.random() < 0.5:
             field.later(first, partial(processes.crash, field, informed, second + ALONE_SECONDS))
-            field.later(first + second, partial(self._go_on_from, informed, field, rng))
-        field.later(first, partial(self._go_on_from, behind, field, rng))
+            field.later(first + second, partial(self._go_on_from, CLUSTER, informed, field, rng))
+        field.later(first, partial(self._go_on_from, CLUSTER, behind, field, rng))
         return True
 
-    def _go_on_from(self, node: SimNode, field: Field, rng: random.Random) -> None:
+    def from_behind(self, field: Field, rng: random.Random) -> bool:
+        """A partition is recovered from a replica that was cut off for a while, as often as not while it led."""
+        shared = [
+            (self.world.nodes[node_id], replica)
+            for node_id, broker in self.world.brokers().items()
+            for replica in broker.multi.replicas.values()
+            if replica.partition is not None and len(replica.voters) > 2
+        ]
+        if not shared:
+            return False
+        node, replica = rng.choices(shared, [2 if one.leads else 1 for _, one in shared])[0]
+        links = {link for other in self.world.nodes for link in permutations({node.node_id, other}, 2)}
+        seconds = rng.uniform(2.0, 5.0)
+        field.tell(f"node {node.node_id} is alone for {seconds:.1f} s")
+        self.world.cut.update(links)
+        field.later(seconds, partial(self._go_on_from, _place(replica), node, field, rng))
+        field.later(seconds + 2 * ALONE_SECONDS, partial(self.world.cut.difference_update, links))
+        return True
+
+    def _go_on_from(self, place: Place, node: SimNode, field: Field, rng: random.Random) -> None:
         for other in field.nodes():
             if other is not node:
                 processes.crash(field, other, rng.uniform(3 * ALONE_SECONDS, 3.0))
-        field.later(2 * ALONE_SECONDS, partial(self.recover, CLUSTER, node))
+        field.later(2 * ALONE_SECONDS, partial(self.recover, place, node))
 
     def _choose(self, rng: random.Random) -> Place | None:
         places = self.places()

@@ -6,7 +6,8 @@ must get out of it all.
 
 The seeds of `python -m quorumlog.chaos.sim` never lose more than a cluster must bear, so that every promise stands and
 every invariant can be watched. Here anything may be lost; what is asked for is a cluster that works again: one leader
-of each group, equal replicas and catalogues, topics that can be made and written, and whatever no recovery gave up.
+of each group, equal replicas and catalogues, topics that can be made and written, whatever no recovery gave up, and
+readers that have passed over nothing.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from quorumlog.chaos.sim.kinds import Kind
 from quorumlog.chaos.sim.logs import common_log
 from quorumlog.chaos.sim.losses import Losses
 from quorumlog.chaos.sim.promises import Promises
+from quorumlog.chaos.sim.readers import Readers
 from quorumlog.chaos.sim.recoveries import Recoveries
 from quorumlog.chaos.sim.rescue import Rescue
 from quorumlog.chaos.sim.shrink import shrink
@@ -77,6 +79,7 @@ class Story:
             replace_member=lambda _: None,
         )
         self.field.atlas = self.losses
+        self.readers = Readers(self.field, self.promises, list(TOPICS))
         self.kinds = {
             "down": Kind(8, down),
             "up": Kind(8, up),
@@ -109,6 +112,7 @@ class Story:
             "recover_twice": Kind(6, self.recoveries.twice),
             "recover_in_vain": Kind(4, self.recoveries.in_vain),
             "recover_set_aside": Kind(12, self.recoveries.from_quarantine),
+            "recover_behind": Kind(12, self.recoveries.from_behind),
             "forget_move": Kind(6, self.recoveries.after_a_move),
         }
         self.seconds = rng.choice([5.0, 15.0, 40.0])
@@ -128,6 +132,7 @@ class Story:
         self.began = world.clock.now()
         world.faults.burst_max, world.faults.read_max = self._rng.choice([(0.0, 0.0), (0.02, 0.02), (0.05, 0.0)])
         self._work()
+        self.readers.begin(self.seconds)
         schedule.begin(self.field, self.schedule, self.kinds)
         world.run(self.seconds)
         self.field.over = True
@@ -136,6 +141,7 @@ class Story:
         world.run(SCRUB_PERIOD_SECONDS + 1.0)  # each log is read through once more: a bit may have flipped just now
         Rescue(self.field, self.recoveries).get_out()
         self._check()
+        self.readers.check()
 
     def _work(self) -> None:
         self.promises.write(self._rng.choice(list(TOPICS)))

@@ -9,11 +9,16 @@ from quorumlog.chaos.sim.rescue import Rescue
 from quorumlog.chaos.sim.stories import main, play
 
 
-@pytest.mark.parametrize("seed", [11, 23, 28, 36])
+@pytest.mark.parametrize("seed", [11, 23, 30, 33])
 def test_a_cluster_gets_out_of_it(seed: int) -> None:
     story, error = play(seed)
     assert error is None
     assert story.world.counts["recoveries"] >= 3, "another seed is of more use here"
+
+
+def test_a_reader_that_is_not_told_where_the_logs_part_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.node.broker.reading._divergence", lambda *_, **__: None)
+    assert any("passed over" in str(play(seed)[1]) for seed in range(19, 40))
 
 
 def test_what_a_cluster_does_not_get_out_of_is_told_and_made_shorter(
