@@ -12,8 +12,8 @@ TREE_HASH := $(shell { cat pyproject.toml $(LOCK); find chaos client node proto 
 LOCKED := .venv/.locked-$(LOCK_HASH)
 INSTALLED := .venv/.installed-$(TREE_HASH)
 
-# Tests that start processes of their own share the machine with nothing else.
-ALONE := $(wildcard tests/integration tests/packaging)
+# Tests of real processes wait much and have time limits: they run beside each other, not beside those that compute.
+PROCESSES := tests/integration tests/packaging
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo test lint sim sim-quick sim-long search chaos chaos-long judge convict mutants proto bench lock
@@ -31,7 +31,10 @@ SIM := $(BIN)/python -m quorumlog.chaos.sim
 help: ## say what there is
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile
 
+# Compiled as an ordinary install is: where Python may not keep bytecode by itself, as in most containers, each of the
+# thousand processes that tests start would compile the package anew.
 setup: $(INSTALLED) ## make .venv from nothing, as the lock file says
+	@$(BIN)/python -m compileall -qq build/__editable__.*
 
 $(LOCKED): | $(LOCK)
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
@@ -48,8 +51,8 @@ demo: setup ## three nodes, real data, a leader killed; under a minute
 	$(BIN)/python -m quorumlog.demo
 
 test: setup ## everything that proves it
-	$(BIN)/pytest -n 2 --dist loadfile $(addprefix --ignore=,$(ALONE)) tests
-	$(if $(ALONE),$(BIN)/pytest $(ALONE))
+	$(BIN)/pytest -n 3 --dist loadfile $(addprefix --ignore=,$(PROCESSES)) tests
+	$(BIN)/pytest -n 3 --dist loadfile $(PROCESSES)
 
 lint: setup ## ruff and mypy
 	$(BIN)/ruff check .

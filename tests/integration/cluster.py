@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import signal
@@ -23,6 +24,8 @@ T = TypeVar("T")
 
 READY_SECONDS = 30.0
 PROBE_SECONDS = 0.02
+PORTS = range(7_200, 11_800)
+"""Above the default ports of a node, which tests of the command line expect to be closed."""
 CHANNEL_OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 5_000),
@@ -46,15 +49,28 @@ def eventually(what: str, probe: Callable[[], T | None], seconds: float = READY_
         time.sleep(PROBE_SECONDS)
 
 
+def _own_ports() -> Iterator[int]:
+    """Ports in turn, from the share of this worker of pytest: none is given again while its node is down.
+
+    They lie below those of outgoing connections and those that `DevCluster` draws.
+    """
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    share = len(PORTS) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    for number in itertools.count(random.randrange(share)):
+        yield PORTS[worker * share + number % share]
+
+
+_OWN_PORTS = _own_ports()
+
+
 def free_ports(count: int) -> list[int]:
-    """Ports nobody listens on, below those of outgoing connections: a node finds its own free again."""
+    """Ports nobody listens on."""
     ports: list[int] = []
     while len(ports) < count:
-        port = random.randrange(12_000, 32_000)
+        port = next(_OWN_PORTS)
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
-            if port not in ports:
-                ports.append(port)
+            ports.append(port)
     return ports
 
 

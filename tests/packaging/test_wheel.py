@@ -59,9 +59,10 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def environment(folder: Path, *requirements: object) -> Path:
     """An empty environment with these requirements; returns its folder of programs."""
-    run(sys.executable, "-m", "venv", folder, folder=folder.parent)
+    run(sys.executable, "-m", "venv", "--without-pip", folder, folder=folder.parent)
     programs = folder / "bin"
-    run(programs / "python", "-m", "pip", "install", "--quiet", *requirements, folder=folder.parent)
+    pip = (sys.executable, "-m", "pip", "--python", programs / "python")
+    run(*pip, "install", "--quiet", *requirements, folder=folder.parent)
     return programs
 
 
