@@ -163,7 +163,7 @@ class Finding:
 class NodeStatus:
     """One node as it sees itself, or the reason why it could not be asked.
 
-    `state`: waiting, joining, member, repair or stopping; "unreachable" where `error` says why.
+    `state`: waiting, joining, member, repair or stopping; "starting" or "unreachable" where `error` says why.
     `heard_lately`: the nodes that it hears, or that have been silent for no longer than a restart takes.
     """
 
@@ -183,7 +183,7 @@ class NodeStatus:
 
     @property
     def reachable(self) -> bool:
-        """Whether the node answered."""
+        """Whether the node has told how it is."""
         return not self.error
 
 

@@ -11,6 +11,7 @@ from quorumlog.descriptions import (
     ReplicaDescription,
     StorageDescription,
 )
+from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 
 
@@ -46,11 +47,11 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
     )
 
 
-def unreachable(node: pb.NodeInfo, why: str) -> NodeStatus:
-    """Return the view of a node that has not answered."""
-    return NodeStatus(
-        node.node_id, node.address, node.host, node.rack, "unreachable", error=why, draining=node.draining
-    )
+def unreachable(node: pb.NodeInfo, error: QuorumlogError) -> NodeStatus:
+    """Return the view of a node that has not told how it is."""
+    state = "starting" if error.code == "STARTING" else "unreachable"
+    why = error.message or error.code
+    return NodeStatus(node.node_id, node.address, node.host, node.rack, state, error=why, draining=node.draining)
 
 
 def _severity(severity: int) -> str:

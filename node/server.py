@@ -9,6 +9,7 @@ import secrets
 import socket
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final
 
@@ -28,7 +29,7 @@ from quorumlog.node.greeting import Acquaintances, Greeting
 from quorumlog.node.interrupting import interruptible
 from quorumlog.node.report import member_status, waiting_status
 from quorumlog.node.rpc.links import PeerLink, PeerLinks
-from quorumlog.node.rpc.servers import Servers
+from quorumlog.node.rpc.servers import PortTaken, Servers
 from quorumlog.node.storage.database import DatabaseFolder, StorageOpener
 from quorumlog.node.storage.files import DataFolder
 from quorumlog.node.storage.opened import Opened
@@ -42,6 +43,9 @@ from quorumlog.raft import NodeId
 log = logging.getLogger(__name__)
 
 STOP_POLL_SECONDS: Final = 0.02
+SILENT_START_SECONDS: Final = 1.0
+"""An ordinary start takes less. Clients are refused meanwhile, which costs them nothing; a call that was taken would
+have to wait for RocksDB, which holds the interpreter while it opens."""
 
 
 class NodeServer:
@@ -68,6 +72,8 @@ class NodeServer:
         self._servers = Servers(self)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
+        self.starting = True
+        """Until `start` is through: clients are told so, and nothing else."""
         # From the moment on when the addresses are known.
         self._greeting: Greeting
         self._desk: FoundingDesk
@@ -98,26 +104,45 @@ class NodeServer:
     async def start(self) -> None:
         """Open the data folder and serve. Raises NodeError: the message says what is wrong and what to do."""
         config = self.config
-        files = DataFolder(config.data)
-        opened = self._opened = await asyncio.to_thread(
-            open_node,
-            files,
-            DatabaseFolder(files, self._open_storage),
-            NodeId(config.node_id),
-            secrets.token_bytes,
-            config.cluster_id_bytes,
-        )
-        await asyncio.to_thread(self._twins.drop_twins)
+        opened = self._opened = await self._open()
         for finding in opened.findings:
             log.warning("%s; %s", finding.message, finding.fix)
-        await self._servers.listen(config)
+        await asyncio.to_thread(self._twins.drop_twins)
+        await self._servers.answer_clients(config)
+        self._servers.listen_for_peers(config)
         descriptor = self._describe(opened.identity.incarnation)
         self._greeting = Greeting(descriptor, self._session_id, opened.lineage)
         self._desk = FoundingDesk(opened, descriptor, self._clock, self._begin, lambda: self._opened is None)
         if not self._desk.recall():
             log.info("node %d waits to be founded into a cluster, or added to one", config.node_id)
         # Last, because the first caller may already hand over a founding record, or ask who this is.
-        await self._servers.start()
+        await self._servers.serve()
+        self.starting = False
+
+    async def _open(self) -> Opened:
+        """Open the data folder. Where that takes long, say so to whoever asks: a node that refuses connections for the
+        hours of a salvage is taken for dead, and its partitions are recovered without what it has."""
+        config = self.config
+        files = DataFolder(config.data)
+        opening = asyncio.ensure_future(
+            asyncio.to_thread(
+                open_node,
+                files,
+                DatabaseFolder(files, self._open_storage),
+                NodeId(config.node_id),
+                secrets.token_bytes,
+                config.cluster_id_bytes,
+            )
+        )
+        await asyncio.wait([opening], timeout=SILENT_START_SECONDS)
+        if not opening.done():
+            with suppress(PortTaken):  # `start` says so: ending now would count against the group that is salvaged
+                await self._servers.answer_clients(config)
+        try:
+            return await opening
+        except BaseException:
+            await self._servers.stop()
+            raise
 
     def _describe(self, incarnation: bytes) -> internal_pb2.NodeDescriptor:
         config = self.config

@@ -81,6 +81,8 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     STORAGE_FULL: _ErrorCode.ValueType  # 61
     SHUTTING_DOWN: _ErrorCode.ValueType  # 62
     TIMED_OUT: _ErrorCode.ValueType  # 63
+    STARTING: _ErrorCode.ValueType  # 64
+    """this node is still opening its database, and answers every call with this"""
     NOT_FOUNDED: _ErrorCode.ValueType  # 70
     """this node waits: it belongs to no cluster yet"""
     ALREADY_FOUNDED: _ErrorCode.ValueType  # 71
@@ -142,6 +144,8 @@ THROTTLED: ErrorCode.ValueType  # 60
 STORAGE_FULL: ErrorCode.ValueType  # 61
 SHUTTING_DOWN: ErrorCode.ValueType  # 62
 TIMED_OUT: ErrorCode.ValueType  # 63
+STARTING: ErrorCode.ValueType  # 64
+"""this node is still opening its database, and answers every call with this"""
 NOT_FOUNDED: ErrorCode.ValueType  # 70
 """this node waits: it belongs to no cluster yet"""
 ALREADY_FOUNDED: ErrorCode.ValueType  # 71

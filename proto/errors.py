@@ -143,6 +143,14 @@ _ROWS: Final = (
         retriable=True,
         refresh=True,
     ),
+    _kind(
+        pb.STARTING,
+        "UNAVAILABLE",
+        _NOT,
+        "wait, and leave it running: a damaged database is copied first, which takes as long as reading all of it",
+        retriable=True,
+        refresh=True,
+    ),
     _kind(pb.TIMED_OUT, "DEADLINE_EXCEEDED", _MAYBE, "try again; quorumlog doctor names what is slow", retriable=True),
     _kind(
         pb.NOT_FOUNDED,

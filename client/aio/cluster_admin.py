@@ -57,13 +57,13 @@ class ClusterAdmin:
         leader = answer.cluster_leader.node_id if answer.HasField("cluster_leader") else None
         members = {node.node_id: node for node in answer.nodes}
         told: dict[str, pb.StatusResponse] = {}
-        failures: dict[str, str] = {}
+        failures: dict[str, QuorumlogError] = {}
 
         async def ask(address: str) -> None:
             try:
                 told[address] = await self._cluster.ask(address, status, deadline.remaining(ATTEMPT_SECONDS))
             except QuorumlogError as error:
-                failures[address] = error.message or error.code
+                failures[address] = error
 
         # Without a leader that node may never hear of later members, which have the most to recover from.
         others = self._cluster.bootstrap if leader is None else ()
@@ -250,6 +250,7 @@ class ClusterAdmin:
         Raises:
             InvalidRequest: the partition has a leader, or no replica of it answers; or `from_node` is needed, because
                 the replica that reaches furthest is damaged and another one is not.
+            NotYetAvailable: `from_node`, or without that any node, is still opening its database.
         """
         deadline = Deadline(limit("timeout", timeout))
         if from_quarantine and from_node is None:
@@ -258,12 +259,15 @@ class ClusterAdmin:
         place = TopicPartition(topic, partition)
         replicas = _by_partition(nodes).get(place, [])
         _refuse_led(place, replicas)
+        if from_node is None and (undecided := _starting(nodes)) is not None:
+            raise undecided
         held = [one for one in replicas if from_node in (None, one.node.node_id)]
         best = next((node for node in nodes if node.node_id == from_node), None)
         if from_node is not None and best is None:
             raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status says who is")
         if best is not None and not best.reachable:
-            raise InvalidRequest(f"node {from_node} does not answer: {best.error}", hint="start it, or name another")
+            silent = f"node {from_node} does not answer: {best.error}"
+            raise _starting([best]) or InvalidRequest(silent, hint="start it, or name another")
         if best is None or not from_quarantine:
             best = _furthest(held).node if held else None
         if best is None:
@@ -293,8 +297,8 @@ class ClusterAdmin:
             For each what may be gone, or the error that it has met; the others go on all the same.
 
         Raises:
-            NotYetAvailable: within `timeout` a node has neither answered nor been silent to the others for longer than
-                a restart takes. Nothing was done.
+            NotYetAvailable: within `timeout` a node has not got through with opening its database, or has neither
+                answered nor been silent to the others for longer than a restart takes. Nothing was done.
         """
         seconds = limit("timeout", timeout)
         lost = await self._without_majority(Deadline(seconds))
@@ -332,15 +336,9 @@ class ClusterAdmin:
             # The node that has named the topics may be behind.
             places = named | {place for place, held in found.items() if any(one.replica.wanted for one in held)}
             lost = {place: held for place in sorted(places) if not _has_majority(held := found.get(place, []))}
-            heard = {node_id for node in nodes for node_id in node.heard_lately}
-            missed = next((node for node in nodes if not node.reachable and node.node_id in heard), None)
-            if not lost or missed is None:
+            undecided = _starting(nodes) or _heard_but_missing(nodes)
+            if not lost or undecided is None:
                 return lost
-            undecided = NotYetAvailable(
-                f"node {missed.node_id} does not answer ({missed.error}), but to others it is not gone, and it may "
-                "have more than they",
-                hint="nothing is recovered until it answers or has been silent for longer; stop it to give it up",
-            )
             if deadline.passed:
                 raise undecided
             self._cluster.waiting(undecided, deadline.began)
@@ -409,6 +407,30 @@ def _refuse_led(place: TopicPartition, held: Sequence[_Held]) -> None:
                 f"{place} is led by node {node.node_id}: there is nothing to recover",
                 hint="quorumlog doctor says what heals by itself",
             )
+
+
+def _starting(nodes: Sequence[NodeStatus]) -> NotYetAvailable | None:
+    """Return the error for a node that cannot tell yet what it has, if there is one."""
+    for node in nodes:
+        if node.state == "starting":
+            return NotYetAvailable(
+                f"{node.error}, and it may have more than the others",
+                hint="nothing is recovered until it has started; stop it to give it up",
+            )
+    return None
+
+
+def _heard_but_missing(nodes: Sequence[NodeStatus]) -> NotYetAvailable | None:
+    """Return the error for a node that may only be restarting, or out of reach from here, if there is one."""
+    heard = {node_id for node in nodes for node_id in node.heard_lately}
+    for node in nodes:
+        if not node.reachable and node.node_id in heard:
+            return NotYetAvailable(
+                f"node {node.node_id} does not answer ({node.error}), but to others it is not gone, and it may have "
+                "more than they",
+                hint="nothing is recovered until it answers or has been silent for longer; stop it to give it up",
+            )
+    return None
 
 
 def _without_replica(place: TopicPartition) -> str:

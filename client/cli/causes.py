@@ -74,7 +74,7 @@ def _explained(roots: list[Diagnosis], consequences: list[Diagnosis]) -> Diagnos
         _joined(diagnosis.message for diagnosis in (*roots, *consequences)),
         _joined([*(root.fix for root in roots), *([_GONE_FOR_GOOD] if consequences else [])]),
         ", ".join(root.address for root in roots),
-        ", ".join(dict.fromkeys(root.stage for root in roots)),
+        ", ".join(dict.fromkeys(root.stage for root in roots if root.stage)),
     )
 
 

@@ -83,9 +83,14 @@ def _unreachable(found: Examination) -> dict[str, Diagnosis]:
         subject = f"node {names[address]}" if address in names else address
         if subject in unreachable:
             subject = address  # two nodes tell different addresses of a third
-        stage = error.stage if isinstance(error, ConnectionFailed) else "protocol"
-        unreachable[subject] = Diagnosis("PROBLEM", subject, error.message, error.hint, address, stage)
+        unreachable[subject] = Diagnosis("PROBLEM", subject, error.message, error.hint, address, _stage(error))
     return unreachable
+
+
+def _stage(error: QuorumlogError) -> str:
+    if isinstance(error, ConnectionFailed):
+        return error.stage
+    return "" if error.code == "STARTING" else "protocol"
 
 
 def _cluster(answers: Iterable[pb.StatusResponse]) -> Iterable[Diagnosis]:

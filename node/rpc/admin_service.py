@@ -15,6 +15,7 @@ class AdminService(ClientService, AdminServicer):
         self, request: client_pb2.InitClusterRequest, context: Context
     ) -> client_pb2.InitClusterResponse:
         """Found a cluster."""
+        await self.started(context)
         strange = unknown_fields(request)
         if strange is not None:
             await fail(context, strange)
@@ -48,6 +49,7 @@ class AdminService(ClientService, AdminServicer):
         self, request: client_pb2.StatusRequest, context: Context
     ) -> client_pb2.StatusResponse:
         """What this node sees."""
+        await self.started(context)
         return self.host.status()
 
     async def TransferLeadership(  # noqa: N802 # the name in the contract

@@ -29,6 +29,7 @@ STOP_GRACE_SECONDS: Final = 0.5
 CALLS_MAX: Final = 20_000
 """Calls and streams at a time on each server, over all connections: what the broker keeps for those that wait (polls,
 subscriptions, reads, sessions) is bounded by it. One more is answered RESOURCE_EXHAUSTED."""
+SERVICES: Final = tuple(service.full_name for service in client_pb2.DESCRIPTOR.services_by_name.values())
 
 
 class Host(ClientHost, PeerHost, Protocol):
@@ -44,39 +45,56 @@ class Servers:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._servers: list[grpc.aio.Server] = []
+        self._health = health.aio.HealthServicer()
+        self._for_clients: grpc.aio.Server | None = None
+        self._for_peers: grpc.aio.Server | None = None
         self.peers: PeerService | None = None
         """The streams from peers, once it listens."""
         self.client_address = ""
         """Where clients are listened for, with the port that was chosen where the configuration says 0."""
         self.peer_address = ""
 
-    async def listen(self, config: NodeConfig) -> None:
-        """Take the ports, so that the addresses are known; nobody is answered yet. Raises PortTaken."""
-        client, peer = (grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX) for _ in range(2))
-        add_LogServicer_to_server(LogService(self._host), client)
-        add_GroupsServicer_to_server(GroupsService(self._host), client)
-        add_AdminServicer_to_server(AdminService(self._host), client)
-        names = [service.full_name for service in client_pb2.DESCRIPTOR.services_by_name.values()]
-        serving = health.aio.HealthServicer()
-        health_pb2_grpc.add_HealthServicer_to_server(serving, client)
-        for name in ("", *names):
-            await serving.set(name, health_pb2.HealthCheckResponse.SERVING)
-        reflection.enable_server_reflection((*names, health.SERVICE_NAME, reflection.SERVICE_NAME), client)
-        self.peers = PeerService(self._host, config.node_id)
-        add_PeerServicer_to_server(self.peers, peer)
-        self.client_address = _listen(client, config.client_address, "client_address")
-        self.peer_address = _listen(peer, config.peer_address, "peer_address")
-        self._servers = [client, peer]
+    async def answer_clients(self, config: NodeConfig) -> None:
+        """Answer clients from now on, if only that the node starts. A second call does nothing. Raises PortTaken."""
+        if self._for_clients is not None:
+            return
+        server = _server()
+        add_LogServicer_to_server(LogService(self._host), server)
+        add_GroupsServicer_to_server(GroupsService(self._host), server)
+        add_AdminServicer_to_server(AdminService(self._host), server)
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
+        await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
+        self.client_address = _listen(server, config.client_address, "client_address")
+        self._for_clients = server
+        await server.start()
 
-    async def start(self) -> None:
-        """Begin to answer."""
-        for server in self._servers:
-            await server.start()
+    def listen_for_peers(self, config: NodeConfig) -> None:
+        """Take the port, so that the address is known; nobody is answered there yet. Raises PortTaken."""
+        server = _server()
+        self.peers = PeerService(self._host, config.node_id)
+        add_PeerServicer_to_server(self.peers, server)
+        self.peer_address = _listen(server, config.peer_address, "peer_address")
+        self._for_peers = server
+
+    async def serve(self) -> None:
+        """Answer peers too, and tell health checks that the node has started."""
+        assert self._for_peers is not None, "the port is taken first"
+        await self._for_peers.start()
+        await self._set_health(health_pb2.HealthCheckResponse.SERVING)
+
+    async def _set_health(self, status: health_pb2.HealthCheckResponse.ServingStatus) -> None:
+        for name in ("", *SERVICES):
+            await self._health.set(name, status)
 
     async def stop(self) -> None:
         """Take no more calls; those under way get a moment."""
-        await asyncio.gather(*(server.stop(STOP_GRACE_SECONDS) for server in self._servers))
+        servers = (self._for_clients, self._for_peers)
+        await asyncio.gather(*(server.stop(STOP_GRACE_SECONDS) for server in servers if server is not None))
+
+
+def _server() -> grpc.aio.Server:
+    return grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
 
 
 def _listen(server: grpc.aio.Server, address: str, setting: str) -> str:

@@ -28,6 +28,7 @@ class ClientHost(Protocol):
 
     node_id: int
     version: str
+    starting: bool
 
     @property
     def broker(self) -> Broker | None:
@@ -56,9 +57,16 @@ class ClientService:
     def __init__(self, host: ClientHost) -> None:
         self.host = host
 
+    async def started(self, context: Context) -> None:
+        """The call fails while the node does not even know whether it is a member."""
+        if self.host.starting:
+            message = f"node {self.host.node_id} is still opening its database"
+            await fail(context, make_error(client_pb2.STARTING, message))
+
     async def broker(self, context: Context) -> Broker:
         """The broker; the call fails while the node waits to be founded, and when it was removed: it would tell clients
         of the cluster as it was then, for ever."""
+        await self.started(context)
         broker = self.host.broker
         if broker is None:
             error = make_error(client_pb2.NOT_FOUNDED, f"node {self.host.node_id} belongs to no cluster yet: it waits")

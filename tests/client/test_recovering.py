@@ -43,6 +43,7 @@ class Node(NamedTuple):
     reachable: bool = True
     error: str = ""
     heard_lately: tuple[int, ...] = ()
+    state: str = "member"
 
 
 def test_a_node_that_is_cut_off_from_the_leader_does_not_go_on_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,6 +161,15 @@ def test_a_node_that_does_not_answer_is_not_said_to_have_no_replica(monkeypatch:
         asyncio.run(admin.recover("orders", 0, from_node=2))
     with pytest.raises(InvalidRequest, match=r"no node that answers has a replica .* reassign orders 0 .*--no-wait"):
         asyncio.run(admin.recover("orders", 0))
+
+
+def test_only_by_name_is_a_replica_preferred_to_that_of_a_node_that_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    starting = Node(2, (), reachable=False, error="node 2 is still opening its database", state="starting")
+    admin = admin_of(monkeypatch, Node(1, (Replica("follower"),)), starting)
+    for from_node in (None, 2):
+        with pytest.raises(NotYetAvailable, match="node 2 is still opening its database, and it may have more"):
+            asyncio.run(admin.recover("orders", 0, from_node=from_node, accept_loss=True))
+    assert asyncio.run(admin.recover("orders", 0, from_node=1)).from_node == 1
 
 
 @pytest.mark.parametrize("topic", ["__cluster", "__groups"])

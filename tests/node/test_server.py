@@ -1,15 +1,24 @@
-"""How a node ends, in one process with its peer."""
+"""How a node starts and ends, in one process with its peer."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
 import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
+import grpc
 import pytest
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1.health_pb2_grpc import HealthStub
 
+from quorumlog import aio
+from quorumlog.cli.examine import examine, judge
+from quorumlog.errors import NotYetAvailable
+from quorumlog.node.broker.admin import AdminPath
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.retrieval import Errand
 from quorumlog.node.config import NodeConfig
@@ -23,6 +32,7 @@ from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.rocks import RocksStorage
 from quorumlog.node.twins import TWINS_NAME
 from quorumlog.proto import client_pb2, peer_pb2
+from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
 
 
 async def started(node_id: int, folder: Path) -> NodeServer:
@@ -202,5 +212,111 @@ def test_a_node_that_stops_breaks_off_what_it_takes_from_quarantine(tmp_path: Pa
         await stopping
         assert not node.failed.done()
         assert not (config.data / TWINS_NAME).exists()
+
+    asyncio.run(main())
+
+
+class SlowDisk:
+    """Opens no database before it is told to."""
+
+    def __init__(self) -> None:
+        self.go_on = threading.Event()
+
+    def __call__(self, path: Path, mode: RecoveryMode) -> Storage:
+        self.go_on.wait()
+        return RocksStorage(path, mode)
+
+
+@asynccontextmanager
+async def starting(config: NodeConfig) -> AsyncIterator[tuple[NodeServer, Callable[[], Awaitable[None]]]]:
+    """A node that says that it is at its database, and what lets it get through."""
+
+    async def go_on() -> None:
+        disk.go_on.set()
+        await start
+
+    disk = SlowDisk()
+    node = NodeServer(config, disk)
+    start = asyncio.create_task(node.start())
+    try:
+        async with asyncio.timeout(30), grpc.aio.insecure_channel(config.client_address) as channel:
+            health = await HealthStub(channel).Check(HealthCheckRequest(), wait_for_ready=True)
+        assert health.status == HealthCheckResponse.NOT_SERVING
+        yield node, go_on
+    finally:
+        disk.go_on.set()
+        await asyncio.wait([start])
+        await node.stop()
+
+
+def at_its_address(node: NodeServer) -> NodeConfig:
+    return replace(node.config, client_address=node.identify().client_address)
+
+
+def test_a_node_that_is_long_at_its_database_says_so_and_is_not_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        slow, other = await started(1, tmp_path), await started(2, tmp_path)
+        await found(slow, other)
+        bootstrap = other.identify().client_address
+        async with await aio.connect(bootstrap) as client:
+            await client.topics.create("orders")
+            assert other.broker is not None
+            while other.broker.catalogue.topic("orders") is None:  # noqa: ASYNC110 - nothing else tells it
+                await asyncio.sleep(0.01)
+            await slow.stop()
+            monkeypatch.setattr(AdminPath, "gone", lambda _: {1})  # as after ten seconds of silence
+            async with starting(at_its_address(slow)) as (_, go_on):
+                (diagnosis,) = judge(await examine(bootstrap))
+                assert diagnosis.message.startswith("node 1 is still opening its database")
+                assert diagnosis.fix.startswith("wait")
+                assert [node.state for node in (await client.cluster.status()).nodes] == ["starting", "member"]
+                with pytest.raises(NotYetAvailable, match=r"node 1 is still opening .* may have more"):
+                    await client.cluster.recover_all(accept_loss=True, timeout=1.0)
+                await go_on()
+                assert await client.cluster.recover_all(accept_loss=True) == {}
+                async with await aio.connect(slow.identify().client_address) as at_it, at_it.producer() as producer:
+                    await producer.send("orders", b"served again")
+        await other.stop()
+
+    asyncio.run(main())
+
+
+def test_a_node_that_is_long_at_its_database_is_not_said_to_wait_for_a_cluster(tmp_path: Path) -> None:
+    async def main() -> None:
+        former = await started(1, tmp_path)
+        await former.stop()
+        config = at_its_address(former)
+        async with starting(config) as (_, go_on), grpc.aio.insecure_channel(config.client_address) as channel:
+            for call in (
+                LogStub(channel).Hello(client_pb2.HelloRequest()),
+                AdminStub(channel).InitCluster(client_pb2.InitClusterRequest()),
+                AdminStub(channel).Status(client_pb2.StatusRequest()),
+            ):
+                with pytest.raises(grpc.aio.AioRpcError, match="opening its database") as refused:
+                    await call
+                assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+            await go_on()
+            assert (await HealthStub(channel).Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
+            assert (await AdminStub(channel).Status(client_pb2.StatusRequest())).state == "waiting"
+
+    asyncio.run(main())
+
+
+def test_a_node_that_is_stopped_while_it_says_so_gives_its_port_back(tmp_path: Path) -> None:
+    async def main() -> None:
+        former = await started(1, tmp_path)
+        await found(former)
+        await former.stop()
+        config = at_its_address(former)
+        (config.data / "db/CURRENT").unlink()
+        async with starting(config) as (node, go_on):
+            node.interrupt()
+            with pytest.raises(Interrupted):
+                await go_on()
+        again = NodeServer(config)
+        await again.start()
+        await again.stop()
 
     asyncio.run(main())

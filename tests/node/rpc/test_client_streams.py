@@ -51,6 +51,7 @@ class Host:
 
     node_id = 1
     version = "test"
+    starting = False
     expelled = None
 
     def __init__(self) -> None:
