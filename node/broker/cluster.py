@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from quorumlog.node.broker.standing import Standing
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import ReplicaStopped
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
@@ -55,13 +56,6 @@ class _Barrier(NamedTuple):
     done: Callable[[bool], None]
 
 
-class _Standing(NamedTuple):
-    """How far a node that is behind has stored `__cluster`, and since when."""
-
-    held_index: int
-    since: float
-
-
 class ClusterGroup:
     """Proposes to `__cluster`, here or through its leader, and waits for this node's catalogue to catch up.
 
@@ -92,7 +86,7 @@ class ClusterGroup:
         self._forwards: dict[int, _Forward] = {}
         self._next_correlation_id = first_correlation_id
         self._barriers: list[_Barrier] = []
-        self._standings: dict[int, _Standing] = {}
+        self._standings: dict[int, Standing] = {}
 
     @property
     def replica(self) -> Replica | None:
@@ -347,8 +341,7 @@ class ClusterGroup:
             progress = replica.raft.progress(member)
             held = replica.raft.stable_index if progress is None else progress.match_index
             if held < replica.raft.last_index:
-                known = before.get(member)
-                self._standings[member] = known if known and known.held_index == held else _Standing(held, now)
+                self._standings[member] = Standing(held, 0, now).after(before.get(member))
 
 
 def _error_of(payload: bytes) -> client_pb2.Error:

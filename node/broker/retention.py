@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.snapshots import Snapshots
+from quorumlog.node.broker.standing import Standing
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.errors import EntryDamaged, ReplicaStopped
 from quorumlog.node.groups.freshness import CatchUp
@@ -44,14 +45,6 @@ class Held(NamedTuple):
     node_id: int
     match_index: int
     size_bytes: int
-
-
-class _Standing(NamedTuple):
-    """How far a replica that is behind has come, in the log and in a snapshot, and since when it is known there."""
-
-    held_index: int
-    snapshot_position: int
-    since: float
 
 
 class Retention:
@@ -80,7 +73,7 @@ class Retention:
         self._expired: dict[int, None] = {}  # those that wait for the catalogue, in that order
         self._catching_up = False
         self._trimming: set[int] = set()
-        self._standings: dict[int, dict[int, _Standing]] = {}  # by group and node
+        self._standings: dict[int, dict[int, Standing]] = {}  # by group and node
         self.held: dict[int, Held] = {}
         self.groups_per_tick_max = GROUPS_PER_TICK_MAX
         self.patience_seconds = PATIENCE_SECONDS
@@ -201,9 +194,7 @@ class Retention:
             if held is None or held >= last:
                 continue
             position, _ = self._snapshots.progress(replica.group_id, member) or (0, 0)
-            standing = before.get(member)
-            if standing is None or held != standing.held_index or position > standing.snapshot_position:
-                standing = _Standing(held, position, now)
+            standing = Standing(held, position, now).after(before.get(member))
             self._standings.setdefault(replica.group_id, {})[member] = standing
             if held < slowest[1] and now < standing.since + self.patience_seconds:
                 slowest = (member, held)
