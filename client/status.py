@@ -54,6 +54,11 @@ def unreachable(node: pb.NodeInfo, error: QuorumlogError) -> NodeStatus:
     return NodeStatus(node.node_id, node.address, node.host, node.rack, state, error=why, draining=node.draining)
 
 
+def reach(replica: ReplicaDescription) -> tuple[int, int, bool, bool]:
+    """The greater has the later log, as in an election; one in repair may have everything all the same."""
+    return replica.last_term, replica.last_index, not replica.damaged_entries, replica.counting
+
+
 def _severity(severity: int) -> str:
     known = pb.Severity.DESCRIPTOR.values_by_number.get(severity)
     return str(known.name) if known is not None else f"SEVERITY_{severity}"

@@ -16,6 +16,7 @@ from quorumlog.chaos.sim.world import World
 from quorumlog.node.metadata.topics import CLUSTER_TOPIC
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.status import node_status, reach
 
 MOMENTS_SECONDS: Final = (0.0, 0.0005, 0.003, 0.01, 0.1, 0.5, 2.0)
 """Until the next thing goes wrong: within a turn, between two syncs, before and after an election."""
@@ -76,7 +77,7 @@ class Recoveries(Watcher):
         if not unseen and any(replica.raft.is_leader for replica in held.values()):
             return None
         if node is None:  # the next best, where a node refuses
-            ranked = sorted(held, key=lambda one: _reach(held[one]), reverse=True)
+            ranked = sorted(held, key=lambda one: _reach(one, held[one]), reverse=True)
             return next((one for one in ranked if self.recover(place, one, unseen=unseen) is not None), None)
         if node not in held or (place == CLUSTER and self._is_too_soon(node)):
             return None
@@ -213,7 +214,9 @@ def _place(replica: Replica) -> Place:
     return Place(replica.descriptor.topic, replica.descriptor.partition)
 
 
-def _reach(replica: Replica) -> tuple[int, int, bool, bool]:
-    """As the command ranks replicas. Where it leaves the choice to the operator, this one takes the furthest."""
-    log = replica.log
-    return log.term(log.last_index()) or 0, replica.raft.last_index, not log.has_damage, replica.counting
+def _reach(node: SimNode, replica: Replica) -> tuple[int, int, bool, bool]:
+    """As the command ranks replicas, by what their nodes tell. Where it leaves the choice to the operator, this one
+    takes the furthest."""
+    assert node.broker is not None
+    told = node_status(pb.NodeInfo(), node.broker.reporting.status())
+    return reach(next(one for one in told.replicas if one.group_id == replica.group_id))

@@ -20,7 +20,7 @@ from quorumlog.durations import Timeout, limit
 from quorumlog.errors import InvalidRequest, NotLeader, NotYetAvailable, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
-from quorumlog.status import moving_partitions, node_status, placement_changes, unreachable
+from quorumlog.status import moving_partitions, node_status, placement_changes, reach, unreachable
 
 COPYING_SECONDS_MAX = 86_400.0
 RECOVERED_AT_ONCE = 32
@@ -468,9 +468,7 @@ def _source(place: TopicPartition, held: Sequence[_Held]) -> NodeStatus:
 
 
 def _reach(held: _Held) -> tuple[int, int, bool, bool]:
-    """The greater has the later log, as in an election; one in repair may have everything all the same."""
-    replica = held.replica
-    return replica.last_term, replica.last_index, not replica.damaged_entries, replica.counting
+    return reach(held.replica)
 
 
 def _furthest(held: Sequence[_Held]) -> _Held:
