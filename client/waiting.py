@@ -54,23 +54,26 @@ class Causes:
     def unanswered(self) -> dict[str, QuorumlogError]:
         """Return who is to blame for the wait by not answering, and how each failed; empty where an answer tells more.
 
-        An answer that only names the leader tells nothing where that leader is silent.
+        An answer that only names the leader tells nothing where that leader is silent. Nor does that of a node
+        which starts: it comes last among them.
         """
-        errors = self._by_address.values()
-        if any(not silent(error) and not error.leader for error in errors):
+        errors = self._by_address.items()
+        missing = {address: error for address, error in errors if silent(error)}
+        if not missing or any(not (silent(error) or starts(error) or error.leader) for _, error in errors):
             return {}
-        return {address: error for address, error in self._by_address.items() if silent(error)}
+        return missing | {address: error for address, error in errors if starts(error)}
 
     def summary(self) -> QuorumlogError:
         """Return the one error for all of it; at least one node was asked.
 
-        What nodes answered is the cause, and those that do not answer stand beside it: they may be why.
+        What nodes answered is the cause, and those that do not answer or start stand beside it: they may be why.
         """
         if self.unanswered:
             return nobody_answers(self.unanswered)
-        answers = [error for error in self._by_address.values() if not silent(error)]
-        answers.sort(key=lambda error: (not isinstance(error, NoLeader), bool(error.leader)))
-        return _beside(answers[0], [error for error in self._by_address.values() if silent(error)])
+        errors = self._by_address.values()
+        answers = [error for error in errors if not silent(error)]
+        answers.sort(key=lambda error: (not isinstance(error, NoLeader), bool(error.leader), starts(error)))
+        return _beside(answers[0], [*filter(silent, errors), *filter(starts, answers[1:])])
 
 
 def silent(error: QuorumlogError) -> bool:
@@ -78,12 +81,17 @@ def silent(error: QuorumlogError) -> bool:
     return isinstance(error, (ConnectionFailed, TimedOut)) and error.code == "CLIENT"
 
 
+def starts(error: QuorumlogError) -> bool:
+    """Whether a node has only said that it is still opening its database."""
+    return error.code == "STARTING"
+
+
 def _beside(answer: QuorumlogError, missing: list[QuorumlogError]) -> QuorumlogError:
     if not missing:
         return answer
     hint = answer.hint
     if isinstance(answer, (NoLeader, NotLeader, NotCoordinator)):
-        hint = "start the nodes that do not answer: a majority must run"
+        hint = "start the nodes that do not answer: a majority must run" if silent(missing[0]) else missing[0].hint
     return type(answer)(
         "; ".join(error.message for error in (answer, *missing)),
         hint=hint,

@@ -24,7 +24,7 @@ from quorumlog.metadata import MetadataCache, Topic
 from quorumlog.positions import text
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import kind_of
-from quorumlog.waiting import SLOW_SECONDS, Causes, OnWaiting, Wait, nobody_answers
+from quorumlog.waiting import SLOW_SECONDS, Causes, OnWaiting, Wait, nobody_answers, starts
 
 # One node is given this long to answer a small question before another one is asked.
 ATTEMPT_SECONDS = 5.0
@@ -196,8 +196,8 @@ class Cluster:
         self.mention(NoLeader(f"nobody leads {shown}{more}", hint=hint), began)
 
     def note(self, address: str, error: QuorumlogError) -> None:
-        """Ask a node last from now on if it does not answer, or for another cluster."""
-        if isinstance(error, (ConnectionFailed, TimedOut, WrongCluster)):
+        """Ask a node last from now on if it does not answer, or for another cluster, or only that it starts."""
+        if isinstance(error, (ConnectionFailed, TimedOut, WrongCluster)) or starts(error):
             self._silent.pop(address, None)
             self._silent[address] = None
 
@@ -257,6 +257,8 @@ class Cluster:
     async def _verdict(self, address: str, cause: QuorumlogError, asked_seconds: float) -> QuorumlogError:
         """Return what is wrong with a node that did not answer, as far as that is certain: a node that accepts
         connections may be busy, or may have started just now."""
+        if starts(cause):
+            return cause
         found = await diagnose(address)
         talks_otherwise = isinstance(cause, ConnectionFailed) and not cause.refused
         if found.stage != "protocol" or talks_otherwise or asked_seconds >= CERTAIN_SECONDS:

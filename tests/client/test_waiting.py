@@ -14,7 +14,7 @@ from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.dispatch import STALLED_SECONDS
 from quorumlog.cli import main as program
 from quorumlog.cli.waiting import Waiting
-from quorumlog.errors import ConnectionFailed, NoLeader, NotLeader, QuorumlogError, TimedOut, from_wire
+from quorumlog.errors import ConnectionFailed, NoLeader, NotLeader, Outcome, QuorumlogError, TimedOut, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.waiting import Causes, Wait
@@ -33,6 +33,10 @@ def refused(address: str) -> ConnectionFailed:
     return ConnectionFailed(
         f"cannot connect to {address}: Connection refused", hint="start it", address=address, stage="tcp", refused=True
     )
+
+
+def starting(node_id: int) -> QuorumlogError:
+    return from_wire(make_error(pb.STARTING, f"node {node_id} is still opening its database"))
 
 
 def summary(**errors: QuorumlogError) -> QuorumlogError:
@@ -60,6 +64,39 @@ def test_where_every_node_speaks_its_own_hint_stands() -> None:
 def test_a_leader_that_is_silent_is_the_cause_not_the_node_that_named_it() -> None:
     found = summary(a=NotLeader("b leads", leader="b"), b=TimedOut("b did not answer in time", hint="doctor"))
     assert (type(found), found.message, found.hint) == (TimedOut, "b did not answer in time", "doctor")
+
+
+def test_a_node_that_starts_does_not_hide_that_another_may_have_done_it() -> None:
+    found = summary(a=starting(1), b=from_wire(make_error(pb.TIMED_OUT, "not committed in time")))
+    assert (found.code, found.outcome) == ("TIMED_OUT", Outcome.UNKNOWN)
+    assert found.message == "not committed in time; node 1 is still opening its database"
+
+
+def test_a_node_that_starts_is_named_where_nobody_leads() -> None:
+    found = summary(a=starting(1), b=NoLeader("nobody leads", hint="try again"))
+    assert (type(found), found.message) == (NoLeader, "nobody leads; node 1 is still opening its database")
+    assert found.hint == starting(1).hint
+    assert summary(a=starting(1), b=NoLeader("nobody leads"), c=refused("c")).hint.startswith("start the nodes")
+
+
+def test_a_node_that_starts_is_the_cause_only_where_none_is_silent() -> None:
+    assert summary(b=NotLeader("a leads", leader="a"), a=starting(1)).code == "STARTING"
+    late = TimedOut("c did not answer in time", hint="doctor", outcome=Outcome.UNKNOWN)
+    found = summary(a=starting(1), b=NotLeader("c leads", leader="c"), c=late)
+    assert (type(found), found.hint, found.outcome) == (TimedOut, "doctor", Outcome.UNKNOWN)
+
+
+def test_nobody_is_told_to_wait_for_a_node_that_starts_while_others_are_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def get(address: str, timeout: float) -> None:
+        raise starting(1) if address == "a:1" else refused(address)
+
+    told: list[Wait] = []
+    cluster = Cluster(["a:1", "b:1"], "test", random.Random(1), told.append)
+    monkeypatch.setattr(cluster.pool, "get", get)
+    monkeypatch.setattr("quorumlog.aio.cluster.diagnose", AsyncMock(side_effect=refused))
+    with pytest.raises(ConnectionFailed, match=r"b:1: Connection refused; node 1 is still opening .*\(start it\)"):
+        asyncio.run(cluster.connect(0.5))
+    assert not any(wait.hopeless for wait in told)
 
 
 def test_a_late_last_attempt_does_not_hide_what_came_before() -> None:
@@ -280,13 +317,16 @@ def test_a_leader_that_used_up_the_time_of_one_call_is_not_believed_in_by_the_ne
     asyncio.run(ask())
 
 
-def test_an_address_that_belongs_to_another_cluster_now_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("code", [pb.WRONG_CLUSTER, pb.STARTING], ids=["another cluster", "starting"])
+def test_an_address_that_cannot_speak_for_the_cluster_now_is_passed_over(
+    monkeypatch: pytest.MonkeyPatch, code: "pb.ErrorCode.ValueType"
+) -> None:
     asked: list[str] = []
 
     async def get(address: str, timeout: float) -> str:
         asked.append(address)
         if address == "a:1":
-            raise from_wire(make_error(pb.WRONG_CLUSTER, "node 1 belongs to another cluster"))
+            raise from_wire(make_error(code, "ask another"))
         return address
 
     async def answer(connection: object, timeout: float) -> object:
