@@ -100,7 +100,7 @@ class Changer:
 
 def changed_nothing(error: pb.Error) -> bool:
     """Whether a refusal is certain that nothing was changed. A leader may be deposed with the change under way."""
-    certain = (pb.NOT_LEADER, pb.NO_LEADER, pb.NOT_YET_AVAILABLE)
+    certain = (pb.NOT_LEADER, pb.NO_LEADER, pb.NOT_YET_AVAILABLE, pb.STARTING)
     return error.code in certain and error.outcome != pb.OUTCOME_UNKNOWN
 
 

@@ -160,3 +160,7 @@ def test_a_change_that_its_leader_was_deposed_with_may_have_been_made() -> None:
     assert not changed_nothing(deposed)
     assert changed_nothing(make_error(pb.NOT_LEADER, "node 2 leads", outcome=pb.OUTCOME_UNSPECIFIED))
     assert not changed_nothing(make_error(pb.TIMED_OUT, "no answer"))
+
+
+def test_a_node_that_starts_has_changed_nothing() -> None:
+    assert changed_nothing(make_error(pb.STARTING, "node 1 is still opening its database"))
