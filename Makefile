@@ -34,7 +34,7 @@ help: ## say what there is
 # Compiled as an ordinary install is: where Python may not keep bytecode by itself, as in most containers, each of the
 # thousand processes that tests start would compile the package anew.
 setup: $(INSTALLED) ## make .venv from nothing, as the lock file says
-	@$(BIN)/python -m compileall -qq build/__editable__.*
+	@$(BIN)/python -m compileall -q build/__editable__.*
 
 $(LOCKED): | $(LOCK)
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
