@@ -26,6 +26,8 @@ READY_SECONDS = 30.0
 PROBE_SECONDS = 0.02
 PORTS = range(7_200, 11_800)
 """Above the default ports of a node, which tests of the command line expect to be closed."""
+DEV_PORTS_ABOVE = 102
+"""How far above the port that it is given `dev` listens, with three nodes."""
 CHANNEL_OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 5_000),
@@ -54,10 +56,12 @@ def _own_ports() -> Iterator[int]:
 
     They lie below those of outgoing connections and those that `DevCluster` draws.
     """
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    share = len(PORTS) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    # One that replaces a crashed worker has a number beyond their count.
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
+    share = len(PORTS) // workers
     for number in itertools.count(random.randrange(share)):
-        yield PORTS[worker * share + number % share]
+        yield PORTS[worker * share + number % (share - DEV_PORTS_ABOVE)]
 
 
 _OWN_PORTS = _own_ports()
