@@ -31,8 +31,8 @@ SIM := $(BIN)/python -m quorumlog.chaos.sim
 help: ## say what there is
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile
 
-# Compiled as an ordinary install is: where Python may not keep bytecode by itself, as in most containers, each of the
-# thousand processes that tests start would compile the package anew.
+# Compiled as an ordinary install is: where Python may not keep bytecode by itself, as in many containers, each of the
+# processes that tests start would compile the package anew.
 setup: $(INSTALLED) ## make .venv from nothing, as the lock file says
 	@$(BIN)/python -m compileall -q build/__editable__.*
 

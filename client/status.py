@@ -13,6 +13,7 @@ from quorumlog.descriptions import (
 )
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.waiting import starts
 
 
 def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
@@ -49,7 +50,7 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
 
 def unreachable(node: pb.NodeInfo, error: QuorumlogError) -> NodeStatus:
     """Return the view of a node that has not told how it is."""
-    state = "starting" if error.code == "STARTING" else "unreachable"
+    state = "starting" if starts(error) else "unreachable"
     why = error.message or error.code
     return NodeStatus(node.node_id, node.address, node.host, node.rack, state, error=why, draining=node.draining)
 

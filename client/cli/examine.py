@@ -13,6 +13,7 @@ from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.causes import Diagnosis, by_cause
 from quorumlog.errors import ConnectionFailed, QuorumlogError, TimedOut
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.waiting import starts
 
 ATTEMPT_SECONDS: Final = 5.0
 SEVERITIES: Final = ("PROBLEM", "WARNING", "INFO")
@@ -90,7 +91,7 @@ def _unreachable(found: Examination) -> dict[str, Diagnosis]:
 def _stage(error: QuorumlogError) -> str:
     if isinstance(error, ConnectionFailed):
         return error.stage
-    return "" if error.code == "STARTING" else "protocol"
+    return "" if starts(error) else "protocol"
 
 
 def _cluster(answers: Iterable[pb.StatusResponse]) -> Iterable[Diagnosis]:
