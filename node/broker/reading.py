@@ -84,7 +84,8 @@ class PartitionReader:
             done(_failed(wanted, found))
             return
         replica = found.replica
-        if replica is None or replica.partition is None or not (replica.leads or any_replica):
+        # One whose log is lost is as good as gone: the next turn removes it, and it is filled anew by the others.
+        if replica is None or replica.log_lost or replica.partition is None or not (replica.leads or any_replica):
             done(_failed(wanted, self._directory.not_leader(found)))
             return
         if replica.stopped is not None:

@@ -649,3 +649,12 @@ def test_more_holes_in_common_than_a_question_names_hold_up_none_behind_them(mon
     one.start()
     assert damaged(replica_of(one)) == [*common, 9, 11]
     world.run_until(lambda: damaged(replica_of(one)) == common, 60.0, "what the other one has is not asked for")
+
+
+def test_a_replica_that_is_about_to_begin_anew_sends_readers_on_and_tells_of_no_loss() -> None:
+    world, node = filled()
+    follower = others(world, node)[0]
+    replica = replica_of(follower)
+    replica.log_lost = True  # as where its tail has to be cut and the entries around are damaged
+    replica.stop("it cannot drop its tail")
+    assert fetched(world, fetch(follower, 0, any_replica=True)).error.code == pb.NOT_LEADER
