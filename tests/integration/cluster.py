@@ -17,6 +17,7 @@ from typing import ClassVar, TypeVar
 
 import grpc
 
+from quorumlog.dev_cluster import PEER_PORT_DISTANCE
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub, GroupsStub, LogStub
 
@@ -26,7 +27,7 @@ READY_SECONDS = 30.0
 PROBE_SECONDS = 0.02
 PORTS = range(7_200, 11_800)
 """Above the default ports of a node, which tests of the command line expect to be closed."""
-DEV_PORTS_ABOVE = 102
+DEV_PORTS_ABOVE = PEER_PORT_DISTANCE + 2
 """How far above the port that it is given `dev` listens, with three nodes."""
 CHANNEL_OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 50),
