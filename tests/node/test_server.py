@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -24,8 +25,9 @@ from quorumlog.node.broker.retrieval import Errand
 from quorumlog.node.config import NodeConfig
 from quorumlog.node.errors import OlderCopy, StorageBusy, StorageFailed
 from quorumlog.node.interrupting import Interrupted
+from quorumlog.node.rpc.servers import PortTaken, Servers
 from quorumlog.node.server import NodeServer
-from quorumlog.node.storage.attempts import ATTEMPTS_MAX
+from quorumlog.node.storage.attempts import ATTEMPTS_MAX, COPYING_NAME
 from quorumlog.node.storage.database import COPY_NAME
 from quorumlog.node.storage.interface import Family, RecoveryMode, Storage
 from quorumlog.node.storage.opened import Opened
@@ -318,5 +320,32 @@ def test_a_node_that_is_stopped_while_it_says_so_gives_its_port_back(tmp_path: P
         again = NodeServer(config)
         await again.start()
         await again.stop()
+
+    asyncio.run(main())
+
+
+def test_a_client_port_that_is_taken_ends_the_start_only_once_the_salvage_is_through(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SlowDisk()
+    answer_clients = Servers.answer_clients
+
+    async def answer_and_go_on(servers: Servers, config: NodeConfig) -> None:
+        try:
+            await answer_clients(servers, config)
+        finally:
+            disk.go_on.set()
+
+    async def main() -> None:
+        config = await stopped_member(tmp_path)
+        (config.data / "db/CURRENT").unlink()
+        monkeypatch.setattr(Servers, "answer_clients", answer_and_go_on)
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            node = NodeServer(replace(config, client_address=f"127.0.0.1:{taken.getsockname()[1]}"), disk)
+            with pytest.raises(PortTaken, match="client_address"):
+                await node.start()
+        assert (config.data / "db/CURRENT").exists()
+        assert not (config.data / COPYING_NAME).exists()
+        await node.stop()
 
     asyncio.run(main())
