@@ -8,12 +8,13 @@ from collections.abc import Collection
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.invariants import Invariants
 from quorumlog.chaos.sim.load import GROUPS, Load
-from quorumlog.chaos.sim.logs import Stored, check_fold, committed_offsets, common_log
+from quorumlog.chaos.sim.logs import Stored, committed_offsets, common_log
 from quorumlog.chaos.sim.members import Delivery
 from quorumlog.chaos.sim.producers import Sent, SimProducer
 from quorumlog.chaos.sim.swarm import PARTITIONS
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, Partition, Topic
+from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import NODE_WIDE, MetaRow, group_and_row_of_meta_key, group_of_key
@@ -32,6 +33,8 @@ class Ending:
         self._group_id = 0
         failed = (one for producer in load.producers for one in producer.sent if not one.acked)
         self._given_up = {one.value.rpartition(b" ")[0] for one in failed}
+        self._records = {place: replay.records() for place, replay in invariants.replays.items()}
+        """By topic id and partition: all that was ever committed, also what was dropped or deleted since."""
         brokers = world.brokers()
         self.catalogue = max(brokers.values(), key=lambda broker: broker.cluster.applied).catalogue
 
@@ -40,6 +43,7 @@ class Ending:
         self.invariants.check()
         self._check_replicas()
         self._check_rows()
+        self._check_acks()
         for name in PARTITIONS:
             topic = self.catalogue.topic(name)
             self._require(topic is not None, f"topic {name} is gone")
@@ -82,8 +86,11 @@ class Ending:
                 who = f"node {replica.node_id}, group {group_id}"
                 self._require(replica.stopped is None, f"{who}: {replica.stopped}")
                 self._require(replica.raft.applied >= upto, f"{who}: entry {upto} was applied and is missing")
-                if replica.partition is not None and replica.raft.first_index == 1:
-                    check_fold(replica)
+                if replica.partition is not None:
+                    restored, place = PartitionMachine(), (replica.descriptor.topic_id, replica.descriptor.partition)
+                    restored.restore(replica.partition.snapshot())
+                    wrong = self.invariants.replays[place].compare(restored)
+                    self._require(not wrong, f"{who}: {wrong}")
             states = {(replica.raft.applied, replica.machine.snapshot()) for replica in replicas}
             self._require(len(states) == 1, f"the replicas of group {group_id} differ")
         self._group_id = 0
@@ -108,15 +115,12 @@ class Ending:
         values = {one.value for log in logs.values() for one in log.values()}
         for producer in self.load.producers:
             for one in producer.sent:
-                if one.topic == topic.name and one.acked:
-                    self._check_ack(one.value, one.offset, logs[one.partition], starts[one.partition])
-                elif one.topic == topic.name:
+                if one.topic == topic.name and not one.acked:
                     self._check_failure(producer, one, values)
         subscriber = self.load.subscriber
         for read in sorted(subscriber.read) if subscriber.topic == topic.name else ():
             stored = logs[subscriber.partition].get(read.offset)
-            trimmed = read.offset < starts[subscriber.partition]
-            self._require(trimmed or stored == read, f"{read} was pushed to a subscriber, and {stored} stands there")
+            self._require(stored == read, f"{read} was pushed to a subscriber, and {stored} stands there")
         for group, topics in GROUPS.items():
             if topic.name in topics:
                 deliveries = [one for one in self.load.deliveries[group] if one.topic_id == topic.topic_id]
@@ -124,18 +128,20 @@ class Ending:
         self._group_id = 0
 
     def _read(self, topic: Topic, partition: Partition) -> tuple[dict[int, Stored], int]:
-        """The records of a partition, the same on every replica and in their producers' order; and where they begin."""
+        """All records that a partition ever had, in their producers' order; and from where on its replicas do."""
         what = f"{topic.name}[{partition.partition}]"
-        log, start = common_log(self.replicas(partition.group_id))
+        log = self._records[topic.topic_id, partition.partition]
+        kept, start = common_log(self.replicas(partition.group_id))
+        committed = {offset: one for offset, one in log.items() if offset >= start}
+        self._require(kept == committed, f"{what}: its replicas have other records than were committed")
         last: dict[bytes, int] = {}
         epoch = 0
         for one in log.values():
             name, count, _ = one.value.rsplit(b" ", 2)
             number = int(count)
-            behind = last.get(name)
-            follows = behind is None or (
-                behind < number and all(b"%b %d" % (name, left) in self._given_up for left in range(behind + 1, number))
-            )
+            behind = last.get(name, 0)
+            left_out = {b"%b %d" % (name, left) for left in range(behind + 1, number)}
+            follows = behind < number and left_out <= self._given_up
             self._require(follows, f"{what}: {one.value[:40]!r} stands behind number {behind}")
             last[name] = number
             self._require(one.epoch >= epoch, f"{what}: leader epochs fall")
@@ -148,12 +154,18 @@ class Ending:
         self._require(not sent.refused or sent.value not in values, f"{sent.value!r} was refused, and is in the log")
         self.world.count("records_given_up")
 
-    def _check_ack(self, value: bytes, offset: int | None, log: dict[int, Stored], start: int) -> None:
-        if offset is not None and offset >= start:
-            stored = log.get(offset)
+    def _check_acks(self) -> None:
+        """What was acknowledged was committed, and where its producer was told."""
+        for sent in (one for producer in self.load.producers for one in producer.sent if one.acked):
+            log = self._records[sent.topic_id, sent.partition]
+            if sent.offset is None:
+                found = any(one.value == sent.value for one in log.values())
+                self._require(found, f"{sent.value!r} was acknowledged, and is nowhere")
+                continue
+            stored = log.get(sent.offset)
             self._require(
-                stored is not None and stored.value == value,
-                f"{value!r} was acknowledged at {offset}, where {stored} stands",
+                stored is not None and stored.value == sent.value,
+                f"{sent.value!r} was acknowledged at {sent.offset}, where {stored} stands",
             )
 
     # ------------------------------------------------------------------------------------------------ deliveries
@@ -161,27 +173,22 @@ class Ending:
     def _check_deliveries(
         self, deliveries: list[Delivery], logs: dict[int, dict[int, Stored]], starts: dict[int, int]
     ) -> None:
-        seen: dict[int, dict[int, bytes | None]] = defaultdict(dict)
+        seen: dict[int, set[int]] = defaultdict(set)
         stints: dict[tuple[int, int], int] = {}
         for one in deliveries:
             place = f"partition {one.partition} offset {one.offset}"
-            known = seen[one.partition].setdefault(one.offset, one.value)
-            self._require(known == one.value, f"{place} was read as {known!r} and as {one.value!r}")
-            start = starts[one.partition]
-            if one.offset >= start:
-                stored = logs[one.partition].get(one.offset)
-                self._require(stored is not None, f"{place} was read and is gone")
-                assert stored is not None
-                same = (stored.value, stored.epoch) == (one.value, one.epoch)
-                self._require(same, f"{place} was read as {one.value!r}, and {stored} stands there")
+            seen[one.partition].add(one.offset)
+            stored = logs[one.partition].get(one.offset)
+            same = stored is not None and (stored.value, stored.epoch) == (one.value, one.epoch)
+            self._require(same, f"{place} was read as {one.value!r}, and {stored} stands there")
             stint = one.member, one.stint
             previous = stints.get(stint)
             self._require(previous is None or one.offset > previous, f"{place} came again to member {one.member}")
-            skipped = previous is not None and one.offset > previous + 1 and one.offset > start
+            skipped = previous is not None and one.offset > previous + 1 and one.offset > starts[one.partition]
             self._require(not skipped, f"member {one.member} skipped from {previous} to {place}")
             stints[stint] = one.offset
         for partition, log in logs.items():
-            missing = [offset for offset in log if offset not in seen[partition]]
+            missing = [offset for offset in range(starts[partition], len(log)) if offset not in seen[partition]]
             self._require(not missing, f"offsets {missing[:5]} of partition {partition} reached no member")
 
     def _check_commits(self, group: str) -> None:

@@ -11,6 +11,7 @@ promises                whatever leaves a node - a vote, an acknowledgement that
 monotone                terms and commit indexes within a process, matches within a session of a peer
 serial changes          no configuration is appended before the one before it is committed
 equal state             replicas that have applied the same have the same state
+deduplication           a partition keeps of its producers what a dumb replay of all its entries gives
 up to date              who says that it may decide has applied everything that was committed before its term
 matches                 what a leader takes for matched stands on the disk of the peer whose session it counts
 whole logs              the entries on a disk are those from the log's first to its last, and no others
@@ -29,6 +30,7 @@ from typing import Final
 from quorumlog.chaos.sim.disk_checks import Folders, check_log, check_match
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.replay import Replay
 from quorumlog.chaos.sim.shadow import Did, GroupShadow, Step, kind_of, steps_of
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import World
@@ -41,7 +43,7 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import EntryHeader
 from quorumlog.node.storage.interface import WriteBatch
 from quorumlog.node.storage.opened import Opened
-from quorumlog.raft import Configuration, EntryKind, LogIndex, Message, MessageType
+from quorumlog.raft import Configuration, Entry, EntryKind, LogIndex, Message, MessageType, Term
 
 DIGEST_EVERY: Final = 8
 """Entries of a partition or a group's offsets; of `__cluster` every state is compared."""
@@ -62,6 +64,8 @@ class Invariants(Watcher):
         self.applied: dict[int, dict[int, EntryHeader]] = defaultdict(dict)
         self.upto: dict[int, int] = {}
         self.log_starts: dict[int, int] = {}
+        self.replays: dict[tuple[bytes, int], Replay] = defaultdict(Replay)
+        """By topic id and partition."""
         self.checks = 0
         self._digests: dict[tuple[int, int], bytes] = {}
         self._entries: dict[tuple[int, int, int], tuple[bytes, int]] = {}
@@ -157,6 +161,12 @@ class Invariants(Watcher):
                 f"node {node_id} applies entry {index} of term {header.term}, which is durable on {sorted(holders)} "
                 f"alone, under {raft.configuration}",
             )
+        if replica.partition is not None:
+            data, _ = self._entries[group_id, index, header.term]
+            replay = self.replays[replica.descriptor.topic_id, replica.descriptor.partition]
+            entry = Entry(LogIndex(index), Term(header.term), header.kind, data)
+            if wrong := replay.take(entry) or replay.compare(replica.partition):
+                self._fail(group_id, f"node {node_id} applies entry {index}: {wrong}")
 
     def on_installed(self, node_id: int, replica: Replica) -> None:
         """A snapshot stands for committed entries, and its state is the one that they lead to."""

@@ -6,6 +6,9 @@ switch for them.
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+
 import pytest
 
 from quorumlog.chaos.sim.admission import Admission
@@ -26,9 +29,12 @@ from quorumlog.node.broker.subscribe import Subscription
 from quorumlog.node.metadata import membership
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
+from quorumlog.node.replica.producers import ProducedBatch, Producer, fold
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Family
+from quorumlog.partition_sender import Attempt
 from quorumlog.pending import PendingBatch
+from quorumlog.producer_core import ProducerCore
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.raft import Ready
@@ -37,6 +43,8 @@ from tests.simulation.test_moving import world_of
 from tests.simulation.test_recovering import admitted, go_on_from
 
 SECONDS = 30.0
+TRIMMING = Job(1, 3, 60.0, ())
+"""Without faults; its topics keep so little that their first records are gone in the end."""
 
 
 def first_failure(seeds: int = 6) -> Outcome:
@@ -212,3 +220,22 @@ def test_a_follower_that_tells_where_the_log_ends(monkeypatch: pytest.MonkeyPatc
     list_at = OffsetsPath._list_at
     monkeypatch.setattr(OffsetsPath, "_list_at", anybody)
     assert "is said to end at" in first_failure().message
+
+
+def test_a_wrong_offset_of_a_record_that_retention_has_dropped_since(monkeypatch: pytest.MonkeyPatch) -> None:
+    appended = ProducerCore.appended
+
+    def misheard(self: ProducerCore, attempt: Attempt, base_offset: int, **told: Any) -> None:
+        early = attempt.sender.topic == "orders" and base_offset == 0
+        appended(self, attempt, base_offset + early, **told)
+
+    monkeypatch.setattr(ProducerCore, "appended", misheard)
+    assert "was acknowledged at 1" in perform(TRIMMING).message
+
+
+def test_a_fold_that_is_wrong_for_a_while_on_all_replicas_alike(monkeypatch: pytest.MonkeyPatch) -> None:
+    def misplaced(known: Producer | None, epoch: int, batch: ProducedBatch, now_ms: int) -> Producer:
+        return fold(known, epoch, replace(batch, base_offset=batch.base_offset or 1), now_ms)
+
+    monkeypatch.setattr("quorumlog.node.replica.partition.fold", misplaced)
+    assert "is not what a replay of the log gives" in perform(TRIMMING).message
