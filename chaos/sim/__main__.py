@@ -18,6 +18,7 @@ from quorumlog.chaos.sim.swarm import Swarm
 from quorumlog.chaos.sim.tally import Outcome, Tally
 
 STORIES_MAX = 3
+SECONDS = 120.0
 
 
 def arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
@@ -31,7 +32,7 @@ def arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--first", type=int, metavar="K", help="the first seed (default: drawn, and printed)")
     parser.add_argument("--seed", type=int, metavar="S", help="this seed alone, in this process")
     parser.add_argument("--nodes", type=int, default=0, metavar="N", help="nodes (default: each seed draws its own)")
-    parser.add_argument("--seconds", type=float, default=120.0, help="of faults, simulated (default: %(default)g)")
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="of faults, simulated (default: %(default)g)")
     parser.add_argument("--for-seconds", type=float, metavar="T", help="begin no further seed after this long")
     parser.add_argument("--only", metavar="A,B,...", help="with --seed: these faults of its schedule alone, or none")
     parser.add_argument("--shrink", action="store_true", help="with --seed: look for the shortest schedule that fails")
@@ -43,7 +44,10 @@ def arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         "--many", metavar="NODES,GROUPS", help="instead: what so many groups cost that have nothing to do"
     )
     parser.add_argument("--keep-going", action="store_true", help="run all seeds whatever happens")
-    return parser.parse_args(words)
+    options = parser.parse_args(words)
+    if options.record is not None and (options.nodes or options.seconds != SECONDS):
+        parser.error("--record keeps whole seeds only: leave --nodes and --seconds out")
+    return options
 
 
 def main(words: Sequence[str] | None = None) -> int:
@@ -142,16 +146,18 @@ def many(options: argparse.Namespace) -> int:
         if tally.failures and not options.keep_going:
             break
     passed = wall.seconds() - began
+    verdict = tally.verdict
     if record is not None:
-        seeds, seconds, acks = record.sums()
-        print(f"green on this code so far: seeds {seeds}, simulated hours {seconds / 3600:.1f}, acks {acks}")
+        whole = record.tally()
+        print(f"green on this code so far: {whole.last_line()}")
+        verdict = whole.verdict if verdict is Verdict.GREEN else verdict
     pace = tally.simulated_seconds / 3600 / (passed / 60)
     rate = tally.simulated_seconds / max(tally.cpu_seconds, 1e-9)
     print(f"{pace:.2f} simulated hours per minute in {options.processes} processes, {rate:.0f} s per processor second")
     print(tally.last_line())
     without = f" without {sorted(unfinished)}" if unfinished else ""
-    print(f"seeds {first} to {last}{without} and the verdict is {tally.verdict.name}")
-    return tally.verdict
+    print(f"seeds {first} to {last}{without} and the verdict is {verdict.name}")
+    return verdict
 
 
 def tell(outcome: Outcome) -> None:

@@ -168,9 +168,10 @@ def cut_log(field: Field, rng: random.Random) -> bool:
     def lose() -> None:
         if node.running and node.storage is storage and field.atlas.may_hurt(node):
             _rob(field, rng, node, "the end of the write-ahead log", lambda node: node.go_back(past))
+            field.world.count("fault cut_log")
 
     field.later(rng.choice([0.01, 0.1, 2.0]), lose)
-    return True
+    return False
 
 
 def old_copy(field: Field, rng: random.Random) -> bool:
@@ -202,9 +203,10 @@ def old_copy(field: Field, rng: random.Random) -> bool:
             field.later(0.1, lose)
         else:
             _rob(field, rng, node, "what was written lately to the disk", restore)
+            field.world.count("fault old_copy")
 
     field.later(rng.choice([0.1, 2.0, 10.0]), lose)
-    return True
+    return False
 
 
 def _run_alone(field: Field, node: SimNode) -> None:

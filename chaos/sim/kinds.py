@@ -10,7 +10,7 @@ from quorumlog.chaos.sim import disks, networks, operators, processes
 from quorumlog.chaos.sim.field import Field
 
 Strike = Callable[[Field, random.Random], bool]
-"""Does it, and tells whether it bit."""
+"""Does it, and tells whether it bit. One that bites later says no, and counts itself then."""
 
 
 class Kind(NamedTuple):

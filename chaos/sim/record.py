@@ -2,20 +2,24 @@
 
 A line tells of all green seeds between two, with their sums, or of one that failed:
 
-    code hash, commit, first-last, GREEN, simulated seconds, acks
-    code hash, commit, seed, verdict, simulated seconds, acks
+    code hash, commit, first-last, GREEN, simulated seconds, acks, counts
+    code hash, commit, seed, verdict, simulated seconds, acks, counts
+
+The counts are JSON, and missing in early lines. By them the whole is judged, however small its pieces were.
 """
 
 from __future__ import annotations
 
+import json
 import os
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from quorumlog.chaos.record import code_hash, commit_of
 from quorumlog.chaos.sim.failures import Verdict
-from quorumlog.chaos.sim.tally import Outcome
+from quorumlog.chaos.sim.tally import Outcome, Tally
 
 GREEN = Verdict.GREEN.name
 
@@ -30,10 +34,12 @@ class Line(NamedTuple):
     verdict: str
     seconds: float
     acks: int
+    counts: Counter[str]
 
     def __str__(self) -> str:
         seeds = f"{self.first}" if self.first == self.last else f"{self.first}-{self.last}"
-        return f"{self.code} {self.commit} {seeds} {self.verdict} {self.seconds:.1f} {self.acks}"
+        counts = json.dumps(self.counts, sort_keys=True, separators=(",", ":")) if self.counts else ""
+        return f"{self.code} {self.commit} {seeds} {self.verdict} {self.seconds:.1f} {self.acks} {counts}".rstrip()
 
     def touches(self, other: Line) -> bool:
         """Whether both can be one line."""
@@ -47,6 +53,7 @@ class Line(NamedTuple):
             last=max(self.last, other.last),
             seconds=self.seconds + other.seconds,
             acks=self.acks + other.acks,
+            counts=self.counts + other.counts,
         )
 
 
@@ -66,9 +73,10 @@ class Record:
     def _lines(self) -> Iterator[Line]:
         if self._path.exists():
             for text in self._path.read_text().splitlines():
-                code, commit, seeds, verdict, seconds, acks = text.split()
+                code, commit, seeds, verdict, seconds, acks, *rest = text.split(maxsplit=6)
                 first, _, last = seeds.partition("-")
-                yield Line(code, commit, int(first), int(last or first), verdict, float(seconds), int(acks))
+                counts = Counter(json.loads(rest[0]) if rest else {})
+                yield Line(code, commit, int(first), int(last or first), verdict, float(seconds), int(acks), counts)
 
     def _green(self) -> list[Line]:
         """What is green on this code. Of lines that overlap, as they may where two places were merged, the longest."""
@@ -83,15 +91,20 @@ class Record:
         """Seeds that need not be run again."""
         return {seed for line in self._green() for seed in range(line.first, line.last + 1)}
 
-    def sums(self) -> tuple[int, float, int]:
-        """(seeds, simulated seconds, acks) that are green so far."""
+    def tally(self) -> Tally:
+        """The sum of what is green so far."""
         green = self._green()
-        return len(self.green_seeds()), sum(line.seconds for line in green), sum(line.acks for line in green)
+        return Tally(
+            seeds=len(self.green_seeds()),
+            simulated_seconds=sum(line.seconds for line in green),
+            acked=sum(line.acks for line in green),
+            counts=sum((line.counts for line in green), Counter[str]()),
+        )
 
     def add(self, outcome: Outcome) -> None:
         """Write down the outcome of a seed."""
-        seed = outcome.seed
-        new = Line(self._code, self._commit, seed, seed, outcome.verdict.name, outcome.simulated_seconds, outcome.acked)
+        seed, sums = outcome.seed, (outcome.simulated_seconds, outcome.acked, Counter(outcome.counts))
+        new = Line(self._code, self._commit, seed, seed, outcome.verdict.name, *sums)
         kept = []
         for line in self._lines():
             if line.touches(new):

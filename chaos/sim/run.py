@@ -123,7 +123,13 @@ class Run:
         if self.swarm.fold_seconds:
             self._fold_later(random.Random(self.swarm.rng.getrandbits(64)))
         schedule.begin(self.field, self.schedule)
-        self.world.run(self.swarm.seconds)
+        world = self.world
+        began, operations = world.clock.now(), world.counts["operations"]
+        try:
+            world.run(self.swarm.seconds)
+        finally:
+            world.count("operations_under_faults", world.counts["operations"] - operations)
+            world.count("seconds_under_faults", round(world.clock.now() - began))
 
     def _fold_later(self, rng: random.Random) -> None:
         """Have nodes fold now and then, as they do once enough is written: what is folded may be dropped from logs, and

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from quorumlog.chaos.sim.field import Field
 from quorumlog.chaos.sim.kinds import KINDS, Kind
 
-SECONDS_BETWEEN: Final = 2.0
-"""Of simulated time, between two strokes on average."""
+SECONDS_BETWEEN: Final = 1.5
+"""Of simulated time, between two strokes on average. A fifth of them finds nothing that it may strike."""
 
 
 class Stroke(NamedTuple):

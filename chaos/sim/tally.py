@@ -11,10 +11,16 @@ from quorumlog.chaos.sim.failures import Verdict
 from quorumlog.chaos.sim.kinds import KINDS
 
 ENOUGH_SEEDS: Final = 200
-"""From so many on every kind of fault must have struck."""
+"""From so many on every kind of fault must have struck, and the following must hold of their mean."""
+
+OPERATIONS_PER_SECOND_MIN: Final = 50.0
+STROKES_PER_SECOND_MIN: Final = 0.5
+"""While there are faults; only strokes that bit count. A single seed may have less: clients wait for its cluster."""
 
 ACKS_PER_SECOND_MIN: Final = 2.0
 """Records acknowledged per simulated second, over all; less would mean that the clusters mostly stood still."""
+
+STROKES: Final = tuple(f"fault {name}" for name, kind in KINDS.items() if kind.weight > 0)
 
 ALWAYS: Final = ("packets_lost", "packets_doubled", "packets_held_back", "packets_cut", "packets_dropped", "exits")
 """Faults that are no strokes."""
@@ -80,11 +86,20 @@ class Tally:
         """What should have happened, and did not."""
         missing = []
         if self.seeds >= ENOUGH_SEEDS:
-            kinds = [f"fault {name}" for name, kind in KINDS.items() if kind.weight > 0]
-            missing = [name for name in (*kinds, *ALWAYS, *MUST_HAPPEN) if not self.counts[name]]
+            missing = [name for name in (*STROKES, *ALWAYS, *MUST_HAPPEN) if not self.counts[name]]
+            operations, strokes = self._rates()
+            if operations < OPERATIONS_PER_SECOND_MIN:
+                missing.append("operations")
+            if strokes < STROKES_PER_SECOND_MIN:
+                missing.append("strokes")
         if self.acked < ACKS_PER_SECOND_MIN * self.simulated_seconds:
             missing.append(f"acks ({self.acked} in {self.simulated_seconds:.0f} s)")
         return missing
+
+    def _rates(self) -> tuple[float, float]:
+        """Operations and strokes per second under faults."""
+        counts, seconds = self.counts, max(1, self.counts["seconds_under_faults"])
+        return counts["operations_under_faults"] / seconds, sum(counts[name] for name in STROKES) / seconds
 
     @property
     def verdict(self) -> Verdict:
@@ -100,6 +115,7 @@ class Tally:
         counts = self.counts
         strokes = _listed(counts, (name for name in sorted(counts) if name.startswith("fault ")))
         packets = _listed(counts, (name for name in ALWAYS if counts[name]))
+        operations_rate, strokes_rate = self._rates()
         line = (
             f"seeds {self.seeds}, simulated hours {self.simulated_seconds / 3600:.2f}, operations "
             f"{counts['operations']}, acks {self.acked}, elections {counts['elections']}, snapshot installs "
@@ -107,6 +123,7 @@ class Tally:
             f"{counts['repair_entered']} and exits {counts['repair_exits']}, damaged entries found by scrubbing "
             f"{counts['damage_scrubbed']}, older copies turned away {counts['older_copies_refused']}, "
             f"nodes removed {counts['nodes_removed']}, records given up {counts['records_given_up']}, "
+            f"under faults {operations_rate:.1f} operations and {strokes_rate:.2f} strokes a second, "
             f"faults: {strokes}, {packets}; violations {self.violations}"
         )
         return line + (f"; INVALID, for lack of {', '.join(self.missing)}" if self.missing else "")

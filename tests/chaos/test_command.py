@@ -57,14 +57,14 @@ def test_a_failure_is_a_story_with_the_command_that_replays_it(hasty: None, caps
 def test_the_shortest_schedule_is_found(hasty: None, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*ONE, "--shrink"]) == Verdict.CORRECTNESS
     told = capsys.readouterr().out
-    assert "0 of 3 faults are enough" in told, "this bug needs none"
+    assert "0 of 4 faults are enough" in told, "this bug needs none"
     assert "--seconds 6 --only none" in told
 
 
 def test_faults_may_be_left_out_by_number(capsys: pytest.CaptureFixture[str]) -> None:
     swarm = Swarm(1, 3, 6.0)
     drawn = schedule.draw(swarm.rng, swarm.seconds, swarm.kinds_share)
-    assert [stroke.number for stroke in drawn] == [0, 1, 2]
+    assert [stroke.number for stroke in drawn] == [0, 1, 2, 3]
     assert main([*ONE, "--only", "1"]) == Verdict.GREEN
     faults = capsys.readouterr().out.split("faults: ")[1].split(";")[0].split(", ")
     names = {part.rsplit(" ", 1)[0] for part in faults if part}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from quorumlog.chaos.record import COUNTED, RECORD_OF_RUNS, RECORD_OF_SEEDS, code_hash, commit_of
 from quorumlog.chaos.sim.failures import Verdict
 from quorumlog.chaos.sim.record import Record
-from quorumlog.chaos.sim.tally import Outcome
+from quorumlog.chaos.sim.tally import Outcome, Tally
 
 
 @pytest.fixture
@@ -33,7 +34,7 @@ def git(root: Path, *words: str) -> None:
 
 
 def outcome(seed: int, verdict: Verdict = Verdict.GREEN) -> Outcome:
-    return Outcome(seed, verdict, "0" * 32, 100.0, 1.0, 1000, {})
+    return Outcome(seed, verdict, "0" * 32, 100.0, 1.0, 1000, {"fault kill": 2})
 
 
 def test_a_record_that_grows_is_no_change_of_the_code(root: Path) -> None:
@@ -70,18 +71,18 @@ def test_many_green_seeds_are_one_line_and_those_that_fail_are_named(root: Path)
     for seed in seeds:
         record.add(outcome(seed, Verdict.LIVENESS if seed == 40 else Verdict.GREEN))
     record.add(outcome(40, Verdict.LIVENESS))
-    lines = sorted(line.split()[2:] for line in path.read_text().splitlines())
+    lines = sorted(line.split(maxsplit=6)[2:] for line in path.read_text().splitlines())
     assert lines == [
-        ["1-39", "GREEN", "3900.0", "39000"],
-        ["40", "LIVENESS", "100.0", "1000"],
-        ["41-100", "GREEN", "6000.0", "60000"],
+        ["1-39", "GREEN", "3900.0", "39000", '{"fault kill":78}'],
+        ["40", "LIVENESS", "100.0", "1000", '{"fault kill":2}'],
+        ["41-100", "GREEN", "6000.0", "60000", '{"fault kill":120}'],
     ]
     assert record.green_seeds() == {*range(1, 40), *range(41, 101)}
-    assert record.sums() == (99, 9900.0, 99000)
+    assert record.tally() == Tally(99, 9900.0, acked=99000, counts=Counter({"fault kill": 198}))
 
 
 def test_seeds_of_two_places_that_were_merged_count_once(root: Path) -> None:
     path = root / RECORD_OF_SEEDS
     code = code_hash(root)
     path.write_text(f"{code} one 1-10 GREEN 1000.0 10\n{code} two 1-30 GREEN 3000.0 30\n{code} two 31 GREEN 100.0 1\n")
-    assert Record(path, root).sums() == (31, 3100.0, 31)
+    assert Record(path, root).tally() == Tally(31, 3100.0, acked=31)
