@@ -24,6 +24,8 @@ class _Transfer:
     replica: Replica
     target: int
     reply: Reply
+    last_index: int
+    """Of the leader, when it began."""
     timer: Timer | None = None
     late: bool = False
 
@@ -53,6 +55,8 @@ class Transfers:
         # The target may need an election of its own once the core here has let go.
         self._timeout_seconds = 3 * election_timeout_seconds
         self._under_way: list[_Transfer] = []
+        self._missed: dict[tuple[int, int, int], int] = {}
+        """By group, term and target of a transfer that was given up: the index that the target was to reach."""
 
     def transfer(self, request: client_pb2.TransferLeadershipRequest, reply: Reply) -> None:
         """Let another replica lead a partition.
@@ -73,7 +77,7 @@ class Transfers:
             return
         replica.raft.transfer_leadership(NodeId(request.to_node_id))
         self._multi.touch(replica)
-        transfer = _Transfer(found, replica, request.to_node_id, reply)
+        transfer = _Transfer(found, replica, request.to_node_id, reply, replica.raft.last_index)
         transfer.timer = self._timers.at(self._clock.now() + self._timeout_seconds, lambda: self._on_late(transfer))
         self._under_way.append(transfer)
 
@@ -97,6 +101,10 @@ class Transfers:
             return self._leads_on(found, target, "it is stopping")
         if progress is not None and not progress.counting:
             return self._leads_on(found, target, "its replica is in repair")
+        # Clients ask again and again. To be behind is no reason by itself: under load a sound follower mostly is.
+        missed = self._missed.get((replica.group_id, replica.raft.term, target), 0)
+        if progress is not None and progress.match_index < missed:
+            return self._leads_on(found, target, "it still lacks entries that it lacked at the last attempt")
         return None
 
     def _on_late(self, transfer: _Transfer) -> None:
@@ -129,6 +137,7 @@ class Transfers:
             if raft.is_leader and raft.transferring_to == transfer.target and not transfer.late:
                 return None
             if raft.is_leader:
+                self._missed[transfer.replica.group_id, raft.term, transfer.target] = transfer.last_index
                 error = self._leads_on(found, transfer.target, "it did not take over within an election timeout")
             elif not raft.leader_id and not transfer.late:
                 return None

@@ -145,3 +145,21 @@ def test_a_deleted_topic_ends_it() -> None:
     decider.pump()
     told = refused(world, answers)
     assert told.code == pb.UNKNOWN_TOPIC
+
+
+def test_a_node_that_could_not_catch_up_does_not_stop_the_partition_again_until_it_has() -> None:
+    world, _ = with_topic()
+    node = leader(world)
+    target = others(world, node)[0]
+    world.run(1.0)
+    target.hold_syncs()
+    acked(world, produce(node, batch([b"a"])))
+    assert "it did not take over" in refused(world, transfer(node, target.node_id)).message
+    for validate_only in (True, False):
+        (told,) = transfer(node, target.node_id, validate_only=validate_only)
+        assert "it still lacks entries that it lacked at the last attempt" in told.error.message
+        assert told.error.retriable
+    assert replica_of(node).raft.transferring_to is None
+    target.release_syncs()
+    world.run(ELECTION_SECONDS)
+    assert not answer(world, transfer(node, target.node_id)).HasField("error")
