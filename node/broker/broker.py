@@ -203,6 +203,7 @@ class Broker(ReplicaHooks):
             cluster=self.cluster,
             unfit=self.admin.unfit_to_vote,
             full=self.admin.full,
+            is_led=lambda group_id: self.directory.leader_of(group_id) is not None,
             may_hand_over=self.admitting.may_hand_over,
             groups_max=config.moving_groups_max,
         )

@@ -23,6 +23,10 @@ ROUND_SECONDS: Final = 0.25
 """A group of little data has moved within half a second, and others wait for its place. To look through 3,000 of them
 takes 20 ms, and happens only when something has changed."""
 
+LEADERLESS_SECONDS: Final = 10.0
+"""A group on its way of which no leader is known for so long gives up its place: its replicas may wait for an operator
+on nodes that are well. Without a coordination plane that goes for all that have no replica here."""
+
 
 class Placing:
     """Heals, drains and chooses voters while this node leads `__cluster`.
@@ -30,6 +34,7 @@ class Placing:
     Args:
         unfit: nodes that are given neither replicas nor votes, as the leader of `__cluster` sees them.
         full: nodes that are given no replicas, because their disks are full; all else goes on with them.
+        is_led: whether a leader of a group is known, if only from a hint.
         may_hand_over: whether a node that waits is taken in; one that was wiped is not while it has a vote.
         groups_max: groups that are on their way at once. Those that cannot get on are not counted: they would hold up
             all others for as long, which may be for good.
@@ -42,6 +47,7 @@ class Placing:
         cluster: ClusterGroup,
         unfit: Callable[[], Collection[int]],
         full: Callable[[], Collection[int]],
+        is_led: Callable[[int], bool],
         may_hand_over: Callable[[int], bool],
         groups_max: int,
     ) -> None:
@@ -49,12 +55,16 @@ class Placing:
         self._cluster = cluster
         self._unfit = unfit
         self._full = full
+        self._is_led = is_led
         self._may_hand_over = may_hand_over
         self._groups_max = groups_max
         self._next_round = 0.0
         self._proposed = False
-        self._idle_at: tuple[int, frozenset[int], frozenset[int]] | None = None
-        """What there was nothing to do for: the index applied, the unfit nodes and the full ones."""
+        self._idle_at: tuple[int, frozenset[int], frozenset[int], frozenset[int]] | None = None
+        """What there was nothing to do for: the index applied, unfit nodes, full ones, and groups that are stranded."""
+        self._moving: set[int] = set()
+        """Groups on their way whose nodes are there, as of the last decision."""
+        self._leaderless_since: dict[int, float] = {}
 
     def tick(self, now: float) -> None:
         """Look, now and then, whether something is to be done; propose one thing at a time."""
@@ -63,19 +73,24 @@ class Placing:
         self._next_round = now + ROUND_SECONDS
         replica = self._cluster.replica
         assert replica is not None
-        unfit, full = frozenset(self._unfit()), frozenset(self._full())
-        seen = (replica.applied, unfit, full)
+        unfit, full, stranded = frozenset(self._unfit()), frozenset(self._full()), self._stranded(now)
+        seen = (replica.applied, unfit, full, stranded)
         if seen == self._idle_at:
             return
-        command = self._decide(replica, unfit, full)
+        command = self._decide(replica, unfit, full, stranded)
         if command is None:
             self._idle_at = seen
             return
         self._proposed = True
         self._cluster.propose(command, self._on_outcome)
 
+    def _stranded(self, now: float) -> frozenset[int]:
+        before = self._leaderless_since
+        self._leaderless_since = {one: before.get(one, now) for one in self._moving if not self._is_led(one)}
+        return frozenset(one for one, since in self._leaderless_since.items() if now - since >= LEADERLESS_SECONDS)
+
     def _decide(
-        self, replica: Replica, unfit: frozenset[int], full: frozenset[int]
+        self, replica: Replica, unfit: frozenset[int], full: frozenset[int], stranded: frozenset[int]
     ) -> internal_pb2.ClusterCommand | None:
         raft, now = replica.raft, replica.configuration
         if not now.joint and raft.configuration_index <= raft.commit_index:
@@ -84,7 +99,8 @@ class Placing:
             if voters is not None:
                 log.info("the metadata group shall have the voters %s", list(voters.voters))
                 return internal_pb2.ClusterCommand(change_voters=voters)
-        room = self._groups_max - self._on_their_way(unfit, full)
+        self._moving = self._on_their_way(unfit, full)
+        room = self._groups_max - len(self._moving - stranded)
         if room <= 0:
             return None
         plan = reassigning.heal(self._catalogue, unfit | full, only_full=full - unfit, groups_max=room)
@@ -98,12 +114,13 @@ class Placing:
             )
         return plan.command if plan.groups else None
 
-    def _on_their_way(self, unfit: Collection[int], full: Collection[int]) -> int:
-        return sum(
-            partition.placement_version > 0 and not partition.settled and self._gets_on(partition, unfit, full)
+    def _on_their_way(self, unfit: Collection[int], full: Collection[int]) -> set[int]:
+        return {
+            partition.group_id
             for topic in self._catalogue.topics.values()
             for partition in topic.partitions
-        )
+            if partition.placement_version > 0 and not partition.settled and self._gets_on(partition, unfit, full)
+        }
 
     def _gets_on(self, partition: Partition, unfit: Collection[int], full: Collection[int]) -> bool:
         """Whether the nodes that are new to a group are fit and have room, and a majority is there both of those that

@@ -12,6 +12,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.movements import Movements
+from quorumlog.node.broker.placing import LEADERLESS_SECONDS
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, HostedGroup
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.group_log import GroupLog
@@ -281,6 +282,22 @@ def test_partitions_that_wait_for_an_operator_do_not_keep_others_from_healing() 
     assert {one.replicas for one in topics["t"].partitions[:-1]} == {(3,)}
 
 
+def test_moves_that_are_led_keep_their_places_however_long_they_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
+    world.found()
+    create_topic(world, "t", GROUPS_MAX + 1)
+    world.run(1.0)
+    broker = decider(world).broker
+    assert broker is not None
+    drained = next(node_id for node_id in world.nodes if node_id != broker.node_id)
+    reassign(world, *[[broker.node_id, drained]] * (GROUPS_MAX + 1))
+    world.run_until(lambda: all(one.settled for one in broker.catalogue.topics["t"].partitions), 20.0, "unsettled")
+    monkeypatch.setattr(Movements, "_report", lambda *_: None)
+    drain(world, drained)
+    world.run(2 * LEADERLESS_SECONDS)
+    assert broker.catalogue.topics["t"].partitions[-1].settled
+
+
 def test_a_node_that_dies_before_it_votes_on_the_metadata_can_be_removed() -> None:
     world = World(1, nodes=4, pace=FAST)
     world.found()
@@ -492,6 +509,7 @@ def test_moves_to_a_node_whose_syncs_hang_do_not_keep_others_from_moving(decidin
     hanging, sound = (first.node_id, last) if deciding else (last, first.node_id)
     reassign(world, *[[second, third]] * GROUPS_MAX, [second, third, drained])
     world.run_until(lambda: all(one.settled for one in topics["t"].partitions), 20.0, "they do not settle")
+    first.broker.placing._is_led = lambda _: True  # as a coordination plane would tell it
     world.nodes[hanging].hold_syncs()
     reassign(world, *[[second, third, hanging]] * GROUPS_MAX)
     drain(world, drained)

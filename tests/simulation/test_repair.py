@@ -28,6 +28,7 @@ from tests.simulation.scenes import (
     founded,
     isolate,
     leader,
+    leaders,
     others,
     produce,
     replica_of,
@@ -36,7 +37,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 from tests.simulation.test_mending import RECORDS, damaged, flip, fold_often
-from tests.simulation.test_moving import decider, drain, reassign
+from tests.simulation.test_moving import GROUPS_MAX, decider, drain, reassign
 
 
 def lose_database(node: SimNode, *, disk_hangs: bool = False) -> None:
@@ -380,3 +381,20 @@ def test_operators_hear_of_groups_that_elect_nobody_and_not_of_elections() -> No
         lose_database(node)
     world.run(6.0)
     assert len(leaderless(world)) == 4
+
+
+def test_partitions_whose_majority_is_in_repair_do_not_keep_others_from_moving() -> None:
+    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
+    world.found()
+    create_topic(world, "t", GROUPS_MAX + 1)
+    world.run(1.0)
+    broker = decider(world).broker
+    assert broker is not None
+    drained, *rest = (node_id for node_id in world.nodes if node_id != broker.node_id)
+    reassign(world, *[[drained]] * GROUPS_MAX, [drained, *rest])
+    world.run_until(lambda: all(one.settled for one in broker.catalogue.topics["t"].partitions), 20.0, "unsettled")
+    lose_database(world.nodes[drained])
+    world.run(2.0)
+    drain(world, drained)
+    world.run_until(lambda: drained not in broker.catalogue.topics["t"].partitions[-1].holders, 30.0, "it is held up")
+    assert not any(leaders(world, partition) for partition in range(GROUPS_MAX))
