@@ -730,26 +730,32 @@ Global___SettledGroup: _TypeAlias = SettledGroup  # noqa: Y015
 
 @_typing.final
 class InheritReplica(_message.Message):
-    """A group was recovered from what an earlier incarnation of a node has left in quarantine: the present one takes its place."""
+    """A group was recovered from a replica that the catalogue does not know, as from quarantine. The node takes the place of its
+    earlier incarnation; where there is none, it is among those that are leaving, until the group has settled anew.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     GROUP_ID_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
+    ERA_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     node_id: _builtins.int
     incarnation: _builtins.bytes
+    era: _builtins.int
+    """of its leader, see SettledGroup"""
     def __init__(
         self,
         *,
         group_id: _builtins.int = ...,
         node_id: _builtins.int = ...,
         incarnation: _builtins.bytes = ...,
+        era: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "incarnation", b"incarnation", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["era", b"era", "group_id", b"group_id", "incarnation", b"incarnation", "node_id", b"node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

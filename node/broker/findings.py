@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
-from quorumlog.node.broker.hosting import Hosting
+from quorumlog.node.broker.hosting import Hosting, era_of
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.mending import Mending
 from quorumlog.node.broker.placement_findings import nodes_named, placement_findings, some
@@ -127,6 +127,7 @@ class Findings:
         yield from self._forgotten()
         yield from self._stopped()
         yield from self._damaged()
+        yield from self._few_voters()
         yield from self._wrong_times()
         silent = {
             node_id
@@ -208,6 +209,22 @@ class Findings:
                 subject=self._me,
                 message=f"{mended} met since its start and replaced by what other replicas have",
                 fix=CHECK_DISK,
+            )
+
+    def _few_voters(self) -> Iterator[client_pb2.Finding]:
+        """Recovered groups that are led here: the catalogue has them as it had them before."""
+        few = []
+        for replica in self._multi.replicas.values():
+            group = self._catalogue.group(replica.group_id) if replica.leads and era_of(replica) else None
+            if group is not None and era_of(replica) > group.settled_era and len(replica.voters) < len(group.replicas):
+                few.append(f"{_name(replica)} ({len(replica.voters)} of {len(group.replicas)})")
+        if few:
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=self._me,
+                message="leads what was recovered and has fewer voters than replicas, so that fewer disks may have "
+                f"what is acknowledged: {some(sorted(few, key=lambda name: name.startswith('__')))}",
+                fix="nothing while the others fill up; start the nodes that are down, or drain those that are gone",
             )
 
     def _wrong_times(self) -> Iterator[client_pb2.Finding]:

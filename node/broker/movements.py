@@ -79,7 +79,9 @@ class Movements:
                 self._at_rest[replica.group_id] = state
                 continue
             group = hosted_group(*found)
-            if inherits := group.names_another(replica.node_id, self._incarnation):
+            recovered = era_of(replica) > group.settled_era
+            unknown = recovered and not found[1].may_be_on(replica.node_id)
+            if inherits := unknown or group.names_another(replica.node_id, self._incarnation):
                 self._inherit(replica)
             if group.placement_version == 0 and not group.settled:
                 # It has committed, which is all that is asked of the first wish. Its replicas may not be had any more,
@@ -87,7 +89,7 @@ class Movements:
                 settled.append((replica, group))
                 continue
             # One that was recovered since it settled says so again: nodes that it has passed through wait for that.
-            reported = group.settled and era_of(replica) <= group.settled_era
+            reported = group.settled and not recovered
             there = replica.voters == tuple(sorted(group.replicas)) and not replica.configuration.learners
             if reported and there:
                 if not inherits:
@@ -97,19 +99,20 @@ class Movements:
                 continue
             if without_room := ({*group.replicas} - {*replica.voters}) & {*self._full()}:
                 self._wait_for_room(replica, without_room)
-                continue
-            if self._move(replica, group.replicas, (), group.placement_version) and not reported:
+            elif self._move(replica, group.replicas, (), group.placement_version) and not reported:
                 settled.append((replica, group))
+            if recovered:
+                self._promote_one(replica, group.replicas)
         if settled and not self._reporting:
             self._report(settled[:REPORTED_AT_ONCE_MAX])
 
     def _inherit(self, replica: Replica) -> None:
-        """The group was recovered from quarantine: tell `__cluster` that what it takes for lost is here."""
+        """The group was recovered: tell `__cluster` that what it takes for lost, or for moved away, is here."""
         group_id = replica.group_id
         if group_id not in self._inheriting:
             self._inheriting.add(group_id)
             heir = internal_pb2.InheritReplica(
-                group_id=group_id, node_id=replica.node_id, incarnation=self._incarnation
+                group_id=group_id, node_id=replica.node_id, incarnation=self._incarnation, era=era_of(replica)
             )
             command = internal_pb2.ClusterCommand(inherit_replica=heir)
             self._cluster.submit(command, REPORT_SECONDS, lambda _: self._inheriting.discard(group_id))
@@ -143,6 +146,18 @@ class Movements:
         with contextlib.suppress(ConfigurationRefused, NotLeader):
             replica.raft.propose_configuration(sorted(now.voters), sorted(learners), now.version)
             self._multi.touch(replica)
+
+    def _promote_one(self, replica: Replica, wanted: Collection[int]) -> None:
+        """Let a learner vote without waiting for the others. A recovered group begins with one voter, and a node that
+        stays down must not keep it acknowledging what a single disk has.
+        """
+        now = replica.raft.configuration
+        for learner in sorted(set(now.learners).intersection(wanted)):
+            rest = [other for other in now.learners if other != learner]
+            with contextlib.suppress(ConfigurationRefused, NotLeader):
+                replica.raft.propose_configuration([*now.voters, learner], rest, now.version)
+                self._multi.touch(replica)
+                return
 
     def _move(self, replica: Replica, voters: Collection[int], learners: Collection[int], version: int) -> bool:
         """Take the next step towards these voters and learners. Returns whether they are reached, and committed."""

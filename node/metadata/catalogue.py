@@ -58,7 +58,7 @@ class Catalogue(CatalogueState):
             "report_placement": lambda index, command: membership.report_placement(
                 self, index, command.report_placement
             ),
-            "inherit_replica": lambda _, command: membership.inherit_replica(self, command.inherit_replica),
+            "inherit_replica": lambda index, command: membership.inherit_replica(self, index, command.inherit_replica),
             "change_voters": lambda _, command: membership.change_voters(self, command.change_voters),
             "skip_ids": lambda _, command: self._skip_ids(command.skip_ids),
         }

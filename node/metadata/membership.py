@@ -10,7 +10,7 @@ from dataclasses import replace
 from quorumlog.node.metadata import wishes
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
 from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.node.metadata.topics import ID_BYTES, HostedGroup, Node, Partition, hosted_group
+from quorumlog.node.metadata.topics import ID_BYTES, HostedGroup, Node, Partition, PlacedReplica, hosted_group
 from quorumlog.proto import internal_pb2
 
 
@@ -127,14 +127,15 @@ def report_placement(catalogue: CatalogueState, index: int, command: internal_pb
     return CatalogueChange(moved=tuple(moved))
 
 
-def inherit_replica(catalogue: CatalogueState, command: internal_pb2.InheritReplica) -> Result:
-    """A node leads a group that it has recovered from what its earlier incarnation left behind."""
+def inherit_replica(catalogue: CatalogueState, index: int, command: internal_pb2.InheritReplica) -> Result:
+    """A node leads a group that it has recovered from what it, or its earlier incarnation, was to leave behind."""
     if (stranger := catalogue.refuse_stranger(command.node_id, command.incarnation)) is not None:
         return stranger
     found = catalogue.partition_of(command.group_id)
     if found is None:
         return moved_on(f"group {command.group_id} belongs to no partition any more")
     partition = wishes.inherited(found[1], command.node_id, command.incarnation)
+    partition = wishes.found_on(partition, PlacedReplica(command.node_id, command.incarnation, index), command.era)
     if partition == found[1]:
         return CatalogueChange()
     group = catalogue.set_partition(command.group_id, partition)

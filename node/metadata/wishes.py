@@ -94,6 +94,20 @@ def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partiti
     return replace(partition, placed=heirs(partition.placed), leaving=heirs(partition.leaving))
 
 
+def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partition:
+    """Return the partition once it is known to be led from `replica` in `era`. Where it was recovered from a node that
+    it had left, that node may have the only copy: it is leaving again, and the wish is made again for that to end.
+    """
+    if era <= partition.settled_era or partition.may_be_on(replica.node_id):
+        return partition
+    return replace(
+        partition,
+        leaving=(*partition.leaving, replica),
+        placement_version=partition.placement_version + 1,
+        settled=False,
+    )
+
+
 def doubted(partition: Partition, catalogue_version: int) -> Partition:
     """Return the partition after a recovery of `__cluster`, which has leapt to `catalogue_version`.
 

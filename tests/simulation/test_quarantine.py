@@ -140,7 +140,8 @@ def test_a_group_whose_other_replicas_are_gone_gets_all_its_replicas_again(trimm
         assert values_on(world, world.nodes[node_id], start=start) == values[start:]
 
 
-def test_a_copy_from_before_the_group_has_moved_on_is_kept_until_the_group_is_somewhere_else() -> None:
+def recovered_where_no_wish_names_it() -> tuple[World, SimNode, int, list[bytes]]:
+    """A node that leads from a copy of before the group moved to one that is down; a node without any; the records."""
     world, node, values = scene(replicas=3, nodes=5)
     gone, other = (one for one in world.nodes if one not in hosts(world))
     lose_identity(world, node)
@@ -150,13 +151,35 @@ def test_a_copy_from_before_the_group_has_moved_on_is_kept_until_the_group_is_so
     world.nodes[gone].crash()
     world.run(3.0)
     assert not retrieve(world, node).HasField("error")
-    values += written(world, len(values))
+    return world, node, other, values + written(world, len(values))
+
+
+def test_a_copy_from_before_the_group_has_moved_on_is_kept_until_the_group_is_somewhere_else() -> None:
+    world, node, other, values = recovered_where_no_wish_names_it()
     restart(world, node)
     world.run(3.0)
     reassign(world, [other])
     settled(world)
     assert hosts(world) == [other]
     assert values_on(world, world.nodes[other]) == values
+
+
+def test_a_node_with_such_a_copy_is_neither_empty_nor_removed_until_the_group_is_somewhere_else() -> None:
+    world, node, other, values = recovered_where_no_wish_names_it()
+    drain(world, node.node_id)
+    world.run(3.0)
+    broker = decider(world).broker
+    assert broker is not None
+    refusal = reassigning.remove(broker.catalogue, node.node_id)
+    assert isinstance(refusal, pb.Error)
+    assert "t partition 0" in refusal.message
+    told = " ".join(one.message for one in broker.findings.look())
+    assert "drained, and empty" not in told
+    assert "no other node has a replica" not in told
+    reassign(world, [other])
+    settled(world)
+    assert values_on(world, world.nodes[other]) == values
+    assert not any(topic.name == "t" for topic, _ in broker.catalogue.held_by(node.node_id))
 
 
 def test_a_database_that_there_was_no_room_to_salvage_takes_the_place_of_the_empty_replica() -> None:

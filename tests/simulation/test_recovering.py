@@ -171,6 +171,44 @@ def test_a_group_goes_on_from_one_replica_and_spreads_again() -> None:
     acked(world, produce(leader(world), batch([b"d"])))
 
 
+def recovered_beside_two_that_are_down() -> tuple[World, SimNode, SimNode, SimNode]:
+    """Of five nodes: the one that a partition goes on from, and its two others."""
+    world = world_of(5)
+    settled(world)
+    node, back, gone = (world.nodes[node_id] for node_id in group_of(world).replicas)
+    back.crash()
+    gone.crash()
+    world.run(3.0)
+    recovered(world, node, "t")
+    return world, node, back, gone
+
+
+def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_still_down() -> None:
+    world, node, back, gone = recovered_beside_two_that_are_down()
+    back.start()
+    world.run_until(lambda: back.node_id in replica_of(node).voters, 10.0, "one disk takes records alone")
+    world.run(1.0)
+    back.hold_syncs()
+    results = produce(leader(world), batch([b"a"]))
+    world.run(1.0)
+    assert not results or results[0].HasField("error")
+    back.release_syncs()
+    gone.start()
+    world.run_until(lambda: len(replica_of(node).voters) == 3, 10.0, "it does not spread")
+
+
+def test_the_doctor_tells_of_a_recovered_group_that_takes_records_on_fewer_disks() -> None:
+    world, node, back, gone = recovered_beside_two_that_are_down()
+    assert node.broker is not None
+    (told,) = (one for one in node.broker.findings.look() if "fewer voters" in one.message)
+    assert told.severity == pb.WARNING
+    assert told.message.endswith("t partition 0 (1 of 3)")
+    back.start()
+    gone.start()
+    world.run(10.0)
+    assert not any("fewer voters" in one.message for one in node.broker.findings.look())
+
+
 def test_the_metadata_group_and_a_partition_are_recovered_in_one_turn() -> None:
     world, survivor = left_alone()
     answers = [recover(survivor, topic, accept_loss=True) for topic in ("__cluster", "t")]
@@ -668,7 +706,10 @@ def test_a_replica_that_was_recovered_outlives_a_restart_wherever_the_recovered_
     assert values_on(world, last) == [b"a"]
 
 
-def test_a_learner_goes_on_with_the_group_though_its_leader_died_without_a_word() -> None:
+def test_a_learner_goes_on_with_the_group_though_its_leader_died_without_a_word(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Movements, "_promote_one", lambda *_: None)  # its leader dies before that
     world, survivor = left_alone()
     recovered(world, survivor, "__cluster")
     recovered(world, survivor, "t")

@@ -303,6 +303,22 @@ class TestRemoval:
         cluster.report(partition(cluster))
         good(cluster.apply(remove_node=removal(4)))
 
+    def test_a_node_from_which_a_group_was_recovered_stays_until_that_has_settled_anew(self) -> None:
+        cluster = Cluster(nodes=4)
+        empty(cluster, 4)
+        before = placed(cluster, [1, 2])
+        heir = internal_pb2.InheritReplica(group_id=before.group_id, node_id=4, incarnation=incarnation(4), era=1)
+        for _ in range(2):
+            good(cluster.apply(inherit_replica=heir))
+        assert partition(cluster).placement_version == before.placement_version + 1
+        cluster.report(before)
+        assert "replicas on it: 1" in refused(cluster, remove_node=removal(4)).message
+        report = settled(before.group_id, before.placement_version + 1)
+        report.groups[0].era = 1
+        good(cluster.apply(report_placement=report))
+        good(cluster.apply(inherit_replica=heir))  # late
+        good(cluster.apply(remove_node=removal(4)))
+
     def test_a_voter_of_the_metadata_group_stays_until_others_vote(self) -> None:
         cluster = Cluster(nodes=3)
         for node_id in (3, 2):
