@@ -358,11 +358,12 @@ class FetchCore:
                 self._ask_another(self._replicas, cursor, wire, address, now)
 
     def _ask_another(self, replicas: ReplicaChoice, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
-        # NOT_LEADER from a node that was asked as a replica says that it has none.
-        if kind_of(wire.code).refresh_metadata:
-            self.leaderless.add(cursor.tp.topic)
-        if replicas.turn_from(cursor.tp, address):
+        if any_left := replicas.turn_from(cursor.tp, address):
             cursor.retry_at = now
+        # NOT_LEADER from a node that was asked as a replica says that it has none. Where all refuse, the leader may be
+        # one that has come since: only it says that an offset is gone.
+        if not any_left or kind_of(wire.code).refresh_metadata:
+            self.leaderless.add(cursor.tp.topic)
 
     def _redirect(self, cursor: Cursor, wire: pb.Error, address: str) -> None:
         """Believe what an error says about who leads."""

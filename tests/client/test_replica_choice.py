@@ -75,6 +75,15 @@ def test_every_other_replica_is_asked_at_once_when_one_refuses(code: pb.ErrorCod
     assert only(consumer, 10.0).address == asked[0]
 
 
+def test_when_all_that_are_known_have_refused_it_is_asked_whether_there_are_others() -> None:
+    """Only a leader says that an offset is gone, and that may be a replica which has come since."""
+    consumer = core(hosts=("a", "here", "c"))
+    for _ in range(3):
+        assert not consumer.leaderless
+        refuse(consumer, only(consumer), pb.NOT_YET_AVAILABLE)
+    assert consumer.leaderless == {"orders"}
+
+
 def test_a_node_that_does_not_answer_is_left_and_asked_about() -> None:
     consumer = core(hosts=("a", "here", "c"))
     consumer.failed(only(consumer), TimedOut("no answer"), 0.0)
