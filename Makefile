@@ -69,10 +69,15 @@ sim-quick: setup ## the same for three minutes, with seeds drawn now
 sim-long: setup ## 10,000 seeds; what was green on the same code is not run again, so it may be broken off
 	$(SIM) --seeds 10000 --first 1 --record chaos/long-run.txt --keep-going
 
-search: setup ## every order in which two or three replicas can come to grief, to a depth; two minutes
-	$(BIN)/python -m quorumlog.chaos.sim.search --nodes 3 --depth 10
-	$(BIN)/python -m quorumlog.chaos.sim.search --nodes 2 --depth 15
-	$(BIN)/python -m quorumlog.chaos.sim.search --nodes 3 --elected --synced --change --compact --states 300000
+# The first run does not get beyond elections; each other one fails unless it reaches what it names.
+search: setup ## every order in which two or three replicas can come to grief, to a depth; a few minutes
+	$(SIM).search --depth 10
+	$(SIM).search --nodes 2 --depth 15 --reach commit
+	$(SIM).search --synced --timeouts 2 --requests 1 --failures 0 --depth 14 --reach commit successor
+	$(SIM).search --start elected --timeouts 2 --requests 1 --depth 9 --reach commit successor
+	$(SIM).search --start lagging --timeouts 2 --requests 1 --depth 9 --reach commit successor snapshot
+	$(SIM).search --start elected --synced --change --compact --timeouts 2 --requests 0 --failures 0 --depth 11 \
+		--reach commit successor change
 
 # A run that is invalid (exit code 4) proves nothing, as when the machine was busy with something else: another one is made.
 chaos: setup ## real processes under a mix of all faults, about three minutes; SEED=k repeats the schedule of a run

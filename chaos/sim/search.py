@@ -1,31 +1,38 @@
 """Small-model search: every interleaving of a few replicas of the shipped core, breadth first.
 
-    python -m quorumlog.chaos.sim.search --nodes 3 --depth 14
+    python -m quorumlog.chaos.sim.search --start lagging --timeouts 2 --requests 1 --depth 9 --reach commit snapshot
 
 An action delivers a message, lets a timeout pass, proposes, lets the writes of a disk finish, crashes a replica with
 the loss of what was not synced, or delivers a message and leaves a copy under way. Any message may be overtaken for
 ever, which is as good as losing it. Timeouts, requests and failures are counted, because bugs need few of them
-(SandTable, EuroSys 2024); `--change` adds a change of the voters, `--compact` a dropped prefix with the snapshot that
-it makes necessary. `--elected` begins with a leader, `--synced` takes disks for instant: both reach deeper.
+(SandTable, EuroSys 2024); `--change` adds a change of the voters, `--compact` a dropped prefix. A leader sends a
+snapshot to a peer that it knows to need one. `--start` skips a beginning, `--synced` takes disks for instant: both
+reach deeper.
 
 In every state: one leader per term, logs that match, leaders that hold everything committed, one entry committed at
 each index and durable on a quorum of the configuration that its leader goes by, nothing promised that a crash takes
 back, and the core's own invariants. A violation is printed with the shortest way there, as a script for
 tests/raft/testdata.
+
+Most of that is true of any code until something is committed, and a search can spend all its states on the first
+election. So a run counts the states that lie behind each `Goal`, and is invalid without those that `--reach` names.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
+from enum import StrEnum, auto
 from typing import NamedTuple
 
 from quorumlog.chaos.sim import wall
+from quorumlog.chaos.sim.failures import Verdict
 from quorumlog.chaos.sim.small_model import ELECTION_TICKS, Broken, SmallReplica, copy_of, likeness
 from quorumlog.raft import (
+    NO_NODE,
     Configuration,
     ConfigurationRefused,
     EntryKind,
@@ -40,12 +47,33 @@ from quorumlog.raft import (
 from quorumlog.raft.quorum import has_quorum
 
 
+class Start(StrEnum):
+    """Where a search begins."""
+
+    FRESH = auto()
+    ELECTED = auto()
+    """Node 1 leads, and everybody knows that its first entry is committed."""
+    LAGGING = auto()
+    """The last of three or more nodes has missed that entry; node 1 has dropped it, and knows that it is needed."""
+
+
+class Goal(StrEnum):
+    """What has to happen, after the start, for the checks to have something to look at."""
+
+    COMMIT = auto()
+    SUCCESSOR = auto()
+    """Another leader is elected when something is committed."""
+    SNAPSHOT = auto()
+    """One is installed."""
+    CHANGE = auto()
+    """The entry that ends a change of the voters is committed."""
+
+
 @dataclass(frozen=True, slots=True)
 class Bounds:
     """How much may happen in one run.
 
-    `failures` are crashes and doubled messages. `synced` takes disks for instant; `elected` begins when node 1 leads,
-    and everybody knows that its first entry is committed.
+    `failures` are crashes and doubled messages. `synced` takes disks for instant.
     """
 
     nodes: int = 3
@@ -57,7 +85,7 @@ class Bounds:
     changes: int = 0
     compactions: int = 0
     synced: bool = False
-    elected: bool = False
+    start: Start = Start.FRESH
 
 
 class Left(NamedTuple):
@@ -120,6 +148,11 @@ class Search:
         self._came_from: dict[State, tuple[State, Action] | None] = {}
         self.transitions = 0
         self.depth = 0
+        """Every state that so many actions lead to has been seen."""
+        self.exhausted = False
+        """No further action leads to a new state."""
+        self.reached: Counter[Goal] = Counter()
+        """States on the shortest way to which it has happened."""
 
     @property
     def states(self) -> int:
@@ -128,40 +161,78 @@ class Search:
 
     def run(self) -> None:
         """Search to the depth, or until there are as many states as allowed. Raises Violation."""
+        start = self._start()
+        self._came_from[start] = None
+        frontier: deque[tuple[State, frozenset[Goal]]] = deque([(start, frozenset())])
+        while self.depth < self.bounds.depth:
+            for _ in range(len(frontier)):
+                if self.states >= self.bounds.states:
+                    return
+                state, behind = frontier.popleft()
+                for action in self._actions(state):
+                    after = self._carry_out(state, action)
+                    if after is not None and after not in self._came_from:
+                        self._came_from[after] = (state, action)
+                        goals = behind.union(self._goals(state, action, after))
+                        self.reached.update(goals)
+                        frontier.append((after, goals))
+            if not frontier:
+                self.exhausted = True
+                return
+            self.depth += 1
+
+    def _goals(self, state: State, action: Action, after: State) -> Iterator[Goal]:
+        """Those that the action reaches."""
+        old, new = (self.replicas[one.replicas[action.node - 1]] for one in (state, after))
+        if len(after.committed) > len(state.committed):
+            yield Goal.COMMIT
+            configuration = new.node.configuration_at(new.node.commit_index)
+            if not configuration.joint and len(configuration.voters) < self.bounds.nodes:
+                yield Goal.CHANGE
+        if state.committed and after.leaders != state.leaders:
+            yield Goal.SUCCESSOR
+        if action.message >= 0 and new.log.offset > old.log.offset:
+            yield Goal.SNAPSHOT
+
+    # ------------------------------------------------------------------------------------------------ where it begins
+
+    def _start(self) -> State:
         bounds = self.bounds
         voters = Configuration(tuple(NodeId(one) for one in range(1, bounds.nodes + 1)))
-        start = State(
+        state = State(
             tuple(self._number(SmallReplica(one, voters)) for one in voters.voters),
             (),
             Left(bounds.timeouts, bounds.requests, bounds.failures, bounds.changes, bounds.compactions),
             (),
             (),
         )
-        if bounds.elected:
-            start = self._elect(start)
-        self._came_from[start] = None
-        frontier = deque([start])
-        while frontier and self.depth < bounds.depth:
-            self.depth += 1
-            for _ in range(len(frontier)):
-                state = frontier.popleft()
-                for action in self._actions(state):
-                    after = self._carry_out(state, action)
-                    if after is not None and after not in self._came_from:
-                        self._came_from[after] = (state, action)
-                        frontier.append(after)
-                if len(self._came_from) >= bounds.states:
-                    return
+        if bounds.start is Start.ELECTED:
+            state = self._settle(state, Action("timeout", 1))
+        elif bounds.start is Start.LAGGING:
+            state = self._settle(state, Action("timeout", 1), absent=bounds.nodes)
+            state = self._settle(state, Action("compact", 1))
+            state = self._settle(state, Action("timeout", 1))
+        return state
 
-    def _elect(self, state: State) -> State:
-        """Node 1 campaigns, and whatever comes of that is delivered and synced until nothing is left."""
-        todo: list[Action] = [Action("timeout", 1)]
+    def _start_commands(self) -> list[str]:
+        """What `_start` does, for the text scripts."""
+        nodes = self.bounds.nodes
+        present = " ".join(map(str, range(1, nodes)))
+        return {
+            Start.FRESH: [],
+            Start.ELECTED: ["tick 1 3", "settle"],
+            Start.LAGGING: ["tick 1 3", f"settle {present}", f"drop {nodes}", "compact 1 1", "tick 1 1", "settle"],
+        }[self.bounds.start]
+
+    def _settle(self, state: State, first: Action, absent: int = NO_NODE) -> State:
+        """Whatever comes of `first` is delivered and synced until nothing is left; what is for `absent` is lost."""
+        todo = [first]
         while todo:
             after = self._carry_out(state, todo[0])
             assert after is not None, "each of these does something"
-            state = after._replace(left=state.left)
+            network = tuple(one for one in after.network if self.messages[one].to != absent)
+            state = after._replace(network=network, left=state.left)
             todo = [one for one in self._actions(state) if one.name in ("deliver", "sync")]
-        assert state.leaders, "somebody was elected"
         return state
 
     # ------------------------------------------------------------------------------------------------ what may happen
@@ -180,7 +251,7 @@ class Search:
             if replica.in_flight:
                 yield Action("sync", node_id)
             # All begin alike, so that it is always node 1 that campaigns first.
-            if left.timeouts and (node_id == 1 or self.bounds.elected or left.timeouts < self.bounds.timeouts):
+            if left.timeouts and (node_id == 1 or state.leaders or left.timeouts < self.bounds.timeouts):
                 yield Action("timeout", node_id)
             if left.failures:
                 yield Action("crash", node_id)
@@ -350,8 +421,7 @@ class Search:
             way.append(action)
             came = self._came_from[state]
         lines = [f"cluster {self.bounds.nodes} election_ticks={ELECTION_TICKS} heartbeat_ticks=1"]
-        if self.bounds.elected:
-            lines += ["tick 1 3", "settle"]
+        lines += self._start_commands()
         network: list[int] = []
         for one, action in zip(reversed(states), reversed(way), strict=True):
             replica = self.replicas[one.replicas[action.node - 1]]
@@ -450,7 +520,7 @@ def _check_matching(one: SmallReplica, other: SmallReplica) -> None:
 
 
 def main(arguments: list[str] | None = None, out: Callable[[str], object] = sys.stdout.write) -> int:
-    """Search as the command line says. Returns 0, or 5 for a violation, which is printed with its script."""
+    """Search as the command line says. Returns a Verdict; a violation is printed with its script."""
     if not __debug__:
         sys.exit("python -O would take out the checks that this run is about")
     parser = argparse.ArgumentParser(prog="python -m quorumlog.chaos.sim.search", description=__doc__)
@@ -460,8 +530,13 @@ def main(arguments: list[str] | None = None, out: Callable[[str], object] = sys.
     parser.add_argument("--change", action="store_const", const=1, default=0, dest="changes")
     parser.add_argument("--compact", action="store_const", const=1, default=0, dest="compactions")
     parser.add_argument("--synced", action="store_true")
-    parser.add_argument("--elected", action="store_true")
-    search = Search(Bounds(**vars(parser.parse_args(arguments))))
+    parser.add_argument("--start", type=Start, choices=list(Start), default=Start.FRESH)
+    parser.add_argument("--reach", type=Goal, choices=list(Goal), nargs="+", default=[])
+    options = vars(parser.parse_args(arguments))
+    wanted = options.pop("reach")
+    if options["start"] is Start.LAGGING and options["nodes"] < 3:
+        parser.error("--start lagging needs three nodes: of two, nothing is committed while one lags")
+    search = Search(Bounds(**options))
     began = wall.seconds()
     violation: Violation | None = None
     try:
@@ -470,13 +545,17 @@ def main(arguments: list[str] | None = None, out: Callable[[str], object] = sys.
         violation = error
     seconds = wall.seconds() - began
     out(
-        f"{search.states} states, depth {search.depth}, {search.transitions} transitions, "
-        f"{len(search.replicas)} replica states, {seconds:.0f} s\n"
+        f"{search.states} states, all to depth {search.depth}{' and there are no others' if search.exhausted else ''}, "
+        f"{search.transitions} transitions, {len(search.replicas)} replica states, {seconds:.0f} s\n"
+        f"states behind a {', '.join(f'{goal} {search.reached[goal]}' for goal in Goal)}\n"
     )
-    if violation is None:
-        return 0
-    out(f"# {violation}\n{violation.script}")
-    return 5
+    if violation is not None:
+        out(f"# {violation}\n{violation.script}")
+        return Verdict.CORRECTNESS
+    if missed := [goal for goal in wanted if not search.reached[goal]]:
+        out(f"INVALID: no {', no '.join(missed)} within these bounds\n")
+        return Verdict.INVALID
+    return Verdict.GREEN
 
 
 if __name__ == "__main__":
