@@ -68,9 +68,16 @@ class Checks:
             assert node.counting or shell.nonce, f"{node_id} is in repair, which its disk does not know"
             assert node.commit_index >= self.commits_seen.get(node_id, 0), f"commit of {node_id} falls"
             self.commits_seen[node_id] = node.commit_index
+            self.check_stable(shell)
             if node.is_leader:
                 self.watch_leader(node_id, shell)
         self.repaired.clear()
+
+    def check_stable(self, shell: Shell) -> None:
+        """What a replica takes for durable is on its disk, and not another entry that stood there before."""
+        stable = shell.node.stable_index
+        term = shell.log.term(stable)
+        assert term is None or shell.disk.holds(stable, term), f"{shell.node_id} takes {stable} for durable"
 
     def watch_leader(self, node_id: int, shell: Shell) -> None:
         node = shell.node
@@ -162,13 +169,22 @@ class Checks:
             before = shell.log.term(LogIndex(entry.index - 1))
             assert before is not None
             if entry.kind is EntryKind.CONFIGURATION and (entry.index, entry.term) not in self.written:
-                proven = any(one.term == entry.term for one in self.committed.values())
-                assert proven, f"{entry.index} changes the group before anything of term {entry.term} is committed"
+                self.check_change(entry)
             known = self.written.setdefault((entry.index, entry.term), (entry.data, before))
             assert known == (entry.data, before), f"two entries {entry.index} of term {entry.term}"
         for one, later in pairwise(ready.configurations or ()):
             if one.configuration.voters:
                 self.check_handover(one.configuration, later.configuration)
+
+    def check_change(self, entry: Entry) -> None:
+        """A leader changes the group when it has committed something, and makes voters of those that hold that."""
+        first = next((one for one in self.committed.values() if one.term == entry.term), None)
+        assert first is not None, f"{entry.index} changes the group before anything of term {entry.term} is committed"
+        after = TextCodec().read_configuration(entry)
+        for voter in after.voters if after.joint else ():
+            other = self.shells.get(voter)
+            if voter not in after.outgoing and other is not None and not other.nonce:
+                assert other.disk.holds(first.index, first.term), f"{voter} is to vote, and lacks entry {first.index}"
 
     def tracer(self, node_id: int) -> Tracer:
         return CommitTracer(lambda index: self.check_committed(self.shells[node_id], index))
