@@ -22,13 +22,13 @@ GENERAL: Final = frozenset(("random", "groups", "sim"))
 """Detectors under seeds drawn at run time."""
 
 SIMULATED: Final = (
-    *("R1", "R2", "R5", "R9", "R10", "R11", "R12", "R13", "R15", "R17", "R18", "R21", "R23"),
+    *("R1", "R2", "R3", "R4", "R5", "R6", "R9", "R10", "R11", "R12", "R13", "R15", "R16", "R17", "R18", "R21", "R23"),
     *("D1", "D3", "L1", "L10", "L12", "L15"),
 )
 """Classes whose mutants the general invariants have to kill, each one of them, whatever else kills it."""
 
-OTHERS: Final = ("R3", "R4", "R6", "R7", "R8", "R16", "R22", "D2", "D4", "D5", "D8", "D9", "L4", "X5")
-"""Classes that any test may kill."""
+OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D5", "D8", "D9", "L4", "X5")
+"""Classes that any test may kill. D5 is one for simulation too, but lies in the driver, which no simulator runs."""
 
 
 @dataclass(frozen=True, slots=True)
