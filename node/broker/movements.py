@@ -11,13 +11,13 @@ import contextlib
 from collections.abc import Callable, Collection
 from typing import Final
 
-from quorumlog.node.broker.cluster import ClusterGroup
+from quorumlog.node.broker.cluster import ClusterGroup, Outcome
 from quorumlog.node.broker.hosting import era_of
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, HostedGroup, Partition, hosted_group
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
-from quorumlog.proto import internal_pb2
+from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.raft import Configuration, ConfigurationRefused, NodeId, NotLeader, Term
 
 MOVE_SECONDS: Final = 0.2
@@ -51,6 +51,9 @@ class Movements:
         self._next_round = 0.0
         self._reporting = False
         self._inheriting: set[int] = set()
+        self._inherited: dict[int, Term] = {}
+        """The term in which `__cluster` has heard that a group is here. Once is enough: a former leader that is back
+        and has not heard of the recovery would say the opposite as often."""
         self._asking: set[int] = set()
         self._caught_up: dict[int, Term] = {}
         """The term in which the catalogue was found to be the latest, though a group has seen a later wish."""
@@ -80,7 +83,8 @@ class Movements:
                 continue
             group = hosted_group(*found)
             recovered = era_of(replica) > group.settled_era
-            unknown = recovered and not found[1].may_be_on(replica.node_id)
+            told = self._inherited.get(replica.group_id) == replica.raft.term
+            unknown = recovered and not told and not found[1].may_be_on(replica.node_id)
             if inherits := unknown or group.names_another(replica.node_id, self._incarnation):
                 self._inherit(replica)
             if group.placement_version == 0 and not group.settled:
@@ -98,7 +102,9 @@ class Movements:
             if self._is_behind(replica, group):
                 continue
             if without_room := ({*group.replicas} - {*replica.voters}) & {*self._full()}:
-                self._wait_for_room(replica, without_room)
+                # One that was recovered is short of replicas, and takes those that it can get.
+                coming = group.replicas if recovered else replica.configuration.learners
+                self._wait_for_room(replica, {*coming} - {*replica.voters} - without_room)
             elif self._move(replica, group.replicas, (), group.placement_version) and not reported:
                 settled.append((replica, group))
             if recovered:
@@ -108,14 +114,20 @@ class Movements:
 
     def _inherit(self, replica: Replica) -> None:
         """The group was recovered: tell `__cluster` that what it takes for lost, or for moved away, is here."""
-        group_id = replica.group_id
+        group_id, term = replica.group_id, replica.raft.term
+
+        def on_outcome(outcome: Outcome) -> None:
+            self._inheriting.discard(group_id)
+            if not isinstance(outcome, client_pb2.Error):
+                self._inherited[group_id] = term
+
         if group_id not in self._inheriting:
             self._inheriting.add(group_id)
             heir = internal_pb2.InheritReplica(
                 group_id=group_id, node_id=replica.node_id, incarnation=self._incarnation, era=era_of(replica)
             )
             command = internal_pb2.ClusterCommand(inherit_replica=heir)
-            self._cluster.submit(command, REPORT_SECONDS, lambda _: self._inheriting.discard(group_id))
+            self._cluster.submit(command, REPORT_SECONDS, on_outcome)
 
     def _is_behind(self, replica: Replica, group: HostedGroup) -> bool:
         """Whether the group went towards a later wish than this node knows: an earlier leader knew more. Where a
@@ -135,12 +147,12 @@ class Movements:
             self._cluster.catch_up(on_caught_up)
         return True
 
-    def _wait_for_room(self, replica: Replica, nodes: Collection[int]) -> None:
-        """Let a group stay where it is while one of the nodes that it shall go to has a full disk. Whoever learns there
-        stops: it has no room, and a partition with a replica on such a node takes no records.
+    def _wait_for_room(self, replica: Replica, learning: Collection[int]) -> None:
+        """Let a group stay where it is, with these learners, while one of the nodes that it shall go to has a full
+        disk. That one learns nothing: it has no room, and a partition with a replica on such a node takes no records.
         """
         now = replica.raft.configuration
-        learners = set(now.learners).difference(nodes)
+        learners = {NodeId(learner) for learner in learning}
         if learners == set(now.learners) or now.joint or replica.raft.configuration_index > replica.raft.commit_index:
             return
         with contextlib.suppress(ConfigurationRefused, NotLeader):

@@ -182,6 +182,23 @@ def test_a_node_with_such_a_copy_is_neither_empty_nor_removed_until_the_group_is
     assert not any(topic.name == "t" for topic, _ in broker.catalogue.held_by(node.node_id))
 
 
+def test_such_a_node_and_a_former_leader_that_it_does_not_reach_do_not_contradict_each_other_for_ever() -> None:
+    world, node, other, _ = recovered_where_no_wish_names_it()
+    drain(world, node.node_id)
+    (former,) = group_of(world).replicas
+    world.run(5.0)
+    world.cut |= {(node.node_id, former), (former, node.node_id)}
+    world.nodes[former].start()
+    world.run(5.0)
+    version = group_of(world).placement_version
+    world.run(5.0)
+    assert len(leaders(world)) == 2
+    assert group_of(world).placement_version == version
+    world.cut.clear()
+    reassign(world, [other])
+    settled(world)
+
+
 def test_a_database_that_there_was_no_room_to_salvage_takes_the_place_of_the_empty_replica() -> None:
     world, node, values = scene()
     node.stop()

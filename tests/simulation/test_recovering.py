@@ -43,6 +43,7 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_mending import flip, lose_folds, short_log_of_one
 from tests.simulation.test_moving import ask_to_reassign, decider, group_of, hosts, reassign, settled, world_of
+from tests.simulation.test_repair import lose_database
 
 
 def recover(
@@ -195,6 +196,22 @@ def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_still
     back.release_syncs()
     gone.start()
     world.run_until(lambda: len(replica_of(node).voters) == 3, 10.0, "it does not spread")
+
+
+def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_full() -> None:
+    world = world_of(5)
+    settled(world)
+    node, back, full = (world.nodes[node_id] for node_id in group_of(world).replicas)
+    back.crash()
+    lose_database(full)
+    world.run(3.0)
+    assert full.broker is not None
+    full.broker.gate.disk_full = "made to be full"
+    world.run(2.0)
+    recovered(world, node, "t")
+    back.start()
+    world.run_until(lambda: back.node_id in replica_of(node).voters, 10.0, "one disk takes records alone")
+    assert full.node_id not in replica_of(node).members
 
 
 def test_the_doctor_tells_of_a_recovered_group_that_takes_records_on_fewer_disks() -> None:
