@@ -149,7 +149,7 @@ def many(options: argparse.Namespace) -> int:
     verdict = tally.verdict
     if record is not None:
         whole = record.tally()
-        print(f"green on this code so far: {whole.last_line()}")
+        print(f"green on this code so far: seeds {len(record.green_seeds())}; with counts: {whole.last_line()}")
         verdict = whole.verdict if verdict is Verdict.GREEN else verdict
     pace = tally.simulated_seconds / 3600 / (passed / 60)
     rate = tally.simulated_seconds / max(tally.cpu_seconds, 1e-9)

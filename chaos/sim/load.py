@@ -14,8 +14,8 @@ from quorumlog.chaos.sim.subscribers import Subscriber
 from quorumlog.chaos.sim.swarm import BRIEF, PARTITIONS, Swarm
 from quorumlog.chaos.sim.world import World
 
-SENDS_PER_SECOND: Final = 25.0
-"""Of all producers together. With the fetches and commits of the members that is more than 50 operations."""
+SENDS_PER_SECOND: Final = 29.0
+"""Of all producers together. With the fetches and commits of members that is more than 50 operations in the mean."""
 
 BACKLOG_MAX: Final = 600
 """Records without an outcome at which a producer holds back."""

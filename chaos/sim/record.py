@@ -92,10 +92,10 @@ class Record:
         return {seed for line in self._green() for seed in range(line.first, line.last + 1)}
 
     def tally(self) -> Tally:
-        """The sum of what is green so far."""
-        green = self._green()
+        """The sum of what is green so far, and has its counts."""
+        green = [line for line in self._green() if line.counts]
         return Tally(
-            seeds=len(self.green_seeds()),
+            seeds=sum(line.last - line.first + 1 for line in green),
             simulated_seconds=sum(line.seconds for line in green),
             acked=sum(line.acks for line in green),
             counts=sum((line.counts for line in green), Counter[str]()),

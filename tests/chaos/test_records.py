@@ -84,5 +84,7 @@ def test_many_green_seeds_are_one_line_and_those_that_fail_are_named(root: Path)
 def test_seeds_of_two_places_that_were_merged_count_once(root: Path) -> None:
     path = root / RECORD_OF_SEEDS
     code = code_hash(root)
-    path.write_text(f"{code} one 1-10 GREEN 1000.0 10\n{code} two 1-30 GREEN 3000.0 30\n{code} two 31 GREEN 100.0 1\n")
-    assert Record(path, root).tally() == Tally(31, 3100.0, acked=31)
+    lines = 'one 1-10 GREEN 1000.0 10 {"exits":7}', "two 1-30 GREEN 3000.0 30", 'two 31 GREEN 100.0 1 {"exits":2}'
+    path.write_text("".join(f"{code} {line}\n" for line in lines))
+    assert len(Record(path, root).green_seeds()) == 31
+    assert Record(path, root).tally() == Tally(1, 100.0, acked=1, counts=Counter(exits=2)), "the others have no counts"
