@@ -68,23 +68,18 @@ class ProducePath:
         order.
         """
         timeout_seconds = request.timeout_ms / 1000 if request.timeout_ms else self._timeout_seconds
-        refusal = self._refusal()
         for position, batch in enumerate(request.batches):
             answer = _Answer(request.correlation_id, position, reply)
-            if refusal is not None:
-                answer.fail(refusal)
+            if self._gate.stopping:
+                stopping = f"node {self._directory.node_id} is stopping"
+                answer.fail(make_error(client_pb2.SHUTTING_DOWN, stopping, outcome=client_pb2.NOT_APPENDED))
                 continue
             self._produce_batch(batch, answer)
             if not answer.given:
                 answer.timer = self._timers.at(self._clock.now() + timeout_seconds, answer.time_out)
 
     def _refusal(self) -> client_pb2.Error | None:
-        if self._gate.stopping:
-            return make_error(
-                client_pb2.SHUTTING_DOWN,
-                f"node {self._directory.node_id} is stopping",
-                outcome=client_pb2.NOT_APPENDED,
-            )
+        """Only for what is led here: a producer that is told this waits, and does not look for another leader."""
         if self._gate.disk_full is not None:
             return make_error(client_pb2.STORAGE_FULL, self._gate.disk_full)
         if self._gate.pressure > PRESSURE_MAX:
@@ -115,6 +110,8 @@ class ProducePath:
             )
         if replica is None or not replica.leads:
             return answer.fail(self._directory.not_leader(found, client_pb2.NOT_APPENDED))
+        if (refusal := self._refusal()) is not None:
+            return answer.fail(refusal)
         # Refused here, for all replicas alike, because a follower cannot refuse what is in the log: the trims that give
         # it space back come behind that.
         if full := self._liveness.full_disks().intersection(replica.members):

@@ -52,6 +52,16 @@ def test_a_partition_takes_no_records_while_the_disk_of_any_replica_is_full() ->
         acked(world, produce(node, batch([b"b"], producer_id=7, sequence=sequence)))
 
 
+def test_a_full_node_that_does_not_lead_sends_producers_on() -> None:
+    """Its disk is no news to go elsewhere by, and the partition may have left it long ago."""
+    world, _ = with_topic()
+    node = leader(world)
+    full = others(world, node)[0]
+    find(world, full, full=True)
+    refused = answer(world, produce(full, batch([b"a"]))).error
+    assert (refused.code, refused.leader.node_id) == (pb.NOT_LEADER, node.node_id)
+
+
 def test_a_partition_on_its_way_to_a_node_stays_where_it_is_while_the_disk_there_is_full() -> None:
     world = world_of(4)
     settled(world)
