@@ -235,7 +235,7 @@ class FetchCore:
         wanted: dict[str, list[Cursor]] = {}
         for cursor in self.cursors.values():
             if self._wants(cursor, now):
-                address = self._source(cursor)
+                address = self._source(cursor, now)
                 if address is not None:
                     wanted.setdefault(address, []).append(cursor)
         fetches = []
@@ -271,10 +271,12 @@ class FetchCore:
             self.leaderless.add(cursor.tp.topic)
         return address
 
-    def _source(self, cursor: Cursor) -> str | None:
+    def _source(self, cursor: Cursor, now: float) -> str | None:
         """Return whom to fetch from. Without a known replica the leader will do: it has one."""
-        address = self._replicas.address(cursor.tp) if self._replicas is not None else None
-        return address if address is not None else self._leader(cursor)
+        if self._replicas is None:
+            return self._leader(cursor)
+        leader = self._leader(cursor) if self._replicas.take_doubt(cursor.tp, now) else None
+        return leader or self._replicas.address(cursor.tp) or self._leader(cursor)
 
     def next_wakeup(self, now: float) -> float | None:
         """Return when time alone may let something be fetched, in monotonic seconds; None if never."""
@@ -301,12 +303,26 @@ class FetchCore:
                 continue
             if part.HasField("error") and part.error.code != pb.OK:
                 self._refused(cursor, part.error, fetch.address, now)
+            elif self._replicas is not None:
+                self._take_from_any(self._replicas, cursor, part, fetch.address, now)
             else:
                 self._take(cursor, part)
 
+    def _take_from_any(
+        self, replicas: ReplicaChoice, cursor: Cursor, part: pb.FetchedPartition, address: str, now: float
+    ) -> None:
+        if replicas.address(cursor.tp) not in (None, address):
+            # The leader, asked in doubt. With its records the reader would be ahead of a sound replica, and sent away.
+            cursor.high_watermark = part.high_watermark
+            return
+        if cursor.failures:
+            replicas.served(cursor.tp)
+        if part.high_watermark <= cursor.fetch_offset < cursor.high_watermark:
+            replicas.turn_from(cursor.tp, address)
+        replicas.answered(cursor.tp, now, with_records=bool(part.batches))
+        self._take(cursor, part)
+
     def _take(self, cursor: Cursor, part: pb.FetchedPartition) -> None:
-        if self._replicas is not None and cursor.failures:
-            self._replicas.served(cursor.tp)
         cursor.failures = 0
         cursor.in_doubt = False
         cursor.high_watermark = part.high_watermark

@@ -5,6 +5,10 @@ import random
 from quorumlog.metadata import MetadataCache
 from quorumlog.records import TopicPartition
 
+QUIET_SECONDS = 10.0
+"""A follower that hears its leader but stores nothing, as when its syncs hang, cannot tell that it is behind. After so
+long without records the leader is asked where the log ends."""
+
 
 class ReplicaChoice:
     """One replica per partition, kept until it turns the reader away.
@@ -25,6 +29,7 @@ class ReplicaChoice:
         self._chosen: dict[TopicPartition, str] = {}
         self._turned_away: dict[TopicPartition, dict[str, int]] = {}
         self._turns = 0
+        self._quiet_since: dict[TopicPartition, float] = {}
 
     def address(self, tp: TopicPartition) -> str | None:
         """Return whom to ask for a partition; None where no replica is known."""
@@ -62,7 +67,22 @@ class ReplicaChoice:
         """The partition was read: what others refused before says nothing any more."""
         self._turned_away.pop(tp, None)
 
+    def answered(self, tp: TopicPartition, now: float, *, with_records: bool) -> None:
+        """The chosen replica has answered a fetch."""
+        if with_records:
+            self._quiet_since.pop(tp, None)
+        else:
+            self._quiet_since.setdefault(tp, now)
+
+    def take_doubt(self, tp: TopicPartition, now: float) -> bool:
+        """Return whether the leader is to be asked this once, because the chosen replica has had nothing for long."""
+        due = now - self._quiet_since.get(tp, now) >= QUIET_SECONDS
+        if due:
+            self._quiet_since[tp] = now
+        return due
+
     def forget(self, tp: TopicPartition) -> None:
         """The partition is not read any more."""
         self._chosen.pop(tp, None)
+        self._quiet_since.pop(tp, None)
         self._turned_away.pop(tp, None)

@@ -10,6 +10,7 @@ from quorumlog.metadata import MetadataCache
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.records import Offset, TopicPartition
+from quorumlog.replica_choice import QUIET_SECONDS
 
 TP = TopicPartition("orders", 0)
 ID = b"i" * 16
@@ -59,6 +60,28 @@ def test_a_partition_stays_with_its_replica() -> None:
     fetch = only(consumer)
     consumer.fetched(fetch, pb.FetchResponse(partitions=[pb.FetchedPartition(topic="orders", topic_id=ID)]), 0.0)
     assert only(consumer).address == fetch.address
+
+
+def tell_end(consumer: FetchCore, now: float, high_watermark: int) -> str:
+    """Answer the next fetch without records, and return who was asked."""
+    fetch = only(consumer, now)
+    part = pb.FetchedPartition(topic="orders", topic_id=ID, high_watermark=high_watermark)
+    consumer.fetched(fetch, pb.FetchResponse(partitions=[part]), now)
+    return fetch.address
+
+
+def test_a_replica_that_has_nothing_for_long_is_left_where_the_leader_has_more() -> None:
+    consumer = core(hosts=("a", "here", "c"))
+    assert [tell_end(consumer, now, 0) for now in (0.0, QUIET_SECONDS - 1)] == ["node-2:7070"] * 2
+    assert tell_end(consumer, QUIET_SECONDS, 5) == "node-1:7070"
+    assert tell_end(consumer, QUIET_SECONDS, 0) == "node-2:7070", "it may be just about to hear of them"
+    assert only(consumer, QUIET_SECONDS).address != "node-2:7070"
+
+
+def test_a_partition_to_which_nobody_writes_stays_with_its_replica() -> None:
+    consumer = core(hosts=("a", "here", "c"))
+    asked = [tell_end(consumer, step * QUIET_SECONDS / 2, 0) for step in range(7)]
+    assert [address[5] for address in asked] == list("2212121")
 
 
 @pytest.mark.parametrize("code", [pb.NOT_LEADER, pb.NOT_YET_AVAILABLE])
