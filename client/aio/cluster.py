@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import random
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
@@ -33,6 +34,10 @@ METADATA_SECONDS = 2.0
 CERTAIN_SECONDS = 10.0
 # How long one question about topics goes on for all who wait for its answer.
 REFRESH_SECONDS = 30.0
+# An election takes less. Whoever names no leader for so long may be cut off, and wrong as well about who is up.
+LEADERLESS_SECONDS = 2.0
+# Between two questions who the nodes are: all that are known may be replaced while nothing goes wrong.
+KEEP_UP_SECONDS = 30.0
 
 
 _A = TypeVar("_A")
@@ -90,6 +95,10 @@ class Cluster:
         self._silent: dict[str, None] = {}
         self._unaware: dict[str, None] = {}
         """Who last named no leader for something: another node may know it, where only this one is cut off from it."""
+        self._asked_at: dict[str, float] = {}
+        self._leaderless_since: dict[str, float] = {}
+        """By topic; counted anew whenever another node was asked because of it."""
+        self._keeping_up: asyncio.Task[None] | None = None
         self._refreshing: dict[frozenset[str], asyncio.Task[dict[str, QuorumlogError]]] = {}
 
     async def connect(self, timeout: float | None) -> None:
@@ -109,12 +118,23 @@ class Cluster:
                     raise
 
         await self._ask_anyone(reached, Deadline(timeout))
+        if self._keeping_up is None:
+            self._keeping_up = asyncio.ensure_future(self._keep_up(call))
+
+    async def _keep_up(self, call: Call[object]) -> None:
+        while True:
+            await asyncio.sleep(KEEP_UP_SECONDS)
+            for address in self._candidates():
+                with contextlib.suppress(QuorumlogError):
+                    await self.ask(address, call, METADATA_SECONDS)
+                    break
 
     async def close(self) -> None:
         """Close every connection."""
-        for task in self._refreshing.values():
+        tasks = [task for task in (self._keeping_up, *self._refreshing.values()) if task is not None]
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*self._refreshing.values(), return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         await self.pool.close()
 
     # -- asking
@@ -213,11 +233,18 @@ class Cluster:
         """
         return await self._ask_anyone(call, Deadline(timeout))
 
-    async def _ask_anyone(self, call: Call[_A], deadline: Deadline, patience: float = ATTEMPT_SECONDS) -> _A:
+    async def _ask_anyone(
+        self, call: Call[_A], deadline: Deadline, patience: float = ATTEMPT_SECONDS, *, in_turn: bool = False
+    ) -> _A:
+        """`in_turn`: first who was not asked for longest, whatever is believed of it."""
         failures = 0
         causes = Causes()
         while True:
-            for address in self._candidates():
+            candidates = self._candidates()
+            if in_turn:
+                candidates.sort(key=lambda address: self._asked_at.get(address, -math.inf))
+            for address in candidates:
+                self._asked_at[address] = monotonic()
                 try:
                     return await self.ask(address, call, deadline.remaining(patience))
                 except QuorumlogError as error:
@@ -394,7 +421,14 @@ class Cluster:
 
     async def _refresh(self, topics: frozenset[str]) -> dict[str, QuorumlogError]:
         call = self._metadata_call(pb.MetadataRequest(topics=sorted(topics)))
-        return await self._ask_anyone(call, Deadline(REFRESH_SECONDS), METADATA_SECONDS)
+        now = monotonic()
+        since = min(self._leaderless_since.pop(name, now) for name in topics)
+        in_turn = now - since >= LEADERLESS_SECONDS
+        failed = await self._ask_anyone(call, Deadline(REFRESH_SECONDS), METADATA_SECONDS, in_turn=in_turn)
+        for name in topics:
+            if (known := self.cache.topics.get(name)) is not None and None in known.leaders:
+                self._leaderless_since[name] = monotonic() if in_turn else since
+        return failed
 
     async def topic(self, name: str, timeout: float | None) -> Topic:
         """Return a topic as it is now: what is remembered under its name may have been deleted, and made again.

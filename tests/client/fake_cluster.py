@@ -216,7 +216,8 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
         cluster.questions += bool(names)
         if names and cluster.hold_topics is not None:
             await cluster.hold_topics.wait()
-        nodes = [pb.NodeInfo(node_id=n + 1, address=a, up=True) for n, a in enumerate(cluster.addresses)]
+        heard = [self.address] if self.address == cluster.cut_off else cluster.addresses
+        nodes = [pb.NodeInfo(node_id=n + 1, address=a, up=a in heard) for n, a in enumerate(cluster.addresses)]
         leader = pb.Leader(node_id=1, address=cluster.addresses[0], leader_epoch=1)
         return pb.MetadataResponse(
             cluster_id=cluster.cluster_id,

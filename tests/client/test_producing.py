@@ -16,6 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 import quorumlog
+from quorumlog import aio
 from quorumlog.aio.dispatch import Dispatcher
 from quorumlog.pending import PendingBatch
 from quorumlog.portal import Portal
@@ -141,7 +142,7 @@ def test_a_leader_is_found_although_the_node_that_is_asked_first_is_cut_off_from
     cluster.create("orders", 2)
     cluster.cut_off = cluster.addresses[0]
     with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
-        assert producer.send("orders", b"v", partition=1).result(5).offset == 0
+        assert producer.send("orders", b"v", partition=1).result(20).offset == 0
 
 
 def test_records_wait_while_another_cluster_has_the_address_of_their_leader(cluster: FakeCluster) -> None:
@@ -157,6 +158,23 @@ def test_records_wait_while_another_cluster_has_the_address_of_their_leader(clus
         cluster.cluster_id, cluster.topics = own
         cluster.restart()
         assert future.result(20).offset == 0
+
+
+def test_a_client_hears_of_a_new_node_before_it_needs_it(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.aio.cluster.KEEP_UP_SECONDS", 0.01)
+    cluster.create("orders", 2)
+    old, new = cluster.addresses
+
+    async def main() -> None:
+        cluster.outsider = new
+        async with aio.connect(old) as client, client.producer() as producer, asyncio.timeout(20):
+            cluster.outsider = ""
+            while new not in client._cluster.cache.addresses():  # noqa: ASYNC110 - nothing else tells it
+                await asyncio.sleep(0.01)
+            cluster.outsider = old
+            assert (await (await producer.send("orders", b"v", partition=1))).offset == 0
+
+    asyncio.run(main())
 
 
 def test_an_unknown_topic_is_named_with_the_fix(cluster: FakeCluster) -> None:
