@@ -275,8 +275,11 @@ class FetchCore:
         """Return whom to fetch from. Without a known replica the leader will do: it has one."""
         if self._replicas is None:
             return self._leader(cursor)
-        leader = self._leader(cursor) if self._replicas.take_doubt(cursor.tp, now) else None
-        return leader or self._replicas.address(cursor.tp) or self._leader(cursor)
+        chosen = self._replicas.address(cursor.tp)
+        leader = self._leader(cursor) if chosen is None or self._replicas.take_doubt(cursor.tp, now) else None
+        if chosen is not None and chosen == leader:
+            self.leaderless.add(cursor.tp.topic)  # it would answer as well if it were deposed
+        return leader or chosen
 
     def next_wakeup(self, now: float) -> float | None:
         """Return when time alone may let something be fetched, in monotonic seconds; None if never."""

@@ -95,6 +95,8 @@ class Cluster:
         self._silent: dict[str, None] = {}
         self._unaware: dict[str, None] = {}
         """Who last named no leader for something: another node may know it, where only this one is cut off from it."""
+        self._adrift: set[str] = set()
+        """Who last named no leader of the metadata: its topics may have been deleted, and made again."""
         self._asked_at: dict[str, float] = {}
         self._leaderless_since: dict[str, float] = {}
         """By topic; counted anew whenever another node was asked because of it."""
@@ -268,7 +270,9 @@ class Cluster:
         unaware = {address: place for place, address in enumerate(self._unaware, 1)}
         # Whoever kept silent is asked last, the latest one at the very end: a paused node costs a whole timeout, and
         # one that was silent before may have come back without being asked since.
-        return sorted(candidates, key=lambda one: (silent.get(one, 0), one not in up, unaware.get(one, 0)))
+        return sorted(
+            candidates, key=lambda one: (silent.get(one, 0), one in self._adrift, one not in up, unaware.get(one, 0))
+        )
 
     async def _unanswered(self, causes: Causes, deadline: Deadline) -> QuorumlogError:
         """Return the error for a call that has waited in vain."""
@@ -373,6 +377,9 @@ class Cluster:
                     code="WRONG_CLUSTER",
                 )
             failed = self.cache.update(response)
+            self._adrift.discard(connection.address)
+            if not response.cluster_leader.address:
+                self._adrift.add(connection.address)
             self._unaware.pop(connection.address, None)
             if any(not partition.leader.address for topic in response.topics for partition in topic.partitions):
                 self._unaware[connection.address] = None

@@ -53,6 +53,8 @@ class FakeCluster:
         self.limits: dict[str, int] = {}
         self.behind = ""
         self.cut_off = ""
+        self.adrift = ""
+        """The node that hears no leader of the metadata, and tells of topics that were deleted since."""
         self.outsider = ""
         """The node that is no member, not yet or not any more."""
         self.questions = 0
@@ -223,7 +225,7 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
             cluster_id=cluster.cluster_id,
             nodes=[node for node in nodes if node.address != cluster.outsider],
             topics=[self.topic(name) for name in names],
-            cluster_leader=leader,
+            cluster_leader=None if self.address == cluster.adrift else leader,
         )
 
     def topic(self, name: str) -> pb.TopicMetadata:
@@ -234,7 +236,7 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
             return pb.TopicMetadata(name=name, error=make_error(pb.NOT_YET_AVAILABLE, f"{name!r} is not known here"))
         return pb.TopicMetadata(
             name=name,
-            topic_id=partitions[0].topic_id,
+            topic_id=b"d" * 16 if self.address == self.cluster.adrift else partitions[0].topic_id,
             configs={"max.message.bytes": str(self.cluster.limits[name])} if name in self.cluster.limits else None,
             partitions=[
                 pb.PartitionMetadata(

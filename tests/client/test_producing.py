@@ -160,6 +160,17 @@ def test_records_wait_while_another_cluster_has_the_address_of_their_leader(clus
         assert future.result(20).offset == 0
 
 
+def test_a_node_that_knows_no_leader_of_the_metadata_is_not_asked_first_about_topics(cluster: FakeCluster) -> None:
+    (partition,) = cluster.create("orders", 1)
+    cluster.adrift = cluster.addresses[0]
+
+    async def main() -> None:
+        async with aio.connect(cluster.bootstrap) as client:
+            assert (await client._cluster.topic("orders", 20.0)).topic_id == partition.topic_id
+
+    asyncio.run(main())
+
+
 def test_a_client_hears_of_a_new_node_before_it_needs_it(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorumlog.aio.cluster.KEEP_UP_SECONDS", 0.01)
     cluster.create("orders", 2)

@@ -78,6 +78,14 @@ def test_a_replica_that_has_nothing_for_long_is_left_where_the_leader_has_more()
     assert only(consumer, QUIET_SECONDS).address != "node-2:7070"
 
 
+def test_where_that_replica_is_taken_for_the_leader_it_is_asked_who_leads() -> None:
+    consumer = core(hosts=("here", "b", "c"))
+    tell_end(consumer, 0.0, 0)
+    assert not consumer.leaderless
+    tell_end(consumer, QUIET_SECONDS, 0)
+    assert consumer.leaderless == {"orders"}
+
+
 def test_a_partition_to_which_nobody_writes_stays_with_its_replica() -> None:
     consumer = core(hosts=("a", "here", "c"))
     asked = [tell_end(consumer, step * QUIET_SECONDS / 2, 0) for step in range(7)]
