@@ -204,6 +204,7 @@ class Frame(_message.Message):
     DISK_FULL_FIELD_NUMBER: _builtins.int
     STOPPING_FIELD_NUMBER: _builtins.int
     AWAKE_GROUPS_FIELD_NUMBER: _builtins.int
+    CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.bytes
     """of the sender: in every other frame"""
     ping: _builtins.bool
@@ -220,6 +221,8 @@ class Frame(_message.Message):
     """the sender hands its leaderships over, and takes none"""
     awake_groups: _builtins.int
     """of the sender: the more there are on any node, the more slowly all groups tick"""
+    catalogue_version: _builtins.int
+    """of the sender: a node that stays behind the others hands its leaderships over"""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """first, alone"""
@@ -262,10 +265,11 @@ class Frame(_message.Message):
         disk_full: _builtins.bool = ...,
         stopping: _builtins.bool = ...,
         awake_groups: _builtins.int = ...,
+        catalogue_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "ping", b"ping", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "ping", b"ping", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

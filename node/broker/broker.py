@@ -339,6 +339,7 @@ class Broker(ReplicaHooks):
             disk_full=packet.disk_full,
             stopping=packet.stopping,
             awake_groups=packet.awake_groups,
+            catalogue_version=packet.catalogue_version,
         ):
             return
         self.witness.hear(sender, session_id, packet.sequence, packet.promised)
@@ -399,7 +400,7 @@ class Broker(ReplicaHooks):
             packet.sequence, packet.promised = self._statement.sequence, self._statement.promised
             packet.wall_ms = self.clock.machine_wall_ms()
             packet.disk_full, packet.stopping = self.gate.disk_full is not None, self.gate.stopping
-            packet.awake_groups = self.ticker.awake_groups
+            packet.awake_groups, packet.catalogue_version = self.ticker.awake_groups, self.catalogue.catalogue_version
             self._send(peer, lane, packet)
 
     def _on_synced(self, sequence: int, promised: int) -> None:

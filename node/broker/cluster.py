@@ -5,6 +5,7 @@ come.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -87,6 +88,8 @@ class ClusterGroup:
         self._next_correlation_id = first_correlation_id
         self._barriers: list[_Barrier] = []
         self._standings: dict[int, Standing] = {}
+        self._awaited: dict[Callable[[object], None], None] = {}
+        """Who waits for this node's replica, in the order of their asking."""
 
     @property
     def replica(self) -> Replica | None:
@@ -169,10 +172,9 @@ class ClusterGroup:
                 lost = "leadership of __cluster was lost before the change was committed: it may yet be made"
                 reply(make_error(client_pb2.NOT_LEADER, lost, outcome=client_pb2.OUTCOME_UNKNOWN))
 
+        once = partial(self._answer_once, on_result)
         try:
-            replica.propose(
-                EntryKind.COMMAND, command.SerializeToString(), wall_ms=self._clock.wall_ms(), reply=on_result
-            )
+            replica.propose(EntryKind.COMMAND, command.SerializeToString(), wall_ms=self._clock.wall_ms(), reply=once)
         except (NotLeader, ReplicaStopped):
             # Not `not_leader`: it would say that this node leads, and whoever decides anew then would do so at once.
             handed_over = "leadership of the metadata group __cluster is being handed over"
@@ -181,6 +183,7 @@ class ClusterGroup:
         except ProposalRefused as error:
             reply(make_error(client_pb2.THROTTLED, str(error), retry_after_ms=100))
             return
+        self._awaited[on_result] = None
         self._multi.touch(replica)
 
     def refuse(self, refusal: client_pb2.Error, reply: Callable[[client_pb2.Error], None]) -> None:
@@ -189,12 +192,22 @@ class ClusterGroup:
         """
         replica = self.replica
         assert replica is not None
+
+        def on_confirmed(leads: object) -> None:
+            reply(refusal if leads else self.not_leader())
+
         try:
-            replica.read_index(lambda leads: reply(refusal if leads else self.not_leader()))
+            replica.read_index(partial(self._answer_once, on_confirmed))
         except NotLeader:
             reply(self.not_leader())
             return
+        self._awaited[on_confirmed] = None
         self._multi.touch(replica)
+
+    def _answer_once(self, waiting: Callable[[object], None], result: object) -> None:
+        if waiting in self._awaited:
+            del self._awaited[waiting]
+            waiting(result)
 
     def on_forwarded(self, sender: int, forwarded: peer_pb2.Forwarded) -> None:
         """Another node asks this one, in the belief that it leads. Silence sends it elsewhere."""
@@ -330,6 +343,11 @@ class ClusterGroup:
             self._barriers = [barrier for barrier in self._barriers if barrier.deadline > now]
             for barrier in late:
                 barrier.done(False)
+        replica = self.replica
+        if self._multi.stalled and replica is not None and not replica.leads:
+            # A replica tells that it leads no more in its next turn, and there is none while the database pushes back.
+            for waiting in list(self._awaited):
+                self._answer_once(waiting, None)
         self._note_standings(now)
 
     def _note_standings(self, now: float) -> None:

@@ -1,5 +1,5 @@
 """Which of its groups a node leads: preferred leaders get their groups back, a stopping node hands all of its own
-over.
+over, and so, a few at a time, does one whose catalogue stays behind.
 """
 
 from __future__ import annotations
@@ -28,12 +28,15 @@ class LeaderBalance:
         self._catalogue = catalogue
         self._liveness = liveness
         self._next_round = 0.0
+        self._version_due = 0
+        """The highest version of the catalogue that any node had a round ago. Who lacks it may be cut off from the
+        leader of `__cluster` alone: its partitions would not move, and its consumer groups would get no new topics."""
         self._offered: dict[int, set[int]] = {}
         self._given_back: dict[int, tuple[int, float]] = {}
         """By group: to whom and when, until that one is seen to lead."""
 
     def tick(self, now: float) -> None:
-        """Give groups back to preferred leaders that are alive, whole and hold everything."""
+        """Give groups to those that should lead them, where they are alive, whole and hold everything."""
         for group_id, (node_id, at) in list(self._given_back.items()):
             here = self._multi.replicas.get(group_id)
             if here is None or here.raft.leader_id == node_id or now >= at + OFFER_AGAIN_SECONDS:
@@ -41,6 +44,10 @@ class LeaderBalance:
         if now < self._next_round:
             return
         first, self._next_round = self._next_round == 0.0, now + BALANCE_SECONDS
+        versions = self._liveness.catalogue_versions()
+        informed = {node_id for node_id, version in versions.items() if version >= self._version_due}
+        behind = self._catalogue.catalogue_version < self._version_due
+        self._version_due = max([self._catalogue.catalogue_version, *versions.values()])
         if first:
             return
         moved = 0
@@ -48,11 +55,13 @@ class LeaderBalance:
             group = self._catalogue.group(replica.group_id)
             if group is None or not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
-            preferred = group.replicas[0]
-            failed = replica.group_id in self._given_back
-            if preferred != replica.node_id and not failed and self._may_lead(replica, preferred):
-                self._given_back[replica.group_id] = preferred, now
-                self._transfer(replica, preferred)
+            # One that is to leave need not wait for the preferred leader, which it may not even reach.
+            anyone = behind or replica.node_id not in group.replicas
+            candidates = group.replicas if anyone else group.replicas[:1]
+            fit = (one for one in candidates if one in informed and self._may_lead(replica, one))
+            if replica.group_id not in self._given_back and (successor := next(fit, None)) is not None:
+                self._given_back[replica.group_id] = successor, now
+                self._transfer(replica, successor)
                 moved += 1
                 if moved == TRANSFERS_PER_ROUND_MAX:
                     return

@@ -24,7 +24,7 @@ keeps, so a shorter silence must not decide."""
 class Peer:
     """What is known of one other node."""
 
-    __slots__ = ("alive", "awake_groups", "disk_full", "heard_at", "session_id", "stopping")
+    __slots__ = ("alive", "awake_groups", "catalogue_version", "disk_full", "heard_at", "session_id", "stopping")
 
     def __init__(self) -> None:
         self.session_id = 0
@@ -33,6 +33,7 @@ class Peer:
         self.disk_full = False
         self.stopping = False
         self.awake_groups = 0
+        self.catalogue_version = 0
 
 
 class Liveness:
@@ -65,6 +66,10 @@ class Liveness:
         """The most groups that are awake on any peer that is alive."""
         return max((peer.awake_groups for peer in self.peers.values() if peer.alive), default=0)
 
+    def catalogue_versions(self) -> dict[int, int]:
+        """How far the catalogue of each peer has come that is alive."""
+        return {node_id: peer.catalogue_version for node_id, peer in self.peers.items() if peer.alive}
+
     def is_stopping(self, node_id: int) -> bool:
         """Whether a peer's process has begun to stop, or has stopped, and no other has come up since."""
         peer = self.peers.get(node_id)
@@ -95,6 +100,7 @@ class Liveness:
         disk_full: bool = False,
         stopping: bool = False,
         awake_groups: int = 0,
+        catalogue_version: int = 0,
     ) -> bool:
         """Something came from a peer. False: from a process that is not there any more, so it must be dropped."""
         peer = self.peers.get(node_id)
@@ -104,6 +110,7 @@ class Liveness:
         peer.alive = True
         peer.disk_full = disk_full
         peer.awake_groups = awake_groups
+        peer.catalogue_version = catalogue_version
         peer.stopping = peer.stopping or stopping  # what was said before may come later, on the other lane
         return True
 

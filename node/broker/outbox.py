@@ -24,7 +24,8 @@ class Packet:
     """Everything for one peer and lane in one turn. `raft` holds (group id, message), `size_bytes` counts entries and
     pieces of snapshots, `sequence` and `promised` say what is durable here (see `Witness`), `wall_ms` is the clock of
     this machine (see `ClusterClock`), `disk_full` whether less than `disk_free_bytes_min` is free here,
-    `stopping` whether this node is about to end, `awake_groups` how many groups do not sleep here (see `Ticker`).
+    `stopping` whether this node is about to end, `awake_groups` how many groups do not sleep here (see `Ticker`),
+    `catalogue_version` how far this node's catalogue has come (see `LeaderBalance`).
     """
 
     raft: list[tuple[int, Message]] = field(default_factory=list)
@@ -42,6 +43,7 @@ class Packet:
     disk_full: bool = False
     stopping: bool = False
     awake_groups: int = 0
+    catalogue_version: int = 0
 
 
 PACKET_SIZE_BYTES_MAX: Final = 4 << 20

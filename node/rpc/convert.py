@@ -21,7 +21,7 @@ def frame_of(packets: Iterable[Packet], incarnation: bytes) -> peer_pb2.Frame:
     for packet in packets:
         frame.sequence, frame.promised, frame.wall_ms = packet.sequence, packet.promised, packet.wall_ms
         frame.disk_full, frame.stopping = packet.disk_full, packet.stopping
-        frame.awake_groups = packet.awake_groups
+        frame.awake_groups, frame.catalogue_version = packet.awake_groups, packet.catalogue_version
         for group_id, message in packet.raft:
             frame.raft.append(_to_wire(group_id, message))
         frame.forwarded.extend(packet.forwarded)
@@ -54,6 +54,7 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
         disk_full=frame.disk_full,
         stopping=frame.stopping,
         awake_groups=frame.awake_groups,
+        catalogue_version=frame.catalogue_version,
     )
 
 

@@ -139,5 +139,7 @@ def test_a_damaged_frame_is_refused_in_the_ways_that_the_stream_expects(
 
 
 def test_what_a_node_says_of_itself_arrives() -> None:
-    said = Packet(sequence=5, promised=b"p", wall_ms=7, disk_full=True, stopping=True, awake_groups=9)
+    said = Packet(
+        sequence=5, promised=b"p", wall_ms=7, disk_full=True, stopping=True, awake_groups=9, catalogue_version=11
+    )
     assert packet_of(frame_of([Packet(), said], INCARNATION), 2, 1) == said
