@@ -55,8 +55,9 @@ class LeaderBalance:
             group = self._catalogue.group(replica.group_id)
             if group is None or not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
-            # One that is to leave need not wait for the preferred leader, which it may not even reach.
-            anyone = behind or replica.node_id not in group.replicas
+            # One that is to leave fills the new replicas first, unless it does not hear them.
+            unheard = {*group.replicas} - {*replica.voters} - versions.keys()
+            anyone = behind or (replica.node_id not in group.replicas and bool(unheard))
             candidates = group.replicas if anyone else group.replicas[:1]
             fit = (one for one in candidates if one in informed and self._may_lead(replica, one))
             if replica.group_id not in self._given_back and (successor := next(fit, None)) is not None:

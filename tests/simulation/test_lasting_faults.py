@@ -56,6 +56,16 @@ def test_a_leader_that_is_to_leave_and_cannot_reach_the_new_replica_lets_another
     settled(world, 3 * BALANCE_SECONDS)
 
 
+def test_one_that_can_reach_it_fills_it_first() -> None:
+    world, _, (_, second, third, new) = led_by_another_than_the_decider()
+    world.cut |= {(second, new), (new, second)}
+    world.nodes[new].hold_syncs()
+    reassign(world, [new, second, third])
+    world.run(2 * BALANCE_SECONDS)
+    world.nodes[new].release_syncs()
+    settled(world)
+
+
 @pytest.mark.parametrize("name", ["new", "t"], ids=["a change", "a refusal"])
 def test_a_leader_of_the_metadata_whose_database_takes_nothing_sends_on_whoever_waits(name: str) -> None:
     world = world_of(3)
