@@ -128,7 +128,7 @@ class Cluster:
             await asyncio.sleep(KEEP_UP_SECONDS)
             for address in self._candidates():
                 with contextlib.suppress(QuorumlogError):
-                    await self.ask(address, call, METADATA_SECONDS)
+                    await self.ask(address, call, METADATA_SECONDS, awaited=False)
                     break
 
     async def close(self) -> None:
@@ -141,14 +141,14 @@ class Cluster:
 
     # -- asking
 
-    async def ask(self, address: str, call: Call[_A], timeout: float) -> _A:
-        """Ask one node once.
+    async def ask(self, address: str, call: Call[_A], timeout: float, *, awaited: bool = True) -> _A:
+        """Ask one node once. `awaited`: somebody waits for it, and is told when it is slow.
 
         Raises:
             QuorumlogError: what the node answered, or why it did not.
         """
         slow = None
-        if self._on_waiting is not None:
+        if awaited and self._on_waiting is not None:
             late = TimedOut(f"{address} has not answered for {SLOW_SECONDS:g} s")
             slow = asyncio.get_running_loop().call_later(SLOW_SECONDS, self.mention, late, monotonic())
         try:
@@ -238,13 +238,14 @@ class Cluster:
     async def _ask_anyone(
         self, call: Call[_A], deadline: Deadline, patience: float = ATTEMPT_SECONDS, *, in_turn: bool = False
     ) -> _A:
-        """`in_turn`: first who was not asked for longest, whatever is believed of it."""
+        """`in_turn`: first the member that was not asked for longest, whatever is believed of it."""
         failures = 0
         causes = Causes()
         while True:
             candidates = self._candidates()
             if in_turn:
-                candidates.sort(key=lambda address: self._asked_at.get(address, -math.inf))
+                members = self.cache.addresses()
+                candidates.sort(key=lambda one: (one not in members, self._asked_at.get(one, -math.inf)))
             for address in candidates:
                 self._asked_at[address] = monotonic()
                 try:
@@ -268,10 +269,13 @@ class Cluster:
         up = {node.address for node in self.cache.nodes.values() if node.up}
         silent = {address: place for place, address in enumerate(self._silent, 1)}
         unaware = {address: place for place, address in enumerate(self._unaware, 1)}
+        # A node that hears no majority is more likely cut off than right about the others.
+        down = {*candidates} - up if 2 * len(up) > len(self.cache.nodes) else set()
         # Whoever kept silent is asked last, the latest one at the very end: a paused node costs a whole timeout, and
         # one that was silent before may have come back without being asked since.
         return sorted(
-            candidates, key=lambda one: (silent.get(one, 0), one in self._adrift, one not in up, unaware.get(one, 0))
+            candidates,
+            key=lambda one: (silent.get(one, 0), one in down, one in self._adrift, one not in up, unaware.get(one, 0)),
         )
 
     async def _unanswered(self, causes: Causes, deadline: Deadline) -> QuorumlogError:
