@@ -14,11 +14,10 @@ from quorumlog.chaos.sim.many import compare
 from quorumlog.chaos.sim.record import Record
 from quorumlog.chaos.sim.seeds import PROCESSES, Job, perform, perform_all
 from quorumlog.chaos.sim.shrink import shrink
-from quorumlog.chaos.sim.swarm import Swarm
+from quorumlog.chaos.sim.swarm import SECONDS, Swarm
 from quorumlog.chaos.sim.tally import Outcome, Tally
 
 STORIES_MAX = 3
-SECONDS = 120.0
 
 
 def arguments(words: Sequence[str] | None = None) -> argparse.Namespace:

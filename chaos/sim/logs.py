@@ -33,12 +33,6 @@ def applied_entries(replica: Replica) -> Iterator[Entry]:
             index = LogIndex(entry.index + 1)
 
 
-def records(replica: Replica) -> Iterator[Stored]:
-    """The applied records that a replica's log holds."""
-    for entry in applied_entries(replica):
-        yield from records_of(entry)
-
-
 def records_of(entry: Entry) -> Iterator[Stored]:
     """The records of one entry."""
     if entry.kind is not EntryKind.RECORDS:

@@ -14,7 +14,7 @@ from quorumlog.chaos.sim import wall
 from quorumlog.chaos.sim.failures import Verdict, verdict_of
 from quorumlog.chaos.sim.run import SETTLING_SECONDS, Run
 from quorumlog.chaos.sim.story import replay_command, story
-from quorumlog.chaos.sim.swarm import Swarm
+from quorumlog.chaos.sim.swarm import SECONDS, Swarm
 from quorumlog.chaos.sim.tally import Outcome
 
 PROCESSES: Final = 2
@@ -28,7 +28,7 @@ class Job(NamedTuple):
 
     seed: int
     nodes: int = 0
-    seconds: float = 120.0
+    seconds: float = SECONDS
     strokes: tuple[int, ...] | None = None
 
 

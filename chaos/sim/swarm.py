@@ -11,6 +11,8 @@ from typing import Final
 
 from quorumlog.chaos.sim.world import Faults, Pace
 
+SECONDS: Final = 120.0
+"""Of faults, in a whole seed."""
 NODES: Final = (3, 3, 3, 3, 3, 3, 4, 5, 5, 7)
 """Few are large: a cluster of seven costs as much as three of three."""
 PARTITIONS: Final = {"orders": 5, "audit": 4, "ledger": 3}
@@ -35,7 +37,7 @@ class Swarm:
 
     seed: int
     nodes: int = 0
-    seconds: float = 120.0
+    seconds: float = SECONDS
     asked_nodes: int = field(init=False)
     faults: Faults = field(init=False)
     pace: Pace = field(init=False)

@@ -11,6 +11,7 @@ from quorumlog.chaos.sim.admission import Admission
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.movements import Movements
 from quorumlog.node.broker.placing import LEADERLESS_SECONDS
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, HostedGroup
@@ -282,13 +283,19 @@ def test_partitions_that_wait_for_an_operator_do_not_keep_others_from_healing() 
     assert {one.replicas for one in topics["t"].partitions[:-1]} == {(3,)}
 
 
-def test_moves_that_are_led_keep_their_places_however_long_they_take(monkeypatch: pytest.MonkeyPatch) -> None:
+def with_more_partitions_than_move_at_once() -> tuple[World, Broker]:
+    """Four nodes with a topic `t`, and the broker that leads the metadata group."""
     world = World(1, nodes=4, pace=FAST, groups_partitions=1)
     world.found()
     create_topic(world, "t", GROUPS_MAX + 1)
     world.run(1.0)
     broker = decider(world).broker
     assert broker is not None
+    return world, broker
+
+
+def test_moves_that_are_led_keep_their_places_however_long_they_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, broker = with_more_partitions_than_move_at_once()
     drained = next(node_id for node_id in world.nodes if node_id != broker.node_id)
     reassign(world, *[[broker.node_id, drained]] * (GROUPS_MAX + 1))
     world.run_until(lambda: all(one.settled for one in broker.catalogue.topics["t"].partitions), 20.0, "unsettled")

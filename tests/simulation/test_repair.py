@@ -37,7 +37,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 from tests.simulation.test_mending import RECORDS, damaged, flip, fold_often
-from tests.simulation.test_moving import GROUPS_MAX, decider, drain, reassign
+from tests.simulation.test_moving import GROUPS_MAX, decider, drain, reassign, with_more_partitions_than_move_at_once
 
 
 def lose_database(node: SimNode, *, disk_hangs: bool = False) -> None:
@@ -384,12 +384,7 @@ def test_operators_hear_of_groups_that_elect_nobody_and_not_of_elections() -> No
 
 
 def test_partitions_whose_majority_is_in_repair_do_not_keep_others_from_moving() -> None:
-    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
-    world.found()
-    create_topic(world, "t", GROUPS_MAX + 1)
-    world.run(1.0)
-    broker = decider(world).broker
-    assert broker is not None
+    world, broker = with_more_partitions_than_move_at_once()
     drained, *rest = (node_id for node_id in world.nodes if node_id != broker.node_id)
     reassign(world, *[[drained]] * GROUPS_MAX, [drained, *rest])
     world.run_until(lambda: all(one.settled for one in broker.catalogue.topics["t"].partitions), 20.0, "unsettled")
