@@ -19,6 +19,7 @@ DIRECTIONS = {
     "client": {"client", "proto"},
     "chaos": {"chaos", "client", "proto"},
     "chaos/sim": {"chaos", "client", "node", "proto", "raft"},
+    "chaos/outages": {"chaos", "client", "node", "proto"},
 }
 
 # What the simulator does not drive, because it waits for sockets, threads or an event loop.
@@ -55,7 +56,7 @@ THIRD_PARTY = {
     "uvloop": ("node/commands.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/telemetry/"),
-    "grpc": ("node/rpc/", "client/", "proto/", "chaos/workloads/", "chaos/sight.py"),
+    "grpc": ("node/rpc/", "client/", "proto/", "chaos/workloads/", "chaos/sight.py", "chaos/outages/rpc.py"),
     "grpc_health": ("node/rpc/",),
     "grpc_reflection": ("node/rpc/",),
     "grpc_status": ("node/rpc/",),
@@ -84,6 +85,7 @@ CLOCKS = ("node/clock.py", "client/clock.py", "chaos/sim/wall.py")
 SPEAKERS = (
     "chaos/cli.py",
     "chaos/long.py",
+    "chaos/outages/__main__.py",
     "chaos/sim/__main__.py",
     "chaos/sim/search.py",
     "chaos/sim/stories.py",

@@ -1,0 +1,102 @@
+"""What whoever runs the cluster does: founding it, the changes of an ordinary day, and replacing a broken machine."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import Final
+
+from quorumlog.aio import Client
+from quorumlog.chaos.outages.machine import RESTART_SECONDS, Machine
+from quorumlog.chaos.outages.patience import Patience
+from quorumlog.chaos.outages.programs import PARTITIONS
+from quorumlog.chaos.outages.sites import Site
+from quorumlog.cli.examine import examine, judge
+from quorumlog.records import TopicPartition
+
+SETTLING_SECONDS: Final = 120.0
+"""For what the cluster does a few groups at a time, or only after a node has been silent for a minute."""
+
+LOOK_AGAIN_SECONDS: Final = 2.0
+
+
+class Operator:
+    """Knows no more than the client tells, but for which machine is broken."""
+
+    def __init__(self, site: Site, client: Client, patience: Patience, rng: random.Random) -> None:
+        self._site, self._client, self._patience, self._rng = site, client, patience, rng
+        self.chores = [self._restart, self._cut_power, self._wipe, self._grow, self._reassign]
+        """Each leaves every group with all its voters whole; moves may go on."""
+
+    async def found(self) -> None:
+        """Found the cluster of the machines there are."""
+        await self._client.cluster.init({one.config.node_id: one.config.peer_address for one in self._site.machines})
+
+    async def diagnoses(self) -> list[str]:
+        """Return what `quorumlog doctor` warns of."""
+        found = judge(await examine([machine.config.client_address for machine in self._site.machines]))
+        return [f"{one.subject}: {one.message}" for one in found if one.severity != "INFO"]
+
+    async def await_health(self) -> None:
+        """Wait until the doctor has nothing to say, and nothing moves."""
+        said: list[str] = []
+        async with self._patience("becoming whole", SETTLING_SECONDS):
+            while (found := await self.diagnoses() or list(map(str, await self._client.cluster.moving()))) != []:
+                if found != said:
+                    self._site.timeline.tell(f"not whole yet: {'; '.join(found[:2])}")
+                said = found
+                await asyncio.sleep(LOOK_AGAIN_SECONDS)
+
+    async def replace(self, broken: Machine) -> None:
+        """Take a machine out of the cluster, after adding one where too few would be left."""
+        node_id, cluster = broken.config.node_id, self._client.cluster
+        if len(self._site.machines) <= 3:
+            await self._add()
+        self._site.timeline.tell(f"{broken.host} is to be drained")
+        async with self._patience("asking for a drain"):
+            await cluster.drain(node_id)
+        async with self._patience("draining", SETTLING_SECONDS):
+            while await cluster.drain(node_id, validate_only=True) or await cluster.moving():  # noqa: ASYNC110 # nobody tells
+                await asyncio.sleep(LOOK_AGAIN_SECONDS)
+        async with self._patience("removing a node"):
+            await cluster.remove(node_id)
+        self._site.timeline.tell(f"{broken.host} is out")
+        self._site.retire(broken)
+
+    async def _add(self) -> None:
+        machine = self._site.add()
+        async with self._patience("adding a node"):
+            await self._client.cluster.add(machine.config.peer_address)
+
+    async def _restart(self) -> None:
+        self._rng.choice(self._site.machines).terminate()
+        await asyncio.sleep(2 * RESTART_SECONDS)
+        await self.await_health()
+
+    async def _cut_power(self) -> None:
+        for machine in self._site.machines:
+            machine.kill()
+            self._site.timeline.after(self._rng.uniform(0.1, 3.0), machine.start)
+        await self.await_health()
+
+    async def _wipe(self) -> None:
+        await self.await_health()
+        machine = self._rng.choice(self._site.machines)
+        machine.kill()
+        machine.disk.wipe()
+        self._site.timeline.tell(f"{machine.host} is wiped")
+        machine.start()
+        await self.await_health()
+
+    async def _grow(self) -> None:
+        await self._add()
+        await self.await_health()
+        self._site.timeline.tell("everything is to be evened out")
+        await self._client.cluster.balance()
+
+    async def _reassign(self) -> None:
+        topic = self._rng.choice(list(PARTITIONS))
+        place = TopicPartition(topic, self._rng.randrange(PARTITIONS[topic]))
+        nodes = [machine.config.node_id for machine in self._rng.sample(self._site.machines, 3)]
+        self._site.timeline.tell(f"{place} is to be on nodes {nodes}")
+        await self._client.cluster.reassign({place: nodes})

@@ -1,0 +1,106 @@
+"""One seed: a cluster at work, a fault that comes and stays, and the time after it."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+from collections.abc import Callable, Coroutine
+from typing import Final
+
+from quorumlog.aio import connect
+from quorumlog.chaos.outages.disk import Disk
+from quorumlog.chaos.outages.faults import FAULTS
+from quorumlog.chaos.outages.machine import RESTART_SECONDS, Machine
+from quorumlog.chaos.outages.operators import Operator
+from quorumlog.chaos.outages.patience import PATIENCE_SECONDS, Patience
+from quorumlog.chaos.outages.process import Process
+from quorumlog.chaos.outages.programs import Programs
+from quorumlog.chaos.outages.rpc import Rpc
+from quorumlog.chaos.outages.sites import CLIENTS, Site
+from quorumlog.chaos.outages.stand_ins import standing_in
+from quorumlog.chaos.outages.timeline import Timeline
+from quorumlog.chaos.sim.clocks import NodeClock
+
+NODES: Final = (3, 3, 3, 4, 5)
+OUTAGE_SECONDS: Final = PATIENCE_SECONDS + 5.0
+"""At least; it lasts until all errands are done."""
+ERRANDS_BEGIN_SECONDS: Final = (0.0, 0.5, 3.0, 12.0, 25.0)
+"""After the fault, at the latest: before anybody knows of it, when peers do, when connections have broken."""
+
+
+class Outage:
+    """A seed from its beginning to its end.
+
+    Args:
+        fault: one of `FAULTS`; None: they take turns, seed by seed.
+    """
+
+    def __init__(self, seed: int, fault: str | None = None) -> None:
+        self.fault = fault or list(FAULTS)[seed % len(FAULTS)]
+        self.timeline = Timeline(seed)
+        self._rng = rng = random.Random(self.timeline.rng.getrandbits(64))
+        self.site = Site(self.timeline, coordination=rng.random() < 0.8)
+        self.patience = Patience(self.timeline)
+        self.programs = Programs(self.site, self.patience, random.Random(rng.getrandbits(64)))
+
+    def go(self) -> None:
+        """Everything, in its order. Raises SimulationFailed, or whatever the shipped code raises."""
+        self.run(self._happen)
+
+    def run(self, scene: Callable[[], Coroutine[None, None, None]]) -> None:
+        """Run a coroutine on the clients' machine, and end all processes after it. Raises as `go`."""
+        timeline, site = self.timeline, self.site
+        clients = Process(timeline, CLIENTS, NodeClock(timeline.clock), Disk(timeline.rng))
+        gc.disable()  # when it runs is no matter of the seed, and what it finds may be told
+        try:
+            with standing_in(timeline, Rpc(site.network)):
+                task = clients.create_task(scene())
+                try:
+                    timeline.run_until(task.done)
+                    task.result()
+                finally:
+                    told = len(timeline.told)
+                    clients.end()
+                    for machine in (*site.machines, *site.retired):
+                        machine.kill()
+                        machine.clear_away()
+                    del timeline.told[told:]
+        finally:
+            gc.enable()
+
+    async def found(self, nodes: int) -> Operator:
+        """Start so many machines, and make a cluster of them."""
+        addresses = [self.site.add().config.client_address for _ in range(nodes)]
+        await asyncio.sleep(RESTART_SECONDS)
+        operator = Operator(self.site, await connect(addresses), self.patience, random.Random(self._rng.random()))
+        await operator.found()
+        return operator
+
+    async def _happen(self) -> None:
+        rng, tell = self._rng, self.timeline.tell
+        operator = await self.found(rng.choice(NODES))
+        await self.programs.begin()
+        await operator.await_health()
+        for chore in rng.sample(operator.chores, rng.choice([0, 0, 1, 2])):
+            await chore()
+        await asyncio.sleep(rng.choice([0.0, 1.0, 8.0]) * rng.random())
+        victim = rng.choice(self.site.machines)
+        tell(f"the outage begins: {victim.host} is {self.fault}")
+        self.patience.longest.clear()
+        with FAULTS[self.fault](self.site, victim, random.Random(rng.getrandbits(64))):
+            await self._bear(operator, victim)
+        tell("the outage is over")
+        await operator.await_health()
+        await self.programs.end()
+
+    async def _bear(self, operator: Operator, victim: Machine) -> None:
+        rng = self._rng
+
+        async def later(errand: Callable[[], Coroutine[None, None, None]], seconds: float) -> None:
+            await asyncio.sleep(seconds)
+            await errand()
+
+        errands = [*self.programs.errands, *rng.choice([[], [lambda: operator.replace(victim)]])]
+        work = [later(errand, rng.choice(ERRANDS_BEGIN_SECONDS) * rng.random()) for errand in errands]
+        await asyncio.gather(asyncio.sleep(OUTAGE_SECONDS), *work)

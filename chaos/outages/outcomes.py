@@ -1,0 +1,58 @@
+"""What becomes of a seed, and of many."""
+
+from __future__ import annotations
+
+import traceback
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from statistics import median
+from typing import Final, NamedTuple
+
+from quorumlog.chaos.outages.outage import Outage
+from quorumlog.chaos.sim import wall
+from quorumlog.chaos.sim.failures import SimulationFailed, Verdict, verdict_of
+from quorumlog.chaos.sim.story import TRACEBACK_LINES
+
+CPU_SECONDS_MAX: Final = 600.0
+"""Of a seed, fifty times the usual: an endless loop is a failure with a story."""
+
+COLUMNS: Final = ("sending", "reading at leaders", "reading at any replica", "reading in a group")
+
+
+class Outcome(NamedTuple):
+    """What became of a seed. `longest`: seconds, by what was waited for."""
+
+    seed: int
+    fault: str
+    verdict: Verdict
+    story: list[str]
+    longest: dict[str, float]
+    acks: int
+
+
+def play(fault: str | None, seed: int) -> Outcome:
+    """Run a seed to its outcome. Nothing is raised."""
+    outage, verdict = Outage(seed, fault), Verdict.GREEN
+    story = outage.timeline.told
+    try:
+        with wall.cpu_limit(CPU_SECONDS_MAX):
+            outage.go()
+    except Exception as error:  # noqa: BLE001 # whatever it is, it is what the run has found
+        verdict = verdict_of(error)
+        if not isinstance(error, SimulationFailed):
+            story += "".join(traceback.format_exception(error)).splitlines()[-TRACEBACK_LINES:]
+        story.append(f"{verdict.name.lower()}: {error}")
+    return Outcome(seed, outage.fault, verdict, story, outage.patience.longest, len(outage.programs.acked))
+
+
+def table(outcomes: Sequence[Outcome]) -> Iterator[str]:
+    """Say how long programs have waited under each fault."""
+    by_fault: dict[str, list[Outcome]] = defaultdict(list)
+    for outcome in outcomes:
+        by_fault[outcome.fault].append(outcome)
+    yield "the longest wait of a seed in seconds, median and worst:"
+    yield f"{'fault':14} seeds  " + "  ".join(COLUMNS)
+    for fault, its in sorted(by_fault.items()):
+        waits = {column: [one.longest.get(column, 0.0) for one in its] for column in COLUMNS}
+        cells = (f"{median(all_):.1f} {max(all_):4.1f}".rjust(len(column)) for column, all_ in waits.items())
+        yield f"{fault:14} {len(its):5d} " + "  ".join(cells)

@@ -1,0 +1,193 @@
+"""A process: an event loop of its own on the common timeline, and threads that wait for a disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from quorumlog.chaos.outages.timeline import Timeline
+from quorumlog.chaos.sim.clocks import NodeClock
+
+if TYPE_CHECKING:
+    from quorumlog.chaos.outages.disk import Disk
+
+LATE_SECONDS: Final = 1e-5
+"""Of timers and turns. Whoever sleeps until a deadline must find it passed, and whoever spins must let time go on."""
+
+CALLBACKS_PER_TURN_MAX: Final = 1000
+HANGING_SECONDS: Final = 0.1
+"""Between two looks of a thread whether it can go on."""
+
+
+class _Task(asyncio.Task[Any]):
+    """Sets of tasks are walked in the same order each time; by their addresses they would not be."""
+
+    def __init__(self, number: int, coroutine: Coroutine[Any, Any, Any], **options: Any) -> None:
+        self._number = number
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class Process(asyncio.BaseEventLoop):
+    """What is called on it runs in a later event of the timeline. What nobody catches in it ends the run."""
+
+    def __init__(self, timeline: Timeline, host: str, clock: NodeClock, disk: Disk) -> None:
+        super().__init__()
+        self.timeline, self.host, self.clock, self.disk = timeline, host, clock, disk
+        self.alive = True
+        self.stopped = False
+        """As by SIGSTOP: nothing of it runs."""
+        self.blocked = False
+        """The loop is in a call that does not return. Other threads run, and gRPC's answer pings."""
+        self._due: deque[asyncio.Handle] = deque()
+        self._awake = False
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks_made = 0
+        self._thread = Thread(self, "")
+
+    def time(self) -> float:
+        """Return the machine's monotonic seconds."""
+        return self.clock.now()
+
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
+        """See asyncio."""
+        handle = asyncio.Handle(callback, args, self, context)
+        self._due.append(handle)
+        if not self._awake:
+            self.wake()
+        return handle
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        """See asyncio."""
+        handle = asyncio.TimerHandle(when, callback, args, self, context)
+        seconds = max(self.clock.world_time(when) - self.timeline.clock.now(), 0.0)
+        self.timeline.after(seconds + LATE_SECONDS, partial(self._ring, handle))
+        return handle
+
+    def _ring(self, handle: asyncio.TimerHandle) -> None:
+        if not handle.cancelled():
+            self._due.append(handle)
+            if not self._awake:
+                self._turn()
+
+    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
+        """See asyncio."""
+        self._tasks_made += 1
+        task = _Task(self._tasks_made, coro, loop=self, **options)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        """See asyncio."""
+        return asyncio.wrap_future(self._thread.submit(partial(func, *args)), loop=self)
+
+    async def getaddrinfo(self, *_: object, **__: object) -> list[Any]:
+        """Know every name."""
+        return []
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """End the run."""
+        if self.alive:
+            self.timeline.fail(context.get("exception") or RuntimeError(context["message"]))
+
+    def wake(self) -> None:
+        """Go on with what is due, unless it is held up."""
+        self._awake = True
+        self.timeline.after(LATE_SECONDS, self._turn)
+
+    def _turn(self) -> None:
+        self._awake = True  # and stays so while it is held up: whoever ends that wakes it
+        if self.alive and not (self.stopped or self.blocked):
+            self._run_due()
+            self._awake = False
+            if self._due:
+                self.wake()
+
+    def _run_due(self) -> None:
+        asyncio._set_running_loop(self)
+        try:
+            for _ in range(CALLBACKS_PER_TURN_MAX):
+                if not self._due:
+                    break
+                handle = self._due.popleft()
+                if not handle.cancelled():
+                    handle._run()
+        finally:
+            asyncio._set_running_loop(None)
+
+    def end(self) -> None:
+        """Be gone. Its tasks are unwound now, when nothing that they do gets out any more: left to the collector they
+        would be in the middle of another process."""
+        self.alive = False
+        while self._tasks:
+            for task in list(self._tasks):
+                task.cancel()
+            self._run_due()
+        self.close()
+
+
+def this_process() -> Process:
+    """The one that runs."""
+    return cast("Process", asyncio.get_running_loop())
+
+
+class Thread:
+    """Stands in for a ThreadPoolExecutor: one piece of work after the other, each as slow as the disk."""
+
+    def __init__(self, process: Process, name: str) -> None:
+        self._process = process
+        self._name = name
+        self._work: deque[tuple[Callable[[], object], Future[Any]]] = deque()
+
+    def submit(self, work: Callable[[], object]) -> Future[Any]:
+        """See Executor."""
+        future: Future[Any] = Future()
+        self._work.append((work, future))
+        if len(self._work) == 1:
+            self._later(self._perform)
+        return future
+
+    def shutdown(self, *, wait: bool = True, cancel_futures: bool = False) -> None:
+        """See Executor; the work ends with the process."""
+
+    def _later(self, step: Callable[[], None]) -> None:
+        process = self._process
+
+        def go_on() -> None:
+            if not process.alive:
+                return
+            if process.stopped or self._name in process.disk.hanging:
+                process.timeline.after(HANGING_SECONDS, go_on)
+            else:
+                step()
+
+        process.timeline.after(process.disk.seconds() / 2, go_on)
+
+    def _perform(self) -> None:
+        """Do it in the middle of its time: a sync covers nothing of what is written towards its end."""
+        work, future = self._work[0]
+        try:
+            tell = partial(future.set_result, work())
+        except Exception as error:  # noqa: BLE001 # as an executor does
+            tell = partial(future.set_exception, error)
+
+        def finish() -> None:
+            self._work.popleft()
+            if self._work:
+                self._later(self._perform)
+            if not future.cancelled():
+                tell()
+
+        self._later(finish)
