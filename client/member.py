@@ -86,6 +86,7 @@ class Member:
         self.member_epoch = 0
         self.joined = False
         self.was_member = False
+        self.leaving = False
         self.session_timeout = DEFAULT_SESSION_SECONDS if session_timeout is None else session_timeout
         self.outbox: list[pb.GroupRequest] = []
         self._asked_timeout = session_timeout
@@ -150,7 +151,9 @@ class Member:
             self.member_epoch = response.joined.member_epoch
             if response.joined.session_timeout_ms:
                 self.session_timeout = response.joined.session_timeout_ms / 1000
-        elif kind == "assignment":
+            if self.leaving:
+                self.leave()
+        elif kind == "assignment" and not self.leaving:
             return self._assignment(response.assignment)
         elif kind == "committed":
             return [self._committed(response.committed)]
@@ -158,9 +161,13 @@ class Member:
             return self._ended(response.error)
         return []
 
+    def silent_seconds(self, now: float) -> float:
+        """Return for how long no coordinator was heard of."""
+        return now - self._heard_at
+
     def expire(self, now: float) -> list[Event]:
         """Drop everything if the coordinator was not heard of for a whole session timeout."""
-        if now - self._heard_at <= self.session_timeout or not (self._owned or self._releasing):
+        if self.silent_seconds(now) <= self.session_timeout or not (self._owned or self._releasing):
             return []
         return self._lose_all()
 
@@ -263,7 +270,9 @@ class Member:
         self.outbox.append(pb.GroupRequest(release=release))
 
     def leave(self) -> None:
-        """Leave the group: its partitions may go to others at once."""
+        """Leave the group: its partitions may go to others at once. Where the stream is lost before the coordinator has
+        ended it, it comes back once more to say so."""
+        self.leaving = True
         if self.joined:
             self.outbox.append(pb.GroupRequest(leave=pb.GroupLeave()))
         self._owned.clear()

@@ -4,7 +4,9 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
+from itertools import count
 from typing import TypeVar
 
 from grpc import aio
@@ -15,6 +17,8 @@ from quorumlog.clock import monotonic
 from quorumlog.errors import (
     ConnectionFailed,
     NoLeader,
+    NotLeader,
+    Outcome,
     QuorumlogError,
     TimedOut,
     UnknownTopic,
@@ -38,6 +42,8 @@ REFRESH_SECONDS = 30.0
 LEADERLESS_SECONDS = 2.0
 # Between two questions who the nodes are: all that are known may be replaced while nothing goes wrong.
 KEEP_UP_SECONDS = 30.0
+# A leader this late may be paused, with another one elected meanwhile: ask who leads.
+STALLED_SECONDS = 0.5
 
 
 _A = TypeVar("_A")
@@ -301,7 +307,13 @@ class Cluster:
         return no_answer(address)
 
     async def ask_leader(
-        self, believed: Callable[[], str], call: Call[_A], timeout: float | None, *, learn: Callable[[str], None]
+        self,
+        believed: Callable[[], str],
+        call: Call[_A],
+        timeout: float | None,
+        *,
+        learn: Callable[[str], None],
+        who_leads: Call[str],
     ) -> _A:
         """Ask the node that leads something, following redirects and waiting out elections for at most `timeout`
         seconds.
@@ -311,6 +323,7 @@ class Cluster:
             call: the question.
             timeout: seconds; None: no limit.
             learn: called with what turned out: an address, or empty where the one believed in was wrong.
+            who_leads: as in `unless_succeeded`.
 
         Raises:
             QuorumlogError: a refusal for good, or the last reason when time was up. The outcome of a refusal is UNKNOWN
@@ -326,7 +339,8 @@ class Cluster:
             address = believed() or others[turn % len(others)]
             turn += 1
             try:
-                return await self.ask(address, call, deadline.remaining(max(ATTEMPT_SECONDS, timeout or 0.0)))
+                async with self.unless_succeeded(address, who_leads):
+                    return await self.ask(address, call, deadline.remaining(max(ATTEMPT_SECONDS, timeout or 0.0)))
             except QuorumlogError as error:
                 if not error.retriable:
                     causes.refused(error)
@@ -344,13 +358,67 @@ class Cluster:
                 wait = max(full_jitter(failures, self.rng), error.retry_after_seconds)
             await asyncio.sleep(deadline.remaining(wait))
 
+    @contextlib.asynccontextmanager
+    async def unless_succeeded(
+        self, address: str, who_leads: Call[str], overdue: Callable[[], bool] = lambda: True
+    ) -> AsyncIterator[None]:
+        """Let the body wait for a leader for as long as no other one is there: a node that is paused, or whose machine
+        is gone, breaks no connection.
+
+        Args:
+            address: of the one that is waited for.
+            who_leads: asks a node for the address of the leader; empty where it knows none.
+            overdue: whether it is time to ask others.
+
+        Raises:
+            NotLeader: another node leads. What was asked may have been done.
+        """
+
+        async def watch(scope: asyncio.Timeout) -> str:
+            for turn in count():
+                await asyncio.sleep(STALLED_SECONDS)
+                if overdue() and (successor := await self._successor(address, who_leads, turn)):
+                    break
+            scope.reschedule(-math.inf)
+            return successor
+
+        try:
+            async with asyncio.timeout(None) as scope:
+                watching = asyncio.ensure_future(watch(scope))
+                try:
+                    yield
+                finally:
+                    watching.cancel()
+        except TimeoutError:
+            if not scope.expired():
+                raise
+            self.note(address, no_answer(address))
+            successor = watching.result()
+            message = f"{address} does not answer, and {successor} leads now"
+            raise NotLeader(message, leader=successor, outcome=Outcome.UNKNOWN) from None
+
+    async def _successor(self, address: str, who_leads: Call[str], turn: int) -> str:
+        """Return who leads instead of `address`, if one of the others knows. Only its own word counts: whoever is
+        behind would have a call broken off again and again that only takes its time."""
+        ask = partial(self.ask, call=who_leads, timeout=METADATA_SECONDS, awaited=False)
+        others = [one for one in self.cache.addresses() if one != address]
+        with contextlib.suppress(QuorumlogError):
+            named = await ask(others[turn % len(others)]) if others else ""
+            if named not in ("", address) and await ask(named) == named:
+                return named
+        return ""
+
     async def ask_cluster_leader(self, call: Call[_A], timeout: float | None) -> _A:
         """Ask the leader of the cluster's metadata; see `ask_leader`."""
 
         def learn(address: str) -> None:
             self.cache.cluster_leader = address
 
-        return await self.ask_leader(lambda: self.cache.cluster_leader, call, timeout, learn=learn)
+        async def who_leads(connection: Connection, seconds: float) -> str:
+            answer = await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
+            return answer.cluster_leader.address
+
+        return await self.ask_leader(lambda: self.cache.cluster_leader, call, timeout, learn=learn, who_leads=who_leads)
 
     async def ask_partition_leader(self, topic: str, partition: int, call: Call[_A], timeout: float | None) -> _A:
         """Ask the leader of a partition; see `ask_leader`."""
@@ -365,7 +433,12 @@ class Cluster:
                 self.cache.forget_leader(topic, partition, believed())
             told = address
 
-        return await self.ask_leader(believed, call, timeout, learn=learn)
+        async def who_leads(connection: Connection, seconds: float) -> str:
+            answer = await connection.log.Metadata(pb.MetadataRequest(topics=[topic]), timeout=seconds)
+            named = (one for known in answer.topics for one in known.partitions if one.partition == partition)
+            return next((one.leader.address for one in named), "")
+
+        return await self.ask_leader(believed, call, timeout, learn=learn, who_leads=who_leads)
 
     # -- metadata
 

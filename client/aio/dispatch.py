@@ -5,7 +5,7 @@ import contextlib
 import math
 
 from quorumlog.aio.channels import Connection
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Cluster
 from quorumlog.aio.produce_stream import ProduceStream, Request
 from quorumlog.backoff import until_elected
 from quorumlog.clock import asleep, monotonic
@@ -18,8 +18,6 @@ from quorumlog.waiting import SLOW_SECONDS
 
 # How long a leader may take for one attempt before it counts as lost.
 REQUEST_SECONDS = 10.0
-# A leader this late may be paused, with another one elected meanwhile: ask who leads.
-STALLED_SECONDS = 0.5
 # Shorter sleeps of the machine are put together: they matter only in hours.
 SLEEP_SECONDS = 60.0
 # A program may keep its loop from running. After the first of these a send lets it run, after the second the records

@@ -11,7 +11,7 @@ from typing import Any
 from grpc import aio
 
 from quorumlog.aio.channels import Connection, rpc_failed
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Call, Cluster, Deadline
 from quorumlog.backoff import full_jitter
 from quorumlog.clock import monotonic
 from quorumlog.cursor import Cursor, Mark
@@ -24,6 +24,10 @@ from quorumlog.records import Offset, Record, TopicPartition
 COMMIT_SECONDS = 1.0
 SILENCE_SHARE = 0.6
 _COMMIT_ANSWER_SECONDS = 5.0
+# Of a session timeout: a ping is missing by then, for nodes send five in one.
+_PING_SHARE = 0.25
+# Enough for an election. Who goes without a word keeps its partitions from the others for a session timeout.
+LEAVE_SECONDS = 5.0
 
 Callback = Callable[[set[TopicPartition]], Awaitable[None]]
 GroupCall = aio.StreamStreamCall[pb.GroupRequest, pb.GroupResponse]
@@ -126,11 +130,10 @@ class Membership:
     async def _run(self) -> None:
         failures = 0
         began = monotonic()
-        while not self._closing:
+        while self._member.member_id or not self._member.leaving:
             try:
                 await self._session()
-                failures = 0
-                continue
+                return
             except QuorumlogError as error:
                 heard = self._joined.is_set()
                 self._hang_up()
@@ -158,6 +161,16 @@ class Membership:
         if not self._coordinator:
             self._coordinator = await find_coordinator(self._cluster, self._member.group, ATTEMPT_SECONDS)
         address = self._coordinator
+        async with self._cluster.unless_succeeded(address, who_coordinates(self._member.group), self._overdue):
+            await self._talk(address)
+
+    def _overdue(self) -> bool:
+        member = self._member
+        asks = self._commits or member.leaving or not member.joined
+        return member.silent_seconds(monotonic()) > (STALLED_SECONDS if asks else member.session_timeout * _PING_SHARE)
+
+    async def _talk(self, address: str) -> None:
+        """Return once the member has left."""
         connection = await self._cluster.pool.get(address, ATTEMPT_SECONDS)
         call = connection.groups.GroupSession()
         self._member.connected()
@@ -170,8 +183,8 @@ class Membership:
             raise rpc_failed(address, error) from error
         finally:
             writer.cancel()
-            await asyncio.gather(writer, return_exceptions=True)
             call.cancel()
+            await asyncio.gather(writer, return_exceptions=True)
 
     async def _read(self, call: GroupCall, address: str) -> None:
         while True:
@@ -184,7 +197,7 @@ class Membership:
             except TimeoutError:
                 raise TimedOut(f"the coordinator {address} has fallen silent", hint="it may be paused") from None
             if response is aio.EOF:
-                if self._closing:
+                if self._member.leaving:
                     return
                 raise NotCoordinator(f"the coordinator {address} ended the session", hint="another one takes over")
             assert isinstance(response, pb.GroupResponse)
@@ -489,6 +502,7 @@ class Membership:
             QuorumlogError: something has failed that nobody was told of, as a callback.
         """
         session, work, _ = self._tasks
+        deadline = Deadline(timeout)
         try:
             if not session.done():
                 with contextlib.suppress(TimeoutError):
@@ -499,13 +513,14 @@ class Membership:
                             await self._events.put(_Closing())
                             await asyncio.wait([work])
                         await self._commit_done()
-                        await self._await_session()  # to leave by
+                        await self._await_session()  # it may be let in just now
             self._closing = True
-            if self._member.joined and not session.done():
+            if self._member.member_id and not session.done():
                 self._send_commit(self._to_commit())  # for which there may have been no time
                 self._member.leave()
                 self._out.set()
-                await asyncio.wait([session], timeout=1.0)  # the coordinator ends the stream once it has heard
+                seconds = max(deadline.remaining(LEAVE_SECONDS), 1.0 if self._member.joined else 0.0)
+                await asyncio.wait([session], timeout=seconds)  # the coordinator ends the stream once it has heard
         finally:
             tasks = {*self._tasks, *self._holding.values()}
             if self.calls_back:
@@ -535,6 +550,16 @@ def callback_failed(error: BaseException) -> QuorumlogError:
     failed = Fatal(f"a callback of the consumer raised {what}", hint="see its cause")
     failed.__cause__ = error
     return failed
+
+
+def who_coordinates(group: str) -> Call[str]:
+    """Return the question for the address of a group's coordinator; its answer is empty where none is known."""
+
+    async def call(connection: Connection, seconds: float) -> str:
+        answer = await connection.groups.FindCoordinator(pb.FindCoordinatorRequest(group=group), timeout=seconds)
+        return answer.coordinator.address
+
+    return call
 
 
 async def find_coordinator(cluster: Cluster, group: str, timeout: float | None) -> str:

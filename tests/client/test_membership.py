@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import AsyncIterator, Collection, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Any, cast
 from unittest.mock import Mock
 
@@ -41,6 +41,9 @@ class Coordinator:
         self.asked.set()
         await self.elected.wait()
         return "node-1:7070"
+
+    def unless_succeeded(self, *_: object) -> AbstractAsyncContextManager[None]:
+        return nullcontext()
 
     async def get(self, address: str, timeout: float) -> "Coordinator":
         return self

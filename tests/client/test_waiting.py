@@ -10,8 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 import quorumlog
-from quorumlog.aio.cluster import Cluster
-from quorumlog.aio.dispatch import STALLED_SECONDS
+from quorumlog.aio.cluster import STALLED_SECONDS, Cluster
 from quorumlog.cli import main as program
 from quorumlog.cli.waiting import Waiting
 from quorumlog.errors import ConnectionFailed, NoLeader, NotLeader, Outcome, QuorumlogError, TimedOut, from_wire
