@@ -63,6 +63,16 @@ class Operator:
         self._site.timeline.tell(f"{broken.host} is out")
         self._site.retire(broken)
 
+    async def restart_another(self, broken: Machine) -> None:
+        """Have a sound node end, or all of them; a majority is back as soon as they are."""
+        others = self._site.others(broken)
+        if self._rng.random() < 0.4:
+            self._rng.choice(others).terminate()
+            return
+        for machine in self._rng.sample(others, self._rng.choice([1, len(others)])):
+            machine.kill()
+            self._site.timeline.after(RESTART_SECONDS * self._rng.uniform(0.1, 2.0), machine.start)
+
     async def _add(self) -> None:
         machine = self._site.add()
         async with self._patience("adding a node"):

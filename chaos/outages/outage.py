@@ -6,6 +6,7 @@ import asyncio
 import gc
 import random
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Final
 
 from quorumlog.aio import connect
@@ -101,6 +102,7 @@ class Outage:
             await asyncio.sleep(seconds)
             await errand()
 
-        errands = [*self.programs.errands, *rng.choice([[], [lambda: operator.replace(victim)]])]
+        duties = [partial(duty, victim) for duty in (operator.replace, operator.restart_another) if rng.random() < 0.5]
+        errands = [*self.programs.errands, *duties]
         work = [later(errand, rng.choice(ERRANDS_BEGIN_SECONDS) * rng.random()) for errand in errands]
         await asyncio.gather(asyncio.sleep(OUTAGE_SECONDS), *work)

@@ -50,6 +50,7 @@ class Programs:
             self._replace_member,
             self._use_new_topic,
             self._look_at_groups,
+            self._rewind_group,
         ]
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
@@ -205,6 +206,15 @@ class Programs:
         await self._read("reading a new topic", client, [topic], group=self._rng.choice([None, topic]))
         async with self._patience("deleting a topic"):
             await client.topics.delete(topic)
+        await self._leave(client)
+
+    async def _rewind_group(self) -> None:
+        client, group = await self._any_client(), f"group-{next(self._numbers)}"
+        async with self._patience("resetting a group"):
+            await client.groups.reset(group, BUSY, to="earliest")
+        async with self._patience("committing"), client.consumer(BUSY, group=group, commit="manual") as consumer:
+            await anext(aiter(consumer))
+            await consumer.commit()
         await self._leave(client)
 
     async def _look_at_groups(self) -> None:
