@@ -76,9 +76,12 @@ class Member:
         client_id: how this client calls itself.
         session_timeout: seconds after which the coordinator gives up on a member that does not answer; None: the
             node's default.
+        instance_id: 64 bits that no other member has; a coordinator knows it by them before it knows its own id.
     """
 
-    def __init__(self, group: str, topics: Iterable[str], client_id: str, session_timeout: float | None) -> None:
+    def __init__(
+        self, group: str, topics: Iterable[str], client_id: str, session_timeout: float | None, instance_id: int
+    ) -> None:
         self.group = group
         self.topics = sorted(topics)
         self.client_id = client_id
@@ -90,6 +93,7 @@ class Member:
         self.session_timeout = DEFAULT_SESSION_SECONDS if session_timeout is None else session_timeout
         self.outbox: list[pb.GroupRequest] = []
         self._asked_timeout = session_timeout
+        self._instance_id = instance_id
         self._owned: dict[TopicPartition, bytes] = {}
         self._releasing: dict[TopicPartition, bytes] = {}
         self._commit_id = 0
@@ -127,6 +131,7 @@ class Member:
             owned=[_wire(tp, topic_id) for tp, topic_id in (self._owned | self._releasing).items()],
             was_member=self.was_member,
             attempt=self._attempt,
+            instance_id=self._instance_id,
         )
         # What was meant for the lost stream was meant for an epoch that may be over.
         self.outbox = [pb.GroupRequest(join=join)]

@@ -1546,6 +1546,7 @@ class GroupJoin(_message.Message):
     OWNED_FIELD_NUMBER: _builtins.int
     WAS_MEMBER_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     member_id: _builtins.str
     """empty: a new member; otherwise one that comes back"""
@@ -1558,6 +1559,10 @@ class GroupJoin(_message.Message):
     """it was let in with these topics before: one that is not there was deleted, not misspelt"""
     attempt: _builtins.int
     """counts a member's joins, so that one which comes late does not replace a later one"""
+    instance_id: _builtins.int
+    """Drawn at random by each consumer, for all its joins; 0: none. One that was let in and never heard of it finds its
+    place again by this. Without it that place stays taken, and its partitions unread, for a session timeout.
+    """
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1577,10 +1582,11 @@ class GroupJoin(_message.Message):
         owned: _abc.Iterable[Global___TopicPartition] | None = ...,
         was_member: _builtins.bool = ...,
         attempt: _builtins.int = ...,
+        instance_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client_id", b"client_id", "group", b"group", "member_epoch", b"member_epoch", "member_id", b"member_id", "mode", b"mode", "owned", b"owned", "session_timeout_ms", b"session_timeout_ms", "topics", b"topics", "was_member", b"was_member"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "client_id", b"client_id", "group", b"group", "instance_id", b"instance_id", "member_epoch", b"member_epoch", "member_id", b"member_id", "mode", b"mode", "owned", b"owned", "session_timeout_ms", b"session_timeout_ms", "topics", b"topics", "was_member", b"was_member"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

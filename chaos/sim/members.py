@@ -124,7 +124,7 @@ class SimMember(Fetcher):
     ) -> None:
         super().__init__(world, settings or FetchSettings(reset="earliest", max_wait=0.5), coordinated=True)
         self.number = number
-        self.member = Member(group, topics, f"member{number}", session_timeout)
+        self.member = Member(group, topics, f"member{number}", session_timeout, instance_id=number + 1)
         self.deliveries = deliveries
         self.handler_seconds = handler_seconds
         self.stuck = False

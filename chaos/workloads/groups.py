@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import sys
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -76,7 +77,7 @@ class Consumer:
 
     def _new_member(self) -> Member:
         client_id = self._stage.orders.original(self._name)
-        member = Member(READERS, [self._stage.orders.topic], client_id, SESSION_SECONDS)
+        member = Member(READERS, [self._stage.orders.topic], client_id, SESSION_SECONDS, secrets.randbits(64))
         for line in self._stage.written(self._name):
             if line["f"] == "assign":
                 member.member_id, member.member_epoch = line["member"], line["gen"]

@@ -138,7 +138,8 @@ class Consumer:
 
     def _join(self, group: str) -> None:
         settings = self._settings
-        self._member = Member(group, settings.topics, self._cluster.client_id, settings.session_timeout)
+        instance_id = self._cluster.rng.getrandbits(64)
+        self._member = Member(group, settings.topics, self._cluster.client_id, settings.session_timeout, instance_id)
         self._membership = Membership(
             self._cluster,
             self._member,

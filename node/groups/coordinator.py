@@ -253,15 +253,20 @@ class GroupCoordinator(UnaryCalls):
         if not leads:
             self._end(session, not_coordinator(session.group))
             return
+        group = self.state.groups.get(join.group)
+        # The ids of an instance begin alike, so that it is known again where its welcome was lost (as in KIP-1082).
+        # They end at random: whoever comes back under one that was removed must be told so.
+        mark = f"{join.instance_id:016x}" if join.instance_id else ""
+        if mark and not join.member_id and group is not None:
+            join.member_id = next((known for known in group.members if known.startswith(mark)), "")
         if join.member_id:
             self._come_back(session, join)
             return
-        group = self.state.groups.get(join.group)
         if group is not None and len(group.members) >= self._settings.members_max:
             message = f"group {join.group!r} has {len(group.members)} members"
             self._end(session, make_error(pb.INVALID_REQUEST, message, hint="stop members, or use another group"))
             return
-        session.member_id = f"{self._rng.getrandbits(128):032x}"
+        session.member_id = mark + f"{self._rng.getrandbits(128):032x}"[len(mark) :]
         self._add_member(session, join)
 
     def _come_back(self, session: Session, join: pb.GroupJoin) -> None:
@@ -323,7 +328,7 @@ class GroupCoordinator(UnaryCalls):
             elif session.state is SessionState.JOINING:
                 self._welcome(session, member)
             elif not join.member_id:
-                # The stream broke before the member learned its id: nobody can ever come back under it.
+                # The stream broke before the member learned its id: it may never come back.
                 self._remove(session.group, [session.member_id], "the session ended before it had joined")
 
         self._propose(internal_pb2.GroupCommand(group=join.group, add_member=command), added)

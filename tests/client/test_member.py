@@ -36,7 +36,7 @@ def positions(offsets: dict[int, Offset], topic_id: bytes = TOPIC_ID) -> Positio
 
 @pytest.fixture
 def member() -> Member:
-    member = Member("billing", ["orders"], "test", None)
+    member = Member("billing", ["orders"], "test", None, 1)
     member.connected()
     joined = pb.GroupJoined(member_id="m1", member_epoch=1, session_timeout_ms=10_000)
     member.received(pb.GroupResponse(joined=joined), 0.0)
@@ -45,7 +45,7 @@ def member() -> Member:
 
 
 def test_joining_names_group_topics_and_mode() -> None:
-    member = Member("billing", ["b", "a"], "test", 7.5)
+    member = Member("billing", ["b", "a"], "test", 7.5, 1)
     member.connected()
     (request,) = member.outbox
     assert (request.join.group, list(request.join.topics), request.join.mode) == ("billing", ["a", "b"], pb.STREAM)

@@ -104,7 +104,7 @@ class Scene:
         self.prepared.set()
         self.membership = Membership(
             cast("Cluster", self.coordinator),
-            Member("billing", ["orders"], "test", None),
+            Member("billing", ["orders"], "test", None, 1),
             self.fetch,
             auto_commit=auto_commit,
             release_timeout=release_timeout,

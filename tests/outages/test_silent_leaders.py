@@ -86,6 +86,22 @@ def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_ar
     play(act)
 
 
+def test_a_member_that_is_let_in_and_not_told_so_gets_its_partitions_from_the_next_coordinator() -> None:
+    async def act(scene: Scene) -> None:
+        coordinator = scene.coordinator("g")
+        scene.site.network.delays[CLIENTS, coordinator.host] = lambda: 0.2
+        member = scene.client.consumer("t", group="g")
+        described: list[pb.DescribeGroupResponse] = []
+        while not any(answer.members for answer in described):
+            broker_of(coordinator).groups.describe_group(pb.DescribeGroupRequest(group="g"), described.append)
+            await member.poll(timeout=0.05)
+        with scene.fault("powerless", coordinator):
+            async with asyncio.timeout(SOON_SECONDS):
+                await assigned(member, 2)
+
+    play(act)
+
+
 def test_a_node_is_added_although_the_leader_that_was_asked_first_could_not_reach_it() -> None:
     async def act(scene: Scene) -> None:
         with scene.fault("mute", scene.leader("__cluster")):

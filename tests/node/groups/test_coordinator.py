@@ -259,6 +259,34 @@ def test_a_member_that_was_never_told_its_id_leaves_no_ghost() -> None:
     assert world.state.groups["billing"].members == {}
 
 
+@pytest.mark.parametrize("elects", [False, True], ids=["the same coordinator", "the next one"])
+def test_a_member_whose_welcome_was_lost_finds_its_place_again(world: World, elects: bool) -> None:
+    unheard = FakeMember(world).join(instance_id=7)
+    unheard.break_stream()
+    if elects:
+        world.elect()
+    again, other = FakeMember(world).join(instance_id=7), FakeMember(world).join(instance_id=8)
+    world.pass_time(2)
+    assert again.member_id == unheard.member_id
+    assert (len(again.working), len(other.working)) == (3, 3)
+
+
+def test_an_instance_that_has_lost_its_place_is_another_member_the_next_time(world: World) -> None:
+    former = FakeMember(world).join(instance_id=7)
+    former.break_stream()
+    world.pass_time(31, tick_seconds=0.5)
+    assert FakeMember(world).join(instance_id=7).member_id not in ("", former.member_id)
+    assert last_error(former.join(instance_id=7)).code == pb.UNKNOWN_MEMBER
+
+
+def test_a_first_join_that_comes_late_changes_nothing(world: World) -> None:
+    member = FakeMember(world).join(instance_id=7, attempt=2)
+    FakeMember(world).join(instance_id=7, attempt=1).break_stream()
+    world.pass_time(2)
+    assert list(world.state.groups["billing"].members) == [member.member_id]
+    assert len(member.working) == 6
+
+
 def test_a_session_timeout_of_its_own_is_kept(world: World) -> None:
     brisk = FakeMember(world).join(timeout_seconds=2)
     world.pass_time(ROUND)
