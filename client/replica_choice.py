@@ -1,6 +1,7 @@
 """Which replica a partition is read from where any of them may answer. A plain class: no network, no clock."""
 
 import random
+from typing import NamedTuple
 
 from quorumlog.metadata import MetadataCache
 from quorumlog.records import TopicPartition
@@ -8,6 +9,13 @@ from quorumlog.records import TopicPartition
 QUIET_SECONDS = 10.0
 """A follower that hears its leader but stores nothing, as when its syncs hang, cannot tell that it is behind. After so
 long without records the leader is asked where the log ends."""
+
+
+class _Quiet(NamedTuple):
+    """Since when a partition has had neither records nor a doubt, and who was taken for its leader then."""
+
+    since: float
+    leader: str | None
 
 
 class ReplicaChoice:
@@ -29,7 +37,7 @@ class ReplicaChoice:
         self._chosen: dict[TopicPartition, str] = {}
         self._turned_away: dict[TopicPartition, dict[str, int]] = {}
         self._turns = 0
-        self._quiet_since: dict[TopicPartition, float] = {}
+        self._quiet: dict[TopicPartition, _Quiet] = {}
 
     def address(self, tp: TopicPartition) -> str | None:
         """Return whom to ask for a partition; None where no replica is known."""
@@ -70,19 +78,21 @@ class ReplicaChoice:
     def answered(self, tp: TopicPartition, now: float, *, with_records: bool) -> None:
         """The chosen replica has answered a fetch."""
         if with_records:
-            self._quiet_since.pop(tp, None)
-        else:
-            self._quiet_since.setdefault(tp, now)
+            self._quiet.pop(tp, None)
+        elif tp not in self._quiet:
+            self._quiet[tp] = _Quiet(now, self._cache.leader(tp.topic, tp.partition))
 
     def take_doubt(self, tp: TopicPartition, now: float) -> bool:
-        """Return whether the leader is to be asked this once, because the chosen replica has had nothing for long."""
-        due = now - self._quiet_since.get(tp, now) >= QUIET_SECONDS
+        """Return whether the leader is to be asked this once, because the chosen replica has had nothing for long, or
+        nothing under this leader."""
+        quiet, leader = self._quiet.get(tp), self._cache.leader(tp.topic, tp.partition)
+        due = quiet is not None and (now - quiet.since >= QUIET_SECONDS or leader not in (None, quiet.leader))
         if due:
-            self._quiet_since[tp] = now
+            self._quiet[tp] = _Quiet(now, leader)
         return due
 
     def forget(self, tp: TopicPartition) -> None:
         """The partition is not read any more."""
         self._chosen.pop(tp, None)
-        self._quiet_since.pop(tp, None)
+        self._quiet.pop(tp, None)
         self._turned_away.pop(tp, None)

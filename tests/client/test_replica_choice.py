@@ -92,6 +92,13 @@ def test_a_partition_to_which_nobody_writes_stays_with_its_replica() -> None:
     assert [address[5] for address in asked] == list("2212121")
 
 
+def test_the_successor_of_a_leader_that_was_doubted_is_asked_as_soon_as_it_is_known() -> None:
+    consumer = core(hosts=("here", "b", "c"))
+    assert [tell_end(consumer, now, 0) for now in (0.0, QUIET_SECONDS)] == ["node-1:7070"] * 2
+    consumer._cache.learn_leader("orders", 0, pb.Leader(node_id=3, address="node-3:7070", leader_epoch=2))
+    assert [tell_end(consumer, QUIET_SECONDS + 1, 0) for _ in range(3)] == ["node-3:7070", *["node-1:7070"] * 2]
+
+
 @pytest.mark.parametrize("code", [pb.NOT_LEADER, pb.NOT_YET_AVAILABLE])
 def test_every_other_replica_is_asked_at_once_when_one_refuses(code: pb.ErrorCode.ValueType) -> None:
     consumer = core(hosts=("a", "here", "c"))
