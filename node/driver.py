@@ -214,13 +214,20 @@ class Driver:
 
         thread.submit(work).add_done_callback(on_finished)
 
-    async def stop(self) -> None:
-        """Run nothing any more, and wait for the threads; after a failure not even that: a disk may never answer."""
+    async def stop(self, timeout_seconds: float) -> None:
+        """Run nothing any more, and wait for the threads; after a failure not even that: a disk may never answer.
+
+        Raises TimeoutError where syncs and reads take longer than `timeout_seconds`.
+        """
         failed, self._failed = self._failed, True
         if self._alarm is not None:
             self._alarm.cancel()
-        for thread in (self._sync_thread, self._votes_thread, self._read_threads, self._slow_thread):
-            if failed:
+        brief = (self._sync_thread, self._votes_thread, self._read_threads)
+        if failed:
+            for thread in (*brief, self._slow_thread):
                 thread.shutdown(wait=False, cancel_futures=True)
-            else:
+            return
+        async with asyncio.timeout(timeout_seconds):
+            for thread in brief:
                 await asyncio.to_thread(thread.shutdown)
+        await asyncio.to_thread(self._slow_thread.shutdown)  # a compaction takes as long as it takes

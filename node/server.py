@@ -238,12 +238,16 @@ class NodeServer:
         if self._plane is not None:
             self._plane.stop()
         if driver is not None:
+            seconds = self.config.stop_timeout_seconds
+            hangs = StorageFailed(f"{self.config.data}: the disk does not answer; check it (dmesg, smartctl)")
             if driver.failed:
                 # Not yet where this is found to be an older copy: that is being written down, unless the disk hangs.
-                await asyncio.wait([self.failed], timeout=self.config.stop_timeout_seconds)
-                where = self.config.data
-                self._on_failure(StorageFailed(f"{where}: the disk does not answer; check it (dmesg, smartctl)"))
-            await driver.stop()
+                await asyncio.wait([self.failed], timeout=seconds)
+                self._on_failure(hangs)
+            try:
+                await driver.stop(seconds)
+            except TimeoutError:
+                self._on_failure(hangs)
         if not self.failed.done():
             await asyncio.to_thread(opened.close)
 

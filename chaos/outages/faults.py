@@ -103,14 +103,6 @@ def hung_syncs(site: Site, victim: Machine, rng: random.Random) -> Iterator[None
 
 
 @_fault
-def hung_reads(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
-    """No read of old records returns, as at a bad sector."""
-    victim.disk.hanging = {"read"}
-    yield
-    victim.disk.mend()
-
-
-@_fault
 def slow_disk(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
     """A sync takes a tenth of a second, or several seconds."""
     victim.disk.slowness = rng.choice([30.0, 200.0, 500.0, 2000.0])
@@ -220,9 +212,10 @@ def _both_ways(victim: Machine, hosts: Iterable[str]) -> list[Hosts]:
 
 @contextmanager
 def _swallowing(site: Site, links: Iterable[Hosts]) -> Iterator[None]:
-    site.network.swallowed = set(links)
+    new = set(links) - site.network.swallowed
+    site.network.swallowed |= new
     yield
-    site.network.swallowed = set()
+    site.network.swallowed -= new
 
 
 @contextmanager

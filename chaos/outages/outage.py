@@ -102,7 +102,7 @@ class Outage:
             await asyncio.sleep(seconds)
             await errand()
 
-        duties = [partial(duty, victim) for duty in (operator.replace, operator.restart_another) if rng.random() < 0.5]
-        errands = [*self.programs.errands, *duties]
+        duties = (operator.replace, operator.restart_another)
+        errands = self.programs.errands + [partial(duty, victim) for duty in duties if rng.random() < 0.5]
         work = [later(errand, rng.choice(ERRANDS_BEGIN_SECONDS) * rng.random()) for errand in errands]
         await asyncio.gather(asyncio.sleep(OUTAGE_SECONDS), *work)

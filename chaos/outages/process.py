@@ -50,7 +50,6 @@ class Process(asyncio.BaseEventLoop):
         self._awake = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self._tasks_made = 0
-        self._thread = Thread(self, "")
 
     def time(self) -> float:
         """Return the machine's monotonic seconds."""
@@ -91,7 +90,7 @@ class Process(asyncio.BaseEventLoop):
 
     def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """See asyncio."""
-        return asyncio.wrap_future(self._thread.submit(partial(func, *args)), loop=self)
+        return asyncio.wrap_future(Thread(self, "").submit(partial(func, *args)), loop=self)
 
     async def getaddrinfo(self, *_: object, **__: object) -> list[Any]:
         """Know every name."""
@@ -143,6 +142,10 @@ def this_process() -> Process:
     return cast("Process", asyncio.get_running_loop())
 
 
+class _Blocks(Exception):
+    """A piece of work would wait for something: it is tried again later."""
+
+
 class Thread:
     """Stands in for a ThreadPoolExecutor: one piece of work after the other, each as slow as the disk."""
 
@@ -160,7 +163,9 @@ class Thread:
         return future
 
     def shutdown(self, *, wait: bool = True, cancel_futures: bool = False) -> None:
-        """See Executor; the work ends with the process."""
+        """See Executor; to be called in another thread where it waits."""
+        if wait and self._work:
+            raise _Blocks
 
     def _later(self, step: Callable[[], None]) -> None:
         process = self._process
@@ -180,6 +185,9 @@ class Thread:
         work, future = self._work[0]
         try:
             tell = partial(future.set_result, work())
+        except _Blocks:
+            self._process.timeline.after(HANGING_SECONDS, partial(self._later, self._perform))
+            return
         except Exception as error:  # noqa: BLE001 # as an executor does
             tell = partial(future.set_exception, error)
 

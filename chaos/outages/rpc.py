@@ -1,7 +1,8 @@
 """What nodes and clients use of `grpc.aio`, on the simulated network.
 
 It follows gRPC where that decides how long somebody waits (its documents on connectivity states, backoff and
-keepalive), by the options that the shipped code gives. There is no flow control, and no limit of sizes or calls.
+keepalive), by the options that the shipped code gives. There is no flow control and no limit of sizes or calls, and
+pings are never late.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from quorumlog.node.broker.admin import AdminPath
 from quorumlog.node.broker.admitting import Admitting
 from quorumlog.node.broker.claims import StartClaims
 from quorumlog.node.broker.cluster import ClusterGroup, Outcome
+from quorumlog.node.broker.cold_reads import ColdReader, TimedReads
 from quorumlog.node.broker.directory import Directory
 from quorumlog.node.broker.fetch import FetchPath
 from quorumlog.node.broker.findings import Findings
@@ -30,7 +31,7 @@ from quorumlog.node.broker.outbox import Lane, Outbox, Packet
 from quorumlog.node.broker.placing import Placing
 from quorumlog.node.broker.produce import ProduceGate, ProducePath
 from quorumlog.node.broker.quarantine import Quarantine
-from quorumlog.node.broker.reading import ColdReader, PartitionReader
+from quorumlog.node.broker.reading import PartitionReader
 from quorumlog.node.broker.recovery import Recovery
 from quorumlog.node.broker.retention import Retention
 from quorumlog.node.broker.retrieval import Retrieval
@@ -215,10 +216,11 @@ class Broker(ReplicaHooks):
             timers=timers,
             election_timeout_seconds=config.election_ticks * config.tick_seconds,
         )
-        reader = PartitionReader(self.directory, cold_reader)
+        clients_reads = TimedReads(cold_reader, clock)
+        reader = PartitionReader(self.directory, clients_reads)
         self.fetching = FetchPath(reader, clock, timers)
         self.subscribing = SubscribePath(reader, clock, timers)
-        self.offsets = OffsetsPath(self.directory, cold_reader)
+        self.offsets = OffsetsPath(self.directory, clients_reads)
         self.producing = ProducePath(
             directory=self.directory,
             multi=self.multi,
@@ -299,6 +301,7 @@ class Broker(ReplicaHooks):
             gate=self.gate,
             full=self.admin.full,
             stalled=self.cluster.stalled,
+            reads=clients_reads,
             mending=self.mending,
             clock=clock,
         )

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
+from quorumlog.node.broker.cold_reads import HANGING_SECONDS, TimedReads
 from quorumlog.node.broker.hosting import Hosting, era_of
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.mending import Mending
@@ -77,6 +78,7 @@ class Findings:
         gate: ProduceGate,
         full: Callable[[], Collection[int]],
         stalled: Callable[[], Collection[int]],
+        reads: TimedReads,
         mending: Mending,
         clock: ClusterClock,
     ) -> None:
@@ -89,6 +91,7 @@ class Findings:
         self._gate = gate
         self._full = full
         self._stalled = stalled
+        self._reads = reads
         self._mending = mending
         self._clock = clock
         self._node_id = hosting.node_id
@@ -124,6 +127,9 @@ class Findings:
             yield finding
         if self._gate.disk_full is not None:
             yield _problem(self._me, self._gate.disk_full, "free disk space, or shorten the retention of topics")
+        if (seconds := self._reads.waited_seconds()) >= HANGING_SECONDS:
+            message = f"a read of old records has not returned for {seconds:.0f} s: consumers that are behind wait here"
+            yield _problem(self._me, message, f"{CHECK_DISK}; stop the node, and others lead its partitions")
         yield from self._forgotten()
         yield from self._stopped()
         yield from self._damaged()

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from quorumlog.node.broker.cold_reads import ColdReader
 from quorumlog.node.broker.directory import Directory, Found
 from quorumlog.node.broker.limits import OPEN_LIMITS
-from quorumlog.node.broker.reading import ColdReader, entry_to_wire, why_unread
+from quorumlog.node.broker.reading import entry_to_wire, why_unread
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import decode_header

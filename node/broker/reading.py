@@ -5,8 +5,9 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
+from quorumlog.node.broker.cold_reads import ColdReader
 from quorumlog.node.broker.directory import Directory, Found
 from quorumlog.node.broker.limits import OPEN_LIMITS
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
@@ -33,16 +34,6 @@ ROWS_SIZE_BYTES_MAX: Final = 16 << 20
 fits into one message."""
 
 Done = Callable[[client_pb2.FetchedPartition], None]
-
-
-T = TypeVar("T")
-
-
-class ColdReader(Protocol):
-    """Reads off the loop: threads in the server, virtual time in a simulator."""
-
-    def submit(self, read: Callable[[Storage], T], done: Callable[[T], None]) -> None:
-        """Call `read`, then `done` with what it gave from the driving thread. Whatever `read` raises ends the node."""
 
 
 class PartitionReader:

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from quorumlog.node.broker.cold_reads import ColdReader
 from quorumlog.node.broker.hosting import Hosting
 from quorumlog.node.broker.quarantine import UNREADABLE, NothingToTake, Quarantine, Row, Salvaged
-from quorumlog.node.broker.reading import ColdReader
 from quorumlog.node.metadata.topics import HostedGroup
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.reading import ColdReader
+from quorumlog.node.broker.cold_reads import ColdReader
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.replica.multi_raft import MultiRaft

@@ -55,7 +55,7 @@ def run(test: Callable[[Driver, MemoryStorage, asyncio.Future[BaseException]], A
         try:
             await test(driver, storage, failure)
         finally:
-            await driver.stop()
+            await driver.stop(60.0)
 
     asyncio.run(main())
 
@@ -108,7 +108,7 @@ def test_after_a_failure_nobody_waits_for_a_disk_that_does_not_answer(monkeypatc
         monkeypatch.setattr(storage, "sync", released.wait)
         driver.submit_sync(votes=False, done=lambda: None)
         driver.fail(StorageFailed("a read failed"))
-        await driver.stop()
+        await driver.stop(60.0)
         assert not released.is_set()
         released.set()
 
