@@ -89,6 +89,8 @@ class Member:
         self.member_epoch = 0
         self.joined = False
         self.was_member = False
+        self.may_be_member = False
+        """It has asked to be one, and was not told since that it is none."""
         self.leaving = False
         self.session_timeout = DEFAULT_SESSION_SECONDS if session_timeout is None else session_timeout
         self.outbox: list[pb.GroupRequest] = []
@@ -118,6 +120,7 @@ class Member:
     def connected(self) -> None:
         """A stream to the coordinator is open: join, or come back."""
         self.joined = False
+        self.may_be_member = True
         self._attempt += 1
         timeout_ms = 0 if self._asked_timeout is None else max(1, round(self._asked_timeout * 1000))
         join = pb.GroupJoin(
@@ -188,6 +191,7 @@ class Member:
         if wire.code in (pb.UNKNOWN_MEMBER, pb.STALE_MEMBER_EPOCH):
             # Removed, or overtaken by an epoch it never heard of: what it had is somebody else's. It may join as a
             # new one.
+            self.may_be_member = wire.code != pb.UNKNOWN_MEMBER
             self.member_id = ""
             self.member_epoch = 0
             events = self._lose_all()

@@ -72,11 +72,16 @@ class Topics:
         try:
             answer = await self._cluster.ask_cluster_leader(call, deadline.left())
         except TopicExists as error:
-            if not if_not_exists and error.outcome is not Outcome.UNKNOWN:
+            if not if_not_exists and (validate_only or error.outcome is not Outcome.UNKNOWN):
                 raise
             found = await self.describe(name, timeout=deadline.left())
-            # An attempt before may have created it; one with other partitions is not ours.
-            if not if_not_exists and partitions not in (None, len(found.partitions)):
+            # An attempt before may have created it; one that looks otherwise is not ours.
+            alike = (
+                partitions in (None, len(found.partitions))
+                and replicas in (None, len(found.partitions[0].replicas))
+                and request.configs.keys() <= found.configs.keys()
+            )
+            if not if_not_exists and not alike:
                 raise
             return found
         if validate_only:

@@ -51,6 +51,11 @@ Call = Callable[[Connection, float], Awaitable[_A]]
 """One question to one node: (connection, timeout in seconds) -> answer."""
 
 
+async def ask_nodes(connection: Connection, seconds: float) -> pb.MetadataResponse:
+    """The question who the nodes are, and which of them leads the metadata."""
+    return await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
+
+
 class Deadline:
     """A point in time by which something must be done.
 
@@ -108,6 +113,7 @@ class Cluster:
         """By topic; counted anew whenever another node was asked because of it."""
         self._keeping_up: asyncio.Task[None] | None = None
         self._refreshing: dict[frozenset[str], asyncio.Task[dict[str, QuorumlogError]]] = {}
+        self._asking_leaders: dict[tuple[str, str], asyncio.Task[dict[int, str]]] = {}
 
     async def connect(self, timeout: float | None) -> None:
         """Reach any node and learn who the others are.
@@ -139,7 +145,8 @@ class Cluster:
 
     async def close(self) -> None:
         """Close every connection."""
-        tasks = [task for task in (self._keeping_up, *self._refreshing.values()) if task is not None]
+        running = (self._keeping_up, *self._refreshing.values(), *self._asking_leaders.values())
+        tasks = [task for task in running if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -228,6 +235,11 @@ class Cluster:
         if isinstance(error, (ConnectionFailed, TimedOut, WrongCluster)) or starts(error):
             self._silent.pop(address, None)
             self._silent[address] = None
+
+    @property
+    def out_of_reach(self) -> bool:
+        """Whether every node has failed to answer when it was asked last."""
+        return all(address in self._silent for address in self._candidates())
 
     def heard(self, address: str) -> None:
         """Take notice that a node answers."""
@@ -334,14 +346,24 @@ class Cluster:
         causes = Causes()
         failures = 0
         turn = 0
+        sent = False
+
+        async def send(connection: Connection, seconds: float) -> _A:
+            nonlocal sent
+            sent = True
+            return await call(connection, seconds)
+
         while True:
+            sent = False
             others = self._candidates()
             address = believed() or others[turn % len(others)]
             turn += 1
             try:
                 async with self.unless_succeeded(address, who_leads):
-                    return await self.ask(address, call, deadline.remaining(max(ATTEMPT_SECONDS, timeout or 0.0)))
+                    return await self.ask(address, send, deadline.remaining(max(ATTEMPT_SECONDS, timeout or 0.0)))
             except QuorumlogError as error:
+                if not sent:
+                    error.outcome = Outcome.NONE
                 if not error.retriable:
                     causes.refused(error)
                     raise
@@ -415,8 +437,7 @@ class Cluster:
             self.cache.cluster_leader = address
 
         async def who_leads(connection: Connection, seconds: float) -> str:
-            answer = await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
-            return answer.cluster_leader.address
+            return (await ask_nodes(connection, seconds)).cluster_leader.address
 
         return await self.ask_leader(lambda: self.cache.cluster_leader, call, timeout, learn=learn, who_leads=who_leads)
 
@@ -434,11 +455,26 @@ class Cluster:
             told = address
 
         async def who_leads(connection: Connection, seconds: float) -> str:
-            answer = await connection.log.Metadata(pb.MetadataRequest(topics=[topic]), timeout=seconds)
-            named = (one for known in answer.topics for one in known.partitions if one.partition == partition)
-            return next((one.leader.address for one in named), "")
+            return (await asyncio.shield(self._leaders_at(connection, topic, seconds))).get(partition, "")
 
         return await self.ask_leader(believed, call, timeout, learn=learn, who_leads=who_leads)
+
+    def _leaders_at(self, connection: Connection, topic: str, seconds: float) -> "asyncio.Task[dict[int, str]]":
+        """Ask a node who leads each partition, once for all who want to know just now: they may be thousands."""
+
+        async def ask() -> dict[int, str]:
+            try:
+                answer = await connection.log.Metadata(pb.MetadataRequest(topics=[topic]), timeout=seconds)
+                return {one.partition: one.leader.address for known in answer.topics for one in known.partitions}
+            except aio.AioRpcError:
+                return {}  # perhaps nobody waits for it any more
+            finally:
+                del self._asking_leaders[key]
+
+        key = connection.address, topic
+        if key not in self._asking_leaders:
+            self._asking_leaders[key] = asyncio.ensure_future(ask())
+        return self._asking_leaders[key]
 
     # -- metadata
 

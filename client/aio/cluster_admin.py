@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes
 from quorumlog.descriptions import (
     ClusterStatus,
     MovingPartition,
@@ -17,7 +17,7 @@ from quorumlog.descriptions import (
     ReplicaDescription,
 )
 from quorumlog.durations import Timeout, limit
-from quorumlog.errors import InvalidRequest, NotLeader, NotYetAvailable, QuorumlogError
+from quorumlog.errors import InvalidRequest, NotLeader, NotYetAvailable, Outcome, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
 from quorumlog.status import moving_partitions, node_status, placement_changes, reach, unreachable
@@ -47,13 +47,10 @@ class ClusterAdmin:
         """Ask every node how it is. A node that does not answer is in the result as unreachable."""
         deadline = Deadline(limit("timeout", timeout))
 
-        async def metadata(connection: Connection, seconds: float) -> pb.MetadataResponse:
-            return await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
-
         async def status(connection: Connection, seconds: float) -> pb.StatusResponse:
             return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
 
-        answer = await self._cluster.ask_anyone(metadata, deadline.left())
+        answer = await self._cluster.ask_anyone(ask_nodes, deadline.left())
         leader = answer.cluster_leader.node_id if answer.HasField("cluster_leader") else None
         members = {node.node_id: node for node in answer.nodes}
         told: dict[str, pb.StatusResponse] = {}
@@ -123,7 +120,15 @@ class ClusterAdmin:
         async def call(connection: Connection, seconds: float) -> pb.RemoveNodeResponse:
             return await connection.admin.RemoveNode(request, timeout=seconds)
 
-        await self._cluster.ask_cluster_leader(call, limit("timeout", timeout))
+        deadline = Deadline(limit("timeout", timeout))
+        try:
+            await self._cluster.ask_cluster_leader(call, deadline.left())
+        except InvalidRequest as error:
+            if validate_only or error.outcome is not Outcome.UNKNOWN:
+                raise
+            members = (await self._cluster.ask_cluster_leader(ask_nodes, deadline.left())).nodes
+            if any(node.node_id == node_id for node in members):  # else an attempt before has removed it
+                raise
 
     async def drain(
         self, node_id: int, *, end: bool = False, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline, ask_nodes
 from quorumlog.aio.membership import find_coordinator
 from quorumlog.aio.offsets import list_offsets, parting_offset
 from quorumlog.backoff import full_jitter
@@ -41,12 +41,9 @@ class Groups:
         """
         deadline = Deadline(limit("timeout", timeout))
 
-        async def metadata(connection: Connection, seconds: float) -> pb.MetadataResponse:
-            return await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
-
         failures = 0
         while True:
-            nodes = (await self._cluster.ask_anyone(metadata, deadline.left())).nodes
+            nodes = (await self._cluster.ask_anyone(ask_nodes, deadline.left())).nodes
             causes = Causes()
             asked = await asyncio.gather(*(self._coordinated_by(node, causes, deadline) for node in nodes))
             answers = [answer for answer in asked if answer is not None]

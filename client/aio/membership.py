@@ -130,7 +130,7 @@ class Membership:
     async def _run(self) -> None:
         failures = 0
         began = monotonic()
-        while self._member.member_id or not self._member.leaving:
+        while self._member.may_be_member or not self._member.leaving:
             try:
                 await self._session()
                 return
@@ -513,13 +513,13 @@ class Membership:
                             await self._events.put(_Closing())
                             await asyncio.wait([work])
                         await self._commit_done()
-                        await self._await_session()  # it may be let in just now
             self._closing = True
-            if self._member.member_id and not session.done():
+            if self._member.may_be_member and not session.done():
                 self._send_commit(self._to_commit())  # for which there may have been no time
                 self._member.leave()
                 self._out.set()
-                seconds = max(deadline.remaining(LEAVE_SECONDS), 1.0 if self._member.joined else 0.0)
+                seconds = 0.0 if self._cluster.out_of_reach else deadline.remaining(LEAVE_SECONDS)
+                seconds = max(seconds, 1.0 if self._member.joined else 0.0)
                 await asyncio.wait([session], timeout=seconds)  # the coordinator ends the stream once it has heard
         finally:
             tasks = {*self._tasks, *self._holding.values()}

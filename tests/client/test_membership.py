@@ -31,6 +31,7 @@ class Coordinator:
     def __init__(self) -> None:
         self.rng = random.Random(1)
         self.pool = self.groups = self
+        self.out_of_reach = False
         self.asked = asyncio.Event()
         self.elected = asyncio.Event()
         self.elected.set()

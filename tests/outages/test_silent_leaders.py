@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
+from quorumlog.aio import Consumer
 from quorumlog.chaos.outages.sites import CLIENTS
+from quorumlog.errors import InvalidRequest, TopicExists
 from quorumlog.proto import client_pb2 as pb
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, broker_of, play
 
@@ -19,6 +23,74 @@ def test_a_topic_is_created_by_the_next_leader_of_the_metadata(fault: str) -> No
     async def act(scene: Scene) -> None:
         with scene.fault(fault, scene.leader("__cluster")):
             await scene.client.topics.create("new", validate_only=True, timeout=SOON_SECONDS)
+
+    play(act)
+
+
+@silences
+@pytest.mark.parametrize("asked", [{"replicas": 1}, {"configs": {"retention.ms": 60_000}}, {"validate_only": True}])
+def test_a_topic_that_was_there_before_is_not_taken_for_the_one_asked_for(fault: str, asked: dict[str, Any]) -> None:
+    async def act(scene: Scene) -> None:
+        with scene.fault(fault, scene.leader("__cluster")), pytest.raises(TopicExists):
+            await scene.client.topics.create("t", **asked)
+
+    play(act)
+
+
+def test_a_topic_that_the_silent_leader_has_created_is_taken_for_it() -> None:
+    async def act(scene: Scene) -> None:
+        leader = scene.leader("__cluster")
+        scene.site.network.delays[CLIENTS, leader.host] = lambda: 0.2
+        creating = asyncio.ensure_future(scene.client.topics.create("new", replicas=3, configs={"retention.ms": 1000}))
+        await asyncio.sleep(0.3)
+        assert broker_of(leader).catalogue.topic("new") is not None
+        with scene.fault("powerless", leader):
+            assert (await creating).name == "new"
+
+    play(act)
+
+
+def test_but_not_an_equal_one_where_the_silent_leader_was_never_asked() -> None:
+    async def act(scene: Scene) -> None:
+        leader = scene.leader("__cluster")
+        client = await scene.connect(scene.site.others(leader)[0])
+        with scene.fault("powerless", leader), pytest.raises(TopicExists):
+            await client.topics.create("t")
+
+    play(act)
+
+
+def test_a_node_that_the_silent_leader_has_removed_is_removed() -> None:
+    async def act(scene: Scene) -> None:
+        leader, cluster = scene.leader("__cluster"), scene.client.cluster
+        node_id = scene.site.others(leader)[-1].config.node_id
+        await cluster.drain(node_id)
+        await asyncio.sleep(SOON_SECONDS)
+        scene.site.network.delays[CLIENTS, leader.host] = lambda: 0.2
+        removing = asyncio.ensure_future(cluster.remove(node_id))
+        await asyncio.sleep(0.3)
+        assert node_id not in broker_of(leader).catalogue.nodes
+        with scene.fault("powerless", leader):
+            await removing
+            with pytest.raises(InvalidRequest, match="not a member"):
+                await cluster.remove(node_id)
+
+    play(act, nodes=4)
+
+
+def test_questions_about_many_partitions_ask_together_who_leads() -> None:
+    async def act(scene: Scene) -> None:
+        await scene.client.topics.create("wide", partitions=40)
+        await scene.client.offsets("wide")
+        with ExitStack() as stack:
+            asked = []
+            for machine in scene.site.machines:
+                scene.site.network.delays[CLIENTS, machine.host] = lambda: 0.4
+                admin = broker_of(machine).admin
+                asked.append(stack.enter_context(patch.object(admin, "metadata", wraps=admin.metadata)))
+            await scene.client.offsets("wide")
+            await asyncio.sleep(1.0)
+        assert sum(one.call_count for one in asked) < 10
 
     play(act)
 
@@ -86,18 +158,48 @@ def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_ar
     play(act)
 
 
+async def unwelcomed(scene: Scene) -> Consumer:
+    """A member of `g` whose welcome is on its way."""
+    coordinator = scene.coordinator("g")
+    scene.site.network.delays[CLIENTS, coordinator.host] = lambda: 0.2
+    member = scene.client.consumer("t", group="g")
+    described: list[pb.DescribeGroupResponse] = []
+    while not any(answer.members for answer in described):
+        broker_of(coordinator).groups.describe_group(pb.DescribeGroupRequest(group="g"), described.append)
+        await member.poll(timeout=0.05)
+    return member
+
+
 def test_a_member_that_is_let_in_and_not_told_so_gets_its_partitions_from_the_next_coordinator() -> None:
     async def act(scene: Scene) -> None:
-        coordinator = scene.coordinator("g")
-        scene.site.network.delays[CLIENTS, coordinator.host] = lambda: 0.2
-        member = scene.client.consumer("t", group="g")
-        described: list[pb.DescribeGroupResponse] = []
-        while not any(answer.members for answer in described):
-            broker_of(coordinator).groups.describe_group(pb.DescribeGroupRequest(group="g"), described.append)
-            await member.poll(timeout=0.05)
-        with scene.fault("powerless", coordinator):
+        member = await unwelcomed(scene)
+        with scene.fault("powerless", scene.coordinator("g")):
             async with asyncio.timeout(SOON_SECONDS):
                 await assigned(member, 2)
+
+    play(act)
+
+
+def test_such_a_member_leaves_as_well() -> None:
+    async def act(scene: Scene) -> None:
+        member = await unwelcomed(scene)
+        with scene.fault("powerless", scene.coordinator("g")):
+            await member.close()
+            async with asyncio.timeout(SOON_SECONDS):
+                await assigned(scene.client.consumer("t", group="g"), 2)
+
+    play(act)
+
+
+def test_no_member_waits_to_say_farewell_where_no_node_answers() -> None:
+    async def act(scene: Scene) -> None:
+        for number in range(3):
+            await assigned(scene.client.consumer("t", group=f"g{number}"), 2)
+        for machine in scene.site.machines:
+            machine.kill()
+        await asyncio.sleep(1.0)
+        async with asyncio.timeout(1.0):
+            await scene.client.close()
 
     play(act)
 
