@@ -16,9 +16,9 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 PROCESSES := tests/integration tests/packaging
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test lint sim sim-quick sim-long search chaos chaos-long judge convict mutants proto bench lock
+.PHONY: help setup demo test lint sim sim-quick sim-long search outages chaos chaos-long judge convict mutants proto bench lock
 
-# Of `make sim`; without FIRST the first seed is drawn, and printed.
+# Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
 FIRST ?=
 # Of `make chaos`; without it a seed is drawn, and printed.
@@ -78,6 +78,9 @@ search: setup ## every order in which two or three replicas can come to grief, t
 	$(SIM).search --start lagging --timeouts 2 --requests 1 --depth 9 --reach commit successor snapshot
 	$(SIM).search --start elected --synced --change --compact --timeouts 2 --requests 0 --failures 0 --depth 11 \
 		--reach commit successor change
+
+outages: setup ## SEEDS=n FIRST=k: whole servers and clients under virtual time, and one fault that lasts
+	$(BIN)/python -m quorumlog.chaos.outages --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST))
 
 # A run that is invalid (exit code 4) proves nothing, as when the machine was busy with something else: another one is made.
 chaos: setup ## real processes under a mix of all faults, about three minutes; SEED=k repeats the schedule of a run

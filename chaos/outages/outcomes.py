@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import traceback
+import warnings
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from statistics import median
@@ -32,6 +34,14 @@ class Outcome(NamedTuple):
 
 def play(fault: str | None, seed: int) -> Outcome:
     """Run a seed to its outcome. Nothing is raised."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", ResourceWarning)  # of producers whose process has ended
+        outcome = _play(fault, seed)
+        gc.collect()
+    return outcome
+
+
+def _play(fault: str | None, seed: int) -> Outcome:
     outage, verdict = Outage(seed, fault), Verdict.GREEN
     story = outage.timeline.told
     try:
