@@ -32,15 +32,15 @@ class LeaderBalance:
         """The highest version of the catalogue that any node had a round ago. Who lacks it may be cut off from the
         leader of `__cluster` alone: its partitions would not move, and its consumer groups would get no new topics."""
         self._offered: dict[int, set[int]] = {}
-        self._given_back: dict[int, tuple[int, float]] = {}
-        """By group: to whom and when, until that one is seen to lead."""
+        self._given_back: dict[tuple[int, int], float] = {}
+        """When, by group and to whom, until that one is seen to lead."""
 
     def tick(self, now: float) -> None:
         """Give groups to those that should lead them, where they are alive, whole and hold everything."""
-        for group_id, (node_id, at) in list(self._given_back.items()):
+        for (group_id, node_id), at in list(self._given_back.items()):
             here = self._multi.replicas.get(group_id)
             if here is None or here.raft.leader_id == node_id or now >= at + OFFER_AGAIN_SECONDS:
-                del self._given_back[group_id]
+                del self._given_back[group_id, node_id]
         if now < self._next_round:
             return
         first, self._next_round = self._next_round == 0.0, now + BALANCE_SECONDS
@@ -60,8 +60,9 @@ class LeaderBalance:
             anyone = behind or (replica.node_id not in group.replicas and bool(unheard))
             candidates = group.replicas if anyone else group.replicas[:1]
             fit = (one for one in candidates if one in informed and self._may_lead(replica, one))
-            if replica.group_id not in self._given_back and (successor := next(fit, None)) is not None:
-                self._given_back[replica.group_id] = successor, now
+            successor = next((one for one in fit if (replica.group_id, one) not in self._given_back), None)
+            if successor is not None:
+                self._given_back[replica.group_id, successor] = now
                 self._transfer(replica, successor)
                 moved += 1
                 if moved == TRANSFERS_PER_ROUND_MAX:

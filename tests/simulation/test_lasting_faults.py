@@ -36,6 +36,18 @@ def test_a_node_that_hears_no_news_of_the_catalogue_hands_its_groups_to_those_th
     settled(world, 4 * BALANCE_SECONDS)
 
 
+def test_it_offers_them_to_the_next_one_where_the_first_does_not_hear_it() -> None:
+    world, deciding, (cut_off, second, *_) = led_by_another_than_the_decider()
+    reassign(world, [cut_off, deciding, second])
+    settled(world)
+    world.run(3.0)
+    world.cut.add((cut_off, deciding))
+    world.run(3.0)
+    drain(world, cut_off)
+    world.run_until(lambda: cut_off not in group_of(world).replicas, 5.0, "nothing is to move")
+    settled(world, 6 * BALANCE_SECONDS)
+
+
 def test_such_a_node_is_preferred_again_only_once_it_has_heard_them() -> None:
     world, deciding, (cut_off, second, _, spare) = led_by_another_than_the_decider()
     world.cut |= {(deciding, cut_off), (cut_off, deciding)}
