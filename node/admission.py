@@ -41,13 +41,13 @@ class Admission:
         itself, and there is no leader until this has brought a majority together: so any node does it then.
         """
         broker = self._broker
-        leads = broker.cluster.takes_requests
-        if not leads and broker.directory.leader_of(CLUSTER_GROUP_ID) is not None:
+        if not broker.cluster.takes_requests and broker.directory.leader_of(CLUSTER_GROUP_ID) is not None:
             return client_pb2.AddNodeResponse(error=broker.cluster.not_leader())
         answer = await identify(request.address, "the node")
         if isinstance(answer, client_pb2.Error):
-            deposed = leads and not broker.cluster.takes_requests  # so it may be this node that reaches nobody
-            return client_pb2.AddNodeResponse(error=broker.cluster.not_leader() if deposed else answer)
+            if not broker.cluster.takes_requests:  # it may be this node that reaches nobody: let another one try
+                answer = make_error(client_pb2.NOT_YET_AVAILABLE, answer.message, hint=answer.hint)
+            return client_pb2.AddNodeResponse(error=answer)
         if answer.cluster_id not in (b"", broker.founding.cluster_id):
             error = make_error(
                 client_pb2.INVALID_REQUEST,

@@ -423,7 +423,7 @@ class Cluster:
         """Return who leads instead of `address`, if one of the others knows. Only its own word counts: whoever is
         behind would have a call broken off again and again that only takes its time."""
         ask = partial(self.ask, call=who_leads, timeout=METADATA_SECONDS, awaited=False)
-        others = [one for one in self.cache.addresses() if one != address]
+        others = [one for one in self.cache.addresses() or self.bootstrap if one != address]
         with contextlib.suppress(QuorumlogError):
             named = await ask(others[turn % len(others)]) if others else ""
             if named not in ("", address) and await ask(named) == named:

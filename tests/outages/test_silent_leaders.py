@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from contextlib import ExitStack
 from typing import Any
 from unittest.mock import patch
@@ -10,8 +11,9 @@ from unittest.mock import patch
 import pytest
 
 from quorumlog.aio import Consumer
+from quorumlog.aio.cluster import Cluster
 from quorumlog.chaos.outages.sites import CLIENTS
-from quorumlog.errors import InvalidRequest, TopicExists
+from quorumlog.errors import InvalidRequest, Retriable, TopicExists
 from quorumlog.proto import client_pb2 as pb
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, broker_of, play
 
@@ -93,6 +95,16 @@ def test_questions_about_many_partitions_ask_together_who_leads() -> None:
         assert sum(one.call_count for one in asked) < 10
 
     play(act)
+
+
+def test_whoever_has_founded_the_cluster_finds_the_next_leader_too() -> None:
+    async def act(scene: Scene) -> None:
+        leader = scene.leader("__cluster")
+        with scene.fault("blocked", leader):
+            async with asyncio.timeout(2 * SOON_SECONDS):
+                await scene.operator.replace(leader)
+
+    play(act, nodes=4)
 
 
 def test_the_end_of_a_log_is_told_by_its_next_leader() -> None:
@@ -204,9 +216,15 @@ def test_no_member_waits_to_say_farewell_where_no_node_answers() -> None:
     play(act)
 
 
-def test_a_node_is_added_although_the_leader_that_was_asked_first_could_not_reach_it() -> None:
+def test_a_node_that_is_cut_off_does_not_blame_the_one_that_is_to_be_added_for_good() -> None:
     async def act(scene: Scene) -> None:
-        with scene.fault("mute", scene.leader("__cluster")):
-            await scene.client.cluster.add(scene.site.add().config.peer_address)
+        leader = scene.leader("__cluster")
+        with scene.fault("alone", leader):
+            request = pb.AddNodeRequest(address=scene.site.add().config.peer_address)
+            with pytest.raises(Retriable, match="does not answer at its peer address"):
+                await Cluster([], "test", random.Random(1)).ask(
+                    leader.config.client_address, lambda to, seconds: to.admin.AddNode(request, timeout=seconds), 30.0
+                )
+            await scene.client.cluster.add(request.address)
 
     play(act)
