@@ -245,13 +245,13 @@ class Cluster:
         """Take notice that a node answers."""
         self._silent.pop(address, None)
 
-    async def ask_anyone(self, call: Call[_A], timeout: float | None) -> _A:
-        """Ask one node after the other until one answers, for at most `timeout` seconds.
+    async def ask_anyone(self, call: Call[_A], timeout: float | None, patience: float = ATTEMPT_SECONDS) -> _A:
+        """Ask one node after the other until one answers, each for `patience` seconds and all for `timeout`.
 
         Raises:
             QuorumlogError: a node refused for good, or the last reason when time was up.
         """
-        return await self._ask_anyone(call, Deadline(timeout))
+        return await self._ask_anyone(call, Deadline(timeout), patience)
 
     async def _ask_anyone(
         self, call: Call[_A], deadline: Deadline, patience: float = ATTEMPT_SECONDS, *, in_turn: bool = False

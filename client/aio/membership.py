@@ -11,7 +11,7 @@ from typing import Any
 from grpc import aio
 
 from quorumlog.aio.channels import Connection, rpc_failed
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Call, Cluster, Deadline
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, METADATA_SECONDS, STALLED_SECONDS, Call, Cluster, Deadline
 from quorumlog.backoff import full_jitter
 from quorumlog.clock import monotonic
 from quorumlog.cursor import Cursor, Mark
@@ -580,5 +580,5 @@ async def find_coordinator(cluster: Cluster, group: str, timeout: float | None) 
             return str(cluster.rng.choice(list(answer.replicas)))
         raise NotCoordinator(f"no node coordinates group {group} just now", hint="see quorumlog doctor")
 
-    found: Any = await cluster.ask_anyone(call, timeout)
+    found: Any = await cluster.ask_anyone(call, timeout, METADATA_SECONDS)
     return str(found)

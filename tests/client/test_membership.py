@@ -38,7 +38,7 @@ class Coordinator:
         self._says: asyncio.Queue[Any] = asyncio.Queue(maxsize=100)
         self._hears: asyncio.Queue[pb.GroupRequest] = asyncio.Queue(maxsize=100)
 
-    async def ask_anyone(self, call: object, timeout: float) -> str:
+    async def ask_anyone(self, call: object, timeout: float, patience: float) -> str:
         self.asked.set()
         await self.elected.wait()
         return "node-1:7070"

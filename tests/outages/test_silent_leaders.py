@@ -11,7 +11,8 @@ from unittest.mock import patch
 import pytest
 
 from quorumlog.aio import Consumer
-from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster
+from quorumlog.aio.membership import find_coordinator
 from quorumlog.chaos.outages.sites import CLIENTS
 from quorumlog.errors import InvalidRequest, Retriable, TopicExists
 from quorumlog.proto import client_pb2 as pb
@@ -166,6 +167,16 @@ def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_ar
             await leaving.close()
             async with asyncio.timeout(2 * SOON_SECONDS):
                 await assigned(staying, 2)
+
+    play(act)
+
+
+def test_a_silent_node_that_is_asked_for_the_coordinator_does_not_use_up_all_the_time() -> None:
+    async def act(scene: Scene) -> None:
+        asked_first = scene.leader("__cluster")
+        group = next(name for name in "abcdefgh" if scene.coordinator(name) is not asked_first)
+        with scene.fault("dark", asked_first):
+            assert await find_coordinator(scene.client._cluster, group, ATTEMPT_SECONDS)
 
     play(act)
 
