@@ -174,9 +174,9 @@ def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_ar
 def test_a_silent_node_that_is_asked_for_the_coordinator_does_not_use_up_all_the_time() -> None:
     async def act(scene: Scene) -> None:
         asked_first = scene.leader("__cluster")
-        group = next(name for name in "abcdefgh" if scene.coordinator(name) is not asked_first)
+        client = await scene.connect(asked_first)
         with scene.fault("dark", asked_first):
-            assert await find_coordinator(scene.client._cluster, group, ATTEMPT_SECONDS)
+            assert await find_coordinator(client._cluster, "g", ATTEMPT_SECONDS)
 
     play(act)
 
