@@ -16,6 +16,9 @@ BALANCE_SECONDS: Final = 5.0
 OFFER_AGAIN_SECONDS: Final = 120.0
 """A preferred leader that fails to take over, as with a slow disk, may have deposed the leader by trying."""
 
+UNANSWERED_SECONDS: Final = 30.0
+"""A new replica that has taken nothing for so long may not hear its leader, although that hears its node."""
+
 TRANSFERS_PER_ROUND_MAX: Final = 8
 """Each transfer stops a group's writes for a moment; not all groups at once."""
 
@@ -34,6 +37,8 @@ class LeaderBalance:
         self._offered: dict[int, set[int]] = {}
         self._given_back: dict[tuple[int, int], float] = {}
         """When, by group and to whom, until that one is seen to lead."""
+        self._unanswered_since: dict[int, float] = {}
+        """By group that this node is to leave: since when a new replica has taken nothing."""
 
     def tick(self, now: float) -> None:
         """Give groups to those that should lead them, where they are alive, whole and hold everything."""
@@ -51,13 +56,17 @@ class LeaderBalance:
         if first:
             return
         moved = 0
+        before, self._unanswered_since = self._unanswered_since, {}
         for replica in self._multi.replicas.values():
             group = self._catalogue.group(replica.group_id)
             if group is None or not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
-            # One that is to leave fills the new replicas first, unless it does not hear them.
-            unheard = {*group.replicas} - {*replica.voters} - versions.keys()
-            anyone = behind or (replica.node_id not in group.replicas and bool(unheard))
+            # One that is to leave fills the new replicas first, unless it does not hear them, or they not it.
+            new = set() if replica.node_id in group.replicas else {*group.replicas} - {*replica.voters}
+            since = now
+            if any((progress := replica.raft.progress(NodeId(one))) and not progress.match_index for one in new):
+                since = self._unanswered_since[replica.group_id] = before.get(replica.group_id, now)
+            anyone = behind or not new <= versions.keys() or now - since >= UNANSWERED_SECONDS
             candidates = group.replicas if anyone else group.replicas[:1]
             fit = (one for one in candidates if one in informed and self._may_lead(replica, one))
             successor = next((one for one in fit if (replica.group_id, one) not in self._given_back), None)

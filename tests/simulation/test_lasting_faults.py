@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.leadership import BALANCE_SECONDS
+from quorumlog.node.broker.leadership import BALANCE_SECONDS, UNANSWERED_SECONDS
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import answer, leader, leaders, replica_of
 from tests.simulation.test_moving import decider, drain, group_of, reassign, settled, world_of
@@ -61,11 +61,12 @@ def test_such_a_node_is_preferred_again_only_once_it_has_heard_them() -> None:
     world.run_until(lambda: leaders(world) == [world.nodes[cut_off]], 3 * BALANCE_SECONDS, "it does not lead again")
 
 
-def test_a_leader_that_is_to_leave_and_cannot_reach_the_new_replica_lets_another_fill_it() -> None:
+@pytest.mark.parametrize("hears_it", [False, True])
+def test_a_leader_that_is_to_leave_and_cannot_reach_the_new_replica_lets_another_fill_it(hears_it: bool) -> None:
     world, _, (leaving, second, third, new) = led_by_another_than_the_decider()
-    world.cut |= {(leaving, new), (new, leaving)}
+    world.cut |= {(leaving, new)} if hears_it else {(leaving, new), (new, leaving)}
     reassign(world, [new, second, third])
-    settled(world, 3 * BALANCE_SECONDS)
+    settled(world, 3 * BALANCE_SECONDS + hears_it * UNANSWERED_SECONDS)
 
 
 def test_one_that_can_reach_it_fills_it_first() -> None:
