@@ -43,6 +43,8 @@ from quorumlog.raft import NodeId
 log = logging.getLogger(__name__)
 
 STOP_POLL_SECONDS: Final = 0.02
+LAST_SYNC_SECONDS: Final = 30.0
+"""For what a node that stops still waits for of its disk, and once more for closing the database."""
 SILENT_START_SECONDS: Final = 1.0
 """An ordinary start takes less. Clients are refused meanwhile, which costs them nothing; a call that was taken would
 have to wait for RocksDB, which holds the interpreter while it opens."""
@@ -237,19 +239,18 @@ class NodeServer:
             await self._links.stop()
         if self._plane is not None:
             self._plane.stop()
-        if driver is not None:
-            seconds = self.config.stop_timeout_seconds
-            hangs = StorageFailed(f"{self.config.data}: the disk does not answer; check it (dmesg, smartctl)")
-            if driver.failed:
-                # Not yet where this is found to be an older copy: that is being written down, unless the disk hangs.
-                await asyncio.wait([self.failed], timeout=seconds)
-                self._on_failure(hangs)
-            try:
-                await driver.stop(seconds)
-            except TimeoutError:
-                self._on_failure(hangs)
-        if not self.failed.done():
-            await asyncio.to_thread(opened.close)
+        hangs = StorageFailed(f"{self.config.data}: the disk does not answer; check it (dmesg, smartctl)")
+        if driver is not None and driver.failed:
+            # Not yet where this is found to be an older copy: that is being written down, unless the disk hangs.
+            await asyncio.wait([self.failed], timeout=self.config.stop_timeout_seconds)
+            self._on_failure(hangs)
+        try:
+            if driver is not None:
+                await driver.stop(LAST_SYNC_SECONDS)
+            if not self.failed.done():
+                await asyncio.wait_for(asyncio.to_thread(opened.close), LAST_SYNC_SECONDS)
+        except TimeoutError:
+            self._on_failure(hangs)
 
     async def _hand_over(self, broker: Broker, driver: Driver) -> None:
         deadline = self._clock.now() + self.config.stop_timeout_seconds

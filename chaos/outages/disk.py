@@ -12,7 +12,6 @@ from quorumlog.node.storage.memory import MemoryStorage, SyncToken
 from quorumlog.node.storage.memory_files import MemoryFileSystem
 
 SYNC_SECONDS: Final = (0.0005, 0.005)
-SIZE_BYTES: Final = 1 << 40
 
 
 class Disk:
@@ -32,11 +31,10 @@ class Disk:
         """Have nothing be wrong."""
         self.slowness = 1.0
         self.hanging: set[str] = set()
-        """The threads whose calls do not return, by the names that the driver gives them."""
+        """The threads whose calls do not return, by the names that the driver gives them, and "asyncio"."""
         self.pushes_back = False
         self.failing_share = 0.0
         """Of the syncs of the database."""
-        self.free_bytes = SIZE_BYTES
 
     def seconds(self) -> float:
         """Draw how long a call takes."""

@@ -96,7 +96,7 @@ def wrong_clock(site: Site, victim: Machine, rng: random.Random) -> Iterator[Non
 @_fault
 def hung_syncs(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
     """No sync of the database returns, or none of the votes file, or no call at all."""
-    victim.disk.hanging = rng.choice([{"sync"}, {"votes"}, {"sync", "votes", "read", "reclaim"}])
+    victim.disk.hanging = rng.choice([{"sync"}, {"votes"}, {"sync", "votes", "read", "reclaim", "asyncio"}])
     site.timeline.tell(f"these threads hang: {sorted(victim.disk.hanging)}")
     yield
     victim.disk.mend()
@@ -159,10 +159,9 @@ def mute(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
 
 
 @_fault
-def cut_links(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
-    """Some of the links from it and to it carry nothing."""
-    links = _both_ways(victim, [other.host for other in site.others(victim)])
-    chosen = sorted(rng.sample(links, rng.randint(1, len(links) - 1)))
+def cut_link(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
+    """It cannot reach one peer, or that one cannot reach it, or both."""
+    chosen = rng.sample(_both_ways(victim, [rng.choice(site.others(victim)).host]), rng.randint(1, 2))
     site.timeline.tell(", ".join(f"{dialler} cannot reach {listener}" for dialler, listener in chosen))
     with _swallowing(site, chosen):
         yield

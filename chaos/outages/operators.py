@@ -41,7 +41,7 @@ class Operator:
         """Wait until the doctor has nothing to say, and nothing moves."""
         said: list[str] = []
         async with self._patience("becoming whole", SETTLING_SECONDS):
-            while (found := await self.diagnoses() or list(map(str, await self._client.cluster.moving()))) != []:
+            while found := await self.diagnoses() or list(map(str, await self._client.cluster.moving())):
                 if found != said:
                     self._site.timeline.tell(f"not whole yet: {'; '.join(found[:2])}")
                 said = found

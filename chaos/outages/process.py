@@ -20,7 +20,7 @@ LATE_SECONDS: Final = 1e-5
 """Of timers and turns. Whoever sleeps until a deadline must find it passed, and whoever spins must let time go on."""
 
 CALLBACKS_PER_TURN_MAX: Final = 1000
-HANGING_SECONDS: Final = 0.1
+LOOK_AGAIN_SECONDS: Final = 0.1
 """Between two looks of a thread whether it can go on."""
 
 
@@ -90,7 +90,7 @@ class Process(asyncio.BaseEventLoop):
 
     def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """See asyncio."""
-        return asyncio.wrap_future(Thread(self, "").submit(partial(func, *args)), loop=self)
+        return asyncio.wrap_future(Thread(self, "asyncio").submit(partial(func, *args)), loop=self)
 
     async def getaddrinfo(self, *_: object, **__: object) -> list[Any]:
         """Know every name."""
@@ -142,7 +142,7 @@ def this_process() -> Process:
     return cast("Process", asyncio.get_running_loop())
 
 
-class _Blocks(Exception):
+class Blocks(Exception):
     """A piece of work would wait for something: it is tried again later."""
 
 
@@ -163,9 +163,9 @@ class Thread:
         return future
 
     def shutdown(self, *, wait: bool = True, cancel_futures: bool = False) -> None:
-        """See Executor; to be called in another thread where it waits."""
+        """Wait for the work, which only another thread can. None is cancelled: it ends with the process."""
         if wait and self._work:
-            raise _Blocks
+            raise Blocks
 
     def _later(self, step: Callable[[], None]) -> None:
         process = self._process
@@ -174,7 +174,7 @@ class Thread:
             if not process.alive:
                 return
             if process.stopped or self._name in process.disk.hanging:
-                process.timeline.after(HANGING_SECONDS, go_on)
+                process.timeline.after(LOOK_AGAIN_SECONDS, go_on)
             else:
                 step()
 
@@ -185,8 +185,8 @@ class Thread:
         work, future = self._work[0]
         try:
             tell = partial(future.set_result, work())
-        except _Blocks:
-            self._process.timeline.after(HANGING_SECONDS, partial(self._later, self._perform))
+        except Blocks:
+            self._process.timeline.after(LOOK_AGAIN_SECONDS, partial(self._later, self._perform))
             return
         except Exception as error:  # noqa: BLE001 # as an executor does
             tell = partial(future.set_exception, error)

@@ -29,7 +29,8 @@ Place = tuple[str, int, int]
 
 
 class Programs:
-    """All of them. What is acknowledged must reach every reader in time, at one place, and in the order it was sent."""
+    """All of them. What is acknowledged must reach every reader in time, and stand at one place in the order it was
+    sent."""
 
     def __init__(self, site: Site, patience: Patience, rng: random.Random) -> None:
         self._site, self._patience, self._rng = site, patience, rng
@@ -53,7 +54,7 @@ class Programs:
             self._rewind_group,
         ]
 
-    def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Run something beside the rest; what it raises ends the run."""
 
         def on_done(task: asyncio.Task[None]) -> None:
@@ -81,7 +82,7 @@ class Programs:
         self._read_on("reading at any replica", await self.connect(), any_replica=True)
         for _ in range(2):
             await self._add_member()
-        self._writers = [self.spawn(self._write_on(topic, await self.connect())) for topic in PARTITIONS]
+        self._writers = [self._spawn(self._write_on(topic, await self.connect())) for topic in PARTITIONS]
 
     async def end(self) -> None:
         """Write no more, wait for what is under way, and read everything once again."""
@@ -111,7 +112,7 @@ class Programs:
             await asyncio.gather(*(self._await_arrival(reader, value) for reader in self._arrivals))
 
         while True:
-            task = self.spawn(follow())
+            task = self._spawn(follow())
             self._followed.add(task)
             task.add_done_callback(self._followed.discard)
             await asyncio.sleep(self._rng.expovariate(1 / SECONDS_BETWEEN[topic]))
@@ -127,7 +128,7 @@ class Programs:
             async for record in consumer:
                 arrivals[self._on_read(record)].set()
 
-        return self.spawn(read(client.consumer(*PARTITIONS, **options)))
+        return self._spawn(read(client.consumer(*PARTITIONS, **options)))
 
     async def _add_member(self) -> None:
         client = await self.connect()

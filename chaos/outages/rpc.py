@@ -23,6 +23,7 @@ from quorumlog.chaos.outages.process import this_process
 BACKOFF_FACTOR: Final = 1.6
 LOOK_AGAIN_SECONDS: Final = 0.5
 """While a handshake or a ping is not answered."""
+FAIL_FAST_SECONDS: Final = 0.0005
 
 Trailers = tuple[tuple[str, bytes], ...]
 Code = Callable[[Any], Any]
@@ -152,7 +153,7 @@ class Channel:
             self._state = ChannelConnectivity.CONNECTING
             self._keeper = asyncio.create_task(self._keep())
         elif self._state is ChannelConnectivity.TRANSIENT_FAILURE and not call.patient:
-            self._process.call_later(LOOK_AGAIN_SECONDS / 1000, call.fail, StatusCode.UNAVAILABLE, self._failure)
+            self._process.call_later(FAIL_FAST_SECONDS, call.fail, StatusCode.UNAVAILABLE, self._failure)
         return call
 
     async def _keep(self) -> None:

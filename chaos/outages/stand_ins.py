@@ -36,9 +36,7 @@ def standing_in(timeline: Timeline, rpc: Rpc) -> Iterator[None]:
             time=lambda: clock.wall_ms() / 1000,
             time_ns=lambda: clock.wall_ms() * 1_000_000,
         ),
-        "quorumlog.node.disk.shutil": SimpleNamespace(
-            disk_usage=lambda _: SimpleNamespace(free=this_process().disk.free_bytes)
-        ),
+        "quorumlog.node.disk.shutil": SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1 << 40)),
         "quorumlog.node.driver.ThreadPoolExecutor": lambda _, name: Thread(this_process(), name),
         "quorumlog.node.founding.secrets": secrets,
         "quorumlog.node.server.DataFolder": lambda _: this_process().disk.files,

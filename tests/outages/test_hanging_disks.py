@@ -3,22 +3,44 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from quorumlog.chaos.outages.process import Blocks
 from quorumlog.node.broker.cold_reads import HANGING_SECONDS
+from quorumlog.node.server import LAST_SYNC_SECONDS
+from quorumlog.node.storage.opened import Opened
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
 
-@pytest.mark.parametrize("thread", ["sync", "votes"])
-def test_a_node_that_is_told_to_stop_gives_up_on_its_disk_and_says_so(thread: str) -> None:
+@pytest.mark.parametrize("threads", [{"sync"}, {"votes"}, set()], ids=["a sync", "a vote", "closing"])
+def test_a_node_that_is_told_to_stop_gives_up_on_its_disk_and_says_so(
+    threads: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not threads:
+        monkeypatch.setattr(Opened, "close", Mock(side_effect=Blocks))
+
     async def act(scene: Scene) -> None:
         machine = scene.leader()
-        machine.disk.hanging = {thread}
+        machine.disk.hanging = threads
         await scene.send()
         machine.terminate()
-        await asyncio.sleep(2 * machine.config.stop_timeout_seconds + SOON_SECONDS)
+        await asyncio.sleep(machine.config.stop_timeout_seconds + LAST_SYNC_SECONDS + SOON_SECONDS)
         assert any("exits: /data: the disk does not answer" in line for line in scene.site.timeline.told)
+
+    play(act)
+
+
+def test_a_node_that_is_given_no_time_to_hand_over_does_not_blame_its_disk() -> None:
+    async def act(scene: Scene) -> None:
+        machine = scene.leader()
+        machine.config = replace(machine.config, stop_timeout_seconds=0.0)
+        for _ in range(2):  # the second process has the setting
+            machine.terminate()
+            await asyncio.sleep(SOON_SECONDS)
+        assert not any("exits" in line for line in scene.site.timeline.told)
 
     play(act)
 
