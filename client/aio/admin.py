@@ -77,9 +77,9 @@ class Topics:
             found = await self.describe(name, timeout=deadline.left())
             # An attempt before may have created it; one that looks otherwise is not ours.
             alike = (
-                partitions in (None, len(found.partitions))
+                (partitions or 1) == len(found.partitions)
                 and replicas in (None, len(found.partitions[0].replicas))
-                and request.configs.keys() <= found.configs.keys()
+                and dict(request.configs) == found.configs
             )
             if not if_not_exists and not alike:
                 raise

@@ -47,6 +47,7 @@ STALLED_SECONDS = 0.5
 
 
 _A = TypeVar("_A")
+_K = TypeVar("_K")
 Call = Callable[[Connection, float], Awaitable[_A]]
 """One question to one node: (connection, timeout in seconds) -> answer."""
 
@@ -54,6 +55,13 @@ Call = Callable[[Connection, float], Awaitable[_A]]
 async def ask_nodes(connection: Connection, seconds: float) -> pb.MetadataResponse:
     """The question who the nodes are, and which of them leads the metadata."""
     return await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
+
+
+def _forget(running: "dict[_K, asyncio.Task[_A]]", key: _K, task: "asyncio.Task[_A]") -> None:
+    """A question that was asked for several is over."""
+    del running[key]
+    if not task.cancelled():
+        task.exception()  # perhaps nobody waits for it any more
 
 
 class Deadline:
@@ -463,17 +471,13 @@ class Cluster:
         """Ask a node who leads each partition, once for all who want to know just now: they may be thousands."""
 
         async def ask() -> dict[int, str]:
-            try:
-                answer = await connection.log.Metadata(pb.MetadataRequest(topics=[topic]), timeout=seconds)
-                return {one.partition: one.leader.address for known in answer.topics for one in known.partitions}
-            except aio.AioRpcError:
-                return {}  # perhaps nobody waits for it any more
-            finally:
-                del self._asking_leaders[key]
+            answer = await connection.log.Metadata(pb.MetadataRequest(topics=[topic]), timeout=seconds)
+            return {one.partition: one.leader.address for known in answer.topics for one in known.partitions}
 
         key = connection.address, topic
         if key not in self._asking_leaders:
             self._asking_leaders[key] = asyncio.ensure_future(ask())
+            self._asking_leaders[key].add_done_callback(partial(_forget, self._asking_leaders, key))
         return self._asking_leaders[key]
 
     # -- metadata
@@ -522,7 +526,7 @@ class Cluster:
             if task is None:
                 task = asyncio.ensure_future(self._refresh(wanted))
                 self._refreshing[wanted] = task
-                task.add_done_callback(lambda task: self._refreshed(wanted, task))
+                task.add_done_callback(partial(_forget, self._refreshing, wanted))
             await asyncio.wait([task], timeout=deadline.left())
             if not task.done():
                 raise TimedOut(
@@ -532,12 +536,6 @@ class Cluster:
             error = task.exception()
             if not isinstance(error, QuorumlogError) or not error.retriable or timeout is not None:
                 return task.result()
-
-    def _refreshed(self, wanted: frozenset[str], task: "asyncio.Task[dict[str, QuorumlogError]]") -> None:
-        if self._refreshing.get(wanted) is task:
-            del self._refreshing[wanted]
-        if not task.cancelled():
-            task.exception()  # perhaps nobody waits for it any more
 
     async def _refresh(self, topics: frozenset[str]) -> dict[str, QuorumlogError]:
         call = self._metadata_call(pb.MetadataRequest(topics=sorted(topics)))

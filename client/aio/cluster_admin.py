@@ -100,6 +100,7 @@ class ClusterAdmin:
 
         Raises:
             InvalidRequest: nothing waits there, or its node id is taken.
+            NotYetAvailable: nothing answers there, and the cluster has no leader that could be sure of it.
         """
         request = pb.AddNodeRequest(address=address, validate_only=validate_only)
 
@@ -121,10 +122,11 @@ class ClusterAdmin:
             return await connection.admin.RemoveNode(request, timeout=seconds)
 
         deadline = Deadline(limit("timeout", timeout))
+        was_member = node_id in self._cluster.cache.nodes
         try:
             await self._cluster.ask_cluster_leader(call, deadline.left())
         except InvalidRequest as error:
-            if validate_only or error.outcome is not Outcome.UNKNOWN:
+            if validate_only or not was_member or error.outcome is not Outcome.UNKNOWN:
                 raise
             members = (await self._cluster.ask_cluster_leader(ask_nodes, deadline.left())).nodes
             if any(node.node_id == node_id for node in members):  # else an attempt before has removed it

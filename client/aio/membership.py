@@ -107,6 +107,8 @@ class Membership:
         self._events: asyncio.Queue[Event | _Drained | _Closing] = asyncio.Queue(maxsize=1024)
         self._holding: dict[TopicPartition, asyncio.Task[None]] = {}
         self._joined = asyncio.Event()
+        self._outside_since = monotonic()
+        """Since when it has been looking for a coordinator, where it has none."""
         self._closing = False
         works = self._run(), self._work(), self._tick()
         self._tasks = [asyncio.ensure_future(self._guarded(work)) for work in works]
@@ -129,7 +131,6 @@ class Membership:
 
     async def _run(self) -> None:
         failures = 0
-        began = monotonic()
         while self._member.may_be_member or not self._member.leaving:
             try:
                 await self._session()
@@ -145,8 +146,8 @@ class Membership:
                 self._coordinator = hint if hint and hint != self._coordinator else ""
                 failures = 1 if heard else failures + 1
                 if failures == 1:
-                    began = monotonic()
-                self._cluster.mention(error, began)
+                    self._outside_since = monotonic()
+                self._cluster.mention(error, self._outside_since)
                 wait = 0.0 if hint and failures == 1 else full_jitter(failures, self._cluster.rng)
             await asyncio.sleep(wait)
 
@@ -518,9 +519,8 @@ class Membership:
                 self._send_commit(self._to_commit())  # for which there may have been no time
                 self._member.leave()
                 self._out.set()
-                seconds = 0.0 if self._cluster.out_of_reach else deadline.remaining(LEAVE_SECONDS)
-                seconds = max(seconds, 1.0 if self._member.joined else 0.0)
-                await asyncio.wait([session], timeout=seconds)  # the coordinator ends the stream once it has heard
+                # The coordinator ends the stream once it has heard.
+                await asyncio.wait([session], timeout=self._seconds_to_leave(deadline))
         finally:
             tasks = {*self._tasks, *self._holding.values()}
             if self.calls_back:
@@ -531,6 +531,13 @@ class Membership:
             self._hang_up()  # no answer comes any more to whoever commits just now
         if self._error is not self._raised:  # nobody has asked since
             self.check()
+
+    def _seconds_to_leave(self, deadline: Deadline) -> float:
+        if self._member.joined:
+            return max(deadline.remaining(LEAVE_SECONDS), 1.0)
+        # The members of a client close one after the other, and must not each wait for the same election.
+        left = 0.0 if self._cluster.out_of_reach else self._outside_since + LEAVE_SECONDS - monotonic()
+        return deadline.remaining(max(left, 0.0))
 
 
 def _after(record: Record | Mark | None) -> Offset | None:

@@ -30,12 +30,23 @@ def test_a_topic_is_created_by_the_next_leader_of_the_metadata(fault: str) -> No
     play(act)
 
 
-@silences
-@pytest.mark.parametrize("asked", [{"replicas": 1}, {"configs": {"retention.ms": 60_000}}, {"validate_only": True}])
-def test_a_topic_that_was_there_before_is_not_taken_for_the_one_asked_for(fault: str, asked: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "asked",
+    [
+        {"partitions": None},
+        {"replicas": 1},
+        {"configs": {"retention.ms": 60_000}},
+        {"configs": {}},
+        {"validate_only": True},
+    ],
+    ids=str,
+)
+def test_a_topic_that_was_there_before_is_not_taken_for_the_one_asked_for(asked: dict[str, Any]) -> None:
     async def act(scene: Scene) -> None:
-        with scene.fault(fault, scene.leader("__cluster")), pytest.raises(TopicExists):
-            await scene.client.topics.create("t", **asked)
+        there: dict[str, Any] = {"partitions": 2, "configs": {"retention.ms": 1000}}
+        await scene.client.topics.create("old", **there)
+        with scene.fault("blocked", scene.leader("__cluster")), pytest.raises(TopicExists):
+            await scene.client.topics.create("old", **there | asked)
 
     play(act)
 
@@ -58,7 +69,7 @@ def test_but_not_an_equal_one_where_the_silent_leader_was_never_asked() -> None:
         leader = scene.leader("__cluster")
         client = await scene.connect(scene.site.others(leader)[0])
         with scene.fault("powerless", leader), pytest.raises(TopicExists):
-            await client.topics.create("t")
+            await client.topics.create("t", partitions=2)
 
     play(act)
 
@@ -79,6 +90,14 @@ def test_a_node_that_the_silent_leader_has_removed_is_removed() -> None:
                 await cluster.remove(node_id)
 
     play(act, nodes=4)
+
+
+def test_one_that_never_was_a_member_is_not() -> None:
+    async def act(scene: Scene) -> None:
+        with scene.fault("blocked", scene.leader("__cluster")), pytest.raises(InvalidRequest, match="not a member"):
+            await scene.client.cluster.remove(99)
+
+    play(act)
 
 
 def test_questions_about_many_partitions_ask_together_who_leads() -> None:
@@ -214,14 +233,15 @@ def test_such_a_member_leaves_as_well() -> None:
     play(act)
 
 
-def test_no_member_waits_to_say_farewell_where_no_node_answers() -> None:
+@pytest.mark.parametrize(("dead", "seconds"), [(2, SOON_SECONDS), (3, 1.0)], ids=["no majority", "no node"])
+def test_members_do_not_wait_one_after_the_other_to_say_farewell_to_nobody(dead: int, seconds: float) -> None:
     async def act(scene: Scene) -> None:
         for number in range(3):
             await assigned(scene.client.consumer("t", group=f"g{number}"), 2)
-        for machine in scene.site.machines:
+        for machine in scene.site.machines[:dead]:
             machine.kill()
         await asyncio.sleep(1.0)
-        async with asyncio.timeout(1.0):
+        async with asyncio.timeout(seconds):
             await scene.client.close()
 
     play(act)
