@@ -463,7 +463,9 @@ class Cluster:
             told = address
 
         async def who_leads(connection: Connection, seconds: float) -> str:
-            return (await asyncio.shield(self._leaders_at(connection, topic, seconds))).get(partition, "")
+            asking = self._leaders_at(connection, topic, seconds)
+            await asyncio.wait([asking])  # which goes on for the others when this is cancelled
+            return asking.result().get(partition, "")
 
         return await self.ask_leader(believed, call, timeout, learn=learn, who_leads=who_leads)
 
