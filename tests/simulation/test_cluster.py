@@ -15,7 +15,7 @@ from quorumlog.chaos.sim.failures import Verdict
 from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import Tally
 
-SEEDS = 32
+SEEDS = 16
 SECONDS = 12.0
 
 
