@@ -15,7 +15,7 @@ from quorumlog.node.rpc.peer_service import PROTOCOL_VERSION
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
-from tests.integration.cluster import LocalCluster, NodeProcess
+from tests.integration.cluster import LocalCluster, NodeProcess, eventually
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
@@ -45,7 +45,12 @@ def serves(cluster: LocalCluster, topic: str, node: NodeProcess) -> None:
     assert node.process.poll() is None
     rows = pb.Rows(records=[pb.Record(value=b"x")])
     request = pb.ProduceRequest(batches=[pb.PartitionBatch(topic=topic, rows=rows)])
-    (result,) = cluster.leader(topic).log.ProduceOnce(request, timeout=20.0).results
+
+    def produce() -> pb.ProduceResult | None:
+        (result,) = cluster.leader(topic).log.ProduceOnce(request, timeout=20.0).results
+        return None if result.error.code == pb.NOT_LEADER else result  # the preferred leader may take over just now
+
+    result = eventually("a leader takes a record", produce)
     assert not result.HasField("error"), result.error
     assert len(node.read(topic, 0, result.base_offset + 1)) == result.base_offset + 1
 
