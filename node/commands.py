@@ -97,9 +97,7 @@ async def _serve(config: NodeConfig) -> BaseException | None:
             gc.collect()
             gc.freeze()
             gc.set_threshold(GC_THRESHOLD, 20, 20)
-            server.failed.add_done_callback(lambda _: stopping.set())
-            await stopping.wait()
-            await server.stop()
+            await server.serve_until(stopping)
     except Interrupted:
         logging.getLogger(__name__).warning("node %d stops in a salvage; its next start begins it anew", config.node_id)
     finally:

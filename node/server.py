@@ -220,6 +220,12 @@ class NodeServer:
         """Break off a salvage, because the node is to stop. Where `start` is at one, it raises Interrupted."""
         self._stopping.set()
 
+    async def serve_until(self, stopping: asyncio.Event) -> None:
+        """After `start`: go on until the event is set or the node fails, and stop."""
+        self.failed.add_done_callback(lambda _: stopping.set())
+        await stopping.wait()
+        await self.stop()
+
     async def stop(self) -> None:
         """Hand leadership over, write what is left, and close. A second call does nothing."""
         self.interrupt()

@@ -97,7 +97,7 @@ def wrong_clock(site: Site, victim: Machine, rng: random.Random) -> Iterator[Non
 def hung_syncs(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
     """No sync of the database returns, or none of the votes file, or no call at all."""
     victim.disk.hanging = rng.choice([{"sync"}, {"votes"}, {"sync", "votes", "read", "reclaim", "asyncio"}])
-    site.timeline.tell(f"these threads hang: {sorted(victim.disk.hanging)}")
+    site.tell(f"these threads hang: {sorted(victim.disk.hanging)}")
     yield
     victim.disk.mend()
 
@@ -106,7 +106,7 @@ def hung_syncs(site: Site, victim: Machine, rng: random.Random) -> Iterator[None
 def slow_disk(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
     """A sync takes a tenth of a second, or several seconds."""
     victim.disk.slowness = rng.choice([30.0, 200.0, 500.0, 2000.0])
-    site.timeline.tell(f"its disk takes {victim.disk.slowness:g} times as long")
+    site.tell(f"its disk takes {victim.disk.slowness:g} times as long")
     yield
     victim.disk.mend()
 
@@ -162,7 +162,7 @@ def mute(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
 def cut_link(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
     """It cannot reach one peer, or that one cannot reach it, or both."""
     chosen = rng.sample(_both_ways(victim, [rng.choice(site.others(victim)).host]), rng.randint(1, 2))
-    site.timeline.tell(", ".join(f"{dialler} cannot reach {listener}" for dialler, listener in chosen))
+    site.tell(", ".join(f"{dialler} cannot reach {listener}" for dialler, listener in chosen))
     with _swallowing(site, chosen):
         yield
 
@@ -192,7 +192,7 @@ def resetting(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]
 def slow_links(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
     """Everything from it and to it is late, or a share of it, which TCP has had to send again."""
     share, seconds = rng.choice([(1.0, 0.1), (1.0, 0.4), (1.0, 1.5), (0.05, 1.0), (0.3, 1.0), (0.02, 6.0)])
-    site.timeline.tell(f"{share:.0%} of its messages take {seconds} s")
+    site.tell(f"{share:.0%} of its messages take {seconds} s")
     links = _both_ways(victim, [CLIENTS, *_peers(site, victim)])
     site.network.delays = dict.fromkeys(links, lambda: seconds * (rng.random() < share))
     yield
@@ -201,7 +201,7 @@ def slow_links(site: Site, victim: Machine, rng: random.Random) -> Iterator[None
 
 def _peers(site: Site, victim: Machine) -> list[str]:
     """The other hosts, and the next one that may come."""
-    hosts = (f"node{number}" for number in range(1, len(site.machines) + len(site.retired) + 2))
+    hosts = (f"node{number}" for number in range(1, len(site.nodes) + 2))
     return [host for host in hosts if host != victim.host]
 
 
@@ -221,7 +221,7 @@ def _swallowing(site: Site, links: Iterable[Hosts]) -> Iterator[None]:
 def _by_turns(site: Site, fault: Callable[[], AbstractContextManager[None]], rng: random.Random) -> Iterator[None]:
     """Begin and end a fault again and again."""
     with_seconds, without_seconds = rng.choice([0.3, 1.5, 4.0, 12.0]), rng.choice([0.3, 1.5, 4.0, 12.0])
-    site.timeline.tell(f"for about {with_seconds} s each time, with {without_seconds} s in between")
+    site.tell(f"for about {with_seconds} s each time, with {without_seconds} s in between")
     periods = cycle([with_seconds, without_seconds])
     present: AbstractContextManager[None] | None = None
     over = False
@@ -235,7 +235,7 @@ def _by_turns(site: Site, fault: Callable[[], AbstractContextManager[None]], rng
             present = fault()
             present.__enter__()
         if not over:
-            site.timeline.after(next(periods) * rng.uniform(0.5, 1.5), turn)
+            site.after(next(periods) * rng.uniform(0.5, 1.5), turn)
 
     turn()
     yield

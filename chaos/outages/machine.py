@@ -6,60 +6,61 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
-from quorumlog.chaos.outages.disk import Disk
+from quorumlog.chaos.outages.disk import Disk, StorageOnDisk
 from quorumlog.chaos.outages.network import Network
 from quorumlog.chaos.outages.process import Process
-from quorumlog.chaos.sim.clocks import NodeClock
+from quorumlog.chaos.sim.stage import Stage, WatchedNode
 from quorumlog.node.config import NodeConfig
-from quorumlog.node.errors import OlderCopy, StorageFailed
+from quorumlog.node.errors import StorageFailed
 from quorumlog.node.server import NodeServer
 
 RESTART_SECONDS: Final = 1.0
 
 
-class Machine:
+class Machine(WatchedNode):
     """`process` is None while nothing runs.
 
     Args:
         coordination: as in NodeConfig.
     """
 
-    def __init__(self, network: Network, node_id: int, *, coordination: bool) -> None:
+    def __init__(self, world: Stage, network: Network, node_id: int, *, coordination: bool) -> None:
+        super().__init__(world, node_id)
         self.host = host = f"node{node_id}"
         self.config = NodeConfig(
             node_id, Path("/data"), f"{host}:7070", f"{host}:7170", host=host, coordination=coordination
         )
         self._network = network
-        self._timeline = network.timeline
-        self.disk = Disk(self._timeline.rng)
-        self.clock = NodeClock(self._timeline.clock)
+        self.disk = Disk(world.rng)
         self.process: Process | None = None
-        self.server: NodeServer | None = None
         self._stopping = asyncio.Event()
         self._killed: Process | None = None
+
+    def _new_storage(self, database_id: bytes) -> StorageOnDisk:
+        return StorageOnDisk(database_id, self._on_write, self.disk)
 
     def start(self) -> None:
         """Start the server, unless it runs."""
         if self.process is None:
-            self._timeline.tell(f"{self.host} starts")
+            self.world.tell(f"{self.host} starts")
             self._stopping = asyncio.Event()
-            self.process = process = Process(self._timeline, self.host, self.clock, self.disk)
+            self.process = process = Process(self.world, self.host, self.clock, self.disk)
             process.create_task(self._serve()).add_done_callback(lambda task: self._on_exit(process, task))
 
     def terminate(self) -> None:
         """Tell the server to stop, as SIGTERM does; the supervisor starts it again."""
-        self._timeline.tell(f"{self.host} is told to stop")
+        self.world.tell(f"{self.host} is told to stop")
         self._stopping.set()
 
     def kill(self) -> None:
         """End the process at once, with some of what was not synced. It is not started again."""
-        process, self.process, self.server = self.process, None, None
+        process, self.process = self.process, None
         if process is not None:
-            self._timeline.tell(f"{self.host} is gone")
+            self.world.tell(f"{self.host} is gone")
             self._network.reset(lambda one: one is process)
             process.alive = False
             self._killed = process
-            self._timeline.after(0.0, self.clear_away)
+            self.world.after(0.0, self.clear_away)
 
     def clear_away(self) -> None:
         """Finish what `kill` has begun, before anything else happens: that may have been called in a task, and tasks
@@ -67,28 +68,28 @@ class Machine:
         process, self._killed = self._killed, None
         if process is not None:
             process.end()
-            self.disk.crash()
+            self.broker = self.opened = None
+            self.lose_unsynced()
 
     async def _serve(self) -> None:
-        """As `quorumlog node` does."""
-        server = self.server = NodeServer(self.config)
+        server = NodeServer(self.config)
+        server.failed.add_done_callback(lambda failed: self._on_failure(failed.result()))
         await server.start()
-        stopping = self._stopping
-        server.failed.add_done_callback(lambda _: stopping.set())
-        await stopping.wait()
-        await server.stop()
-        if server.failed.done():
-            raise server.failed.result()
+        await server.serve_until(self._stopping)
+
+    def _on_failure(self, error: BaseException) -> None:
+        """Nothing is taken from a disk here but all of it, so that no node may find itself an older copy."""
+        if isinstance(error, StorageFailed):
+            self.world.tell(f"{self.host} exits: {error}")
+        else:
+            self.world.fail(error)
 
     def _on_exit(self, process: Process, task: asyncio.Task[None]) -> None:
         def restart() -> None:
             if self.process is process:
                 self.kill()
-                self._timeline.after(RESTART_SECONDS, self.start)
+                self.world.after(RESTART_SECONDS, self.start)
 
-        error = None if task.cancelled() else task.exception()
-        if isinstance(error, StorageFailed | OlderCopy):
-            self._timeline.tell(f"{self.host} exits: {error}")
-        elif error is not None and process.alive:
-            self._timeline.fail(error)
-        self._timeline.after(0.0, restart)
+        if not task.cancelled() and (error := task.exception()) is not None and process.alive:
+            self._on_failure(error)
+        self.world.after(0.0, restart)

@@ -30,7 +30,7 @@ class Operator:
 
     async def found(self) -> None:
         """Found the cluster of the machines there are."""
-        await self._client.cluster.init({one.config.node_id: one.config.peer_address for one in self._site.machines})
+        await self._client.cluster.init({one.node_id: one.config.peer_address for one in self._site.machines})
 
     async def diagnoses(self) -> list[str]:
         """Return what `quorumlog doctor` warns of."""
@@ -43,16 +43,16 @@ class Operator:
         async with self._patience("becoming whole", SETTLING_SECONDS):
             while found := await self.diagnoses() or list(map(str, await self._client.cluster.moving())):
                 if found != said:
-                    self._site.timeline.tell(f"not whole yet: {'; '.join(found[:2])}")
+                    self._site.tell(f"not whole yet: {'; '.join(found[:2])}")
                 said = found
                 await asyncio.sleep(LOOK_AGAIN_SECONDS)
 
     async def replace(self, broken: Machine) -> None:
         """Take a machine out of the cluster, after adding one where too few would be left."""
-        node_id, cluster = broken.config.node_id, self._client.cluster
+        node_id, cluster = broken.node_id, self._client.cluster
         if len(self._site.machines) <= 3:
             await self._add()
-        self._site.timeline.tell(f"{broken.host} is to be drained")
+        self._site.tell(f"{broken.host} is to be drained")
         async with self._patience("asking for a drain"):
             await cluster.drain(node_id)
         async with self._patience("draining", SETTLING_SECONDS):
@@ -60,7 +60,7 @@ class Operator:
                 await asyncio.sleep(LOOK_AGAIN_SECONDS)
         async with self._patience("removing a node"):
             await cluster.remove(node_id)
-        self._site.timeline.tell(f"{broken.host} is out")
+        self._site.tell(f"{broken.host} is out")
         self._site.retire(broken)
 
     async def restart_another(self, broken: Machine) -> None:
@@ -71,7 +71,7 @@ class Operator:
             return
         for machine in self._rng.sample(others, self._rng.choice([1, len(others)])):
             machine.kill()
-            self._site.timeline.after(RESTART_SECONDS * self._rng.uniform(0.1, 2.0), machine.start)
+            self._site.after(RESTART_SECONDS * self._rng.uniform(0.1, 2.0), machine.start)
 
     async def _add(self) -> None:
         machine = self._site.add()
@@ -86,27 +86,28 @@ class Operator:
     async def _cut_power(self) -> None:
         for machine in self._site.machines:
             machine.kill()
-            self._site.timeline.after(self._rng.uniform(0.1, 3.0), machine.start)
+            self._site.after(self._rng.uniform(0.1, 3.0), machine.start)
         await self.await_health()
 
     async def _wipe(self) -> None:
         await self.await_health()
         machine = self._rng.choice(self._site.machines)
         machine.kill()
-        machine.disk.wipe()
-        self._site.timeline.tell(f"{machine.host} is wiped")
+        await asyncio.sleep(RESTART_SECONDS)
+        machine.lose_disk()
+        self._site.tell(f"{machine.host} is wiped")
         machine.start()
         await self.await_health()
 
     async def _grow(self) -> None:
         await self._add()
         await self.await_health()
-        self._site.timeline.tell("everything is to be evened out")
+        self._site.tell("everything is to be evened out")
         await self._client.cluster.balance()
 
     async def _reassign(self) -> None:
         topic = self._rng.choice(list(PARTITIONS))
         place = TopicPartition(topic, self._rng.randrange(PARTITIONS[topic]))
-        nodes = [machine.config.node_id for machine in self._rng.sample(self._site.machines, 3)]
-        self._site.timeline.tell(f"{place} is to be on nodes {nodes}")
+        nodes = [machine.node_id for machine in self._rng.sample(self._site.machines, 3)]
+        self._site.tell(f"{place} is to be on nodes {nodes}")
         await self._client.cluster.reassign({place: nodes})

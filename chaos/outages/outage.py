@@ -17,17 +17,18 @@ from quorumlog.chaos.outages.operators import Operator
 from quorumlog.chaos.outages.patience import PATIENCE_SECONDS, Patience
 from quorumlog.chaos.outages.process import Process
 from quorumlog.chaos.outages.programs import Programs
-from quorumlog.chaos.outages.rpc import Rpc
 from quorumlog.chaos.outages.sites import CLIENTS, Site
 from quorumlog.chaos.outages.stand_ins import standing_in
-from quorumlog.chaos.outages.timeline import Timeline
 from quorumlog.chaos.sim.clocks import NodeClock
+from quorumlog.chaos.sim.invariants import Invariants
 
 NODES: Final = (3, 3, 3, 4, 5)
 OUTAGE_SECONDS: Final = PATIENCE_SECONDS + 5.0
 """At least; it lasts until all errands are done."""
 ERRANDS_BEGIN_SECONDS: Final = (0.0, 0.5, 3.0, 12.0, 25.0)
 """After the fault, at the latest: before anybody knows of it, when peers do, when connections have broken."""
+SECONDS_MAX: Final = 3600.0
+"""Of a whole run, far more than all patience together."""
 
 
 class Outage:
@@ -39,10 +40,10 @@ class Outage:
 
     def __init__(self, seed: int, fault: str | None = None) -> None:
         self.fault = fault or list(FAULTS)[seed % len(FAULTS)]
-        self.timeline = Timeline(seed)
-        self._rng = rng = random.Random(self.timeline.rng.getrandbits(64))
-        self.site = Site(self.timeline, coordination=rng.random() < 0.8)
-        self.patience = Patience(self.timeline)
+        self.site = Site(seed)
+        self._rng = rng = random.Random(self.site.rng.getrandbits(64))
+        self.invariants = Invariants(self.site)
+        self.patience = Patience(self.site)
         self.programs = Programs(self.site, self.patience, random.Random(rng.getrandbits(64)))
 
     def go(self) -> None:
@@ -51,22 +52,23 @@ class Outage:
 
     def run(self, scene: Callable[[], Coroutine[None, None, None]]) -> None:
         """Run a coroutine on the clients' machine, and end all processes after it. Raises as `go`."""
-        timeline, site = self.timeline, self.site
-        clients = Process(timeline, CLIENTS, NodeClock(timeline.clock), Disk(timeline.rng))
+        site = self.site
+        clients = Process(site, CLIENTS, NodeClock(site.clock), Disk(site.rng))
         gc.disable()  # when it runs is no matter of the seed, and what it finds may be told
         try:
-            with standing_in(timeline, Rpc(site.network)):
+            with standing_in(site):
                 task = clients.create_task(scene())
                 try:
-                    timeline.run_until(task.done)
+                    site.run_until(task.done, SECONDS_MAX, "the scene does not end")
+                    site.run(0.0)  # what it was failed with says more than what it has raised
                     task.result()
                 finally:
-                    told = len(timeline.told)
+                    told = site.told.copy()
                     clients.end()
-                    for machine in (*site.machines, *site.retired):
+                    for machine in site.nodes.values():
                         machine.kill()
                         machine.clear_away()
-                    del timeline.told[told:]
+                    site.told = told
         finally:
             gc.enable()
 
@@ -79,7 +81,7 @@ class Outage:
         return operator
 
     async def _happen(self) -> None:
-        rng, tell = self._rng, self.timeline.tell
+        rng, tell = self._rng, self.site.tell
         operator = await self.found(rng.choice(NODES))
         await self.programs.begin()
         await operator.await_health()
@@ -94,6 +96,7 @@ class Outage:
         tell("the outage is over")
         await operator.await_health()
         await self.programs.end()
+        self.invariants.check()
 
     async def _bear(self, operator: Operator, victim: Machine) -> None:
         rng = self._rng

@@ -43,15 +43,16 @@ def play(fault: str | None, seed: int) -> Outcome:
 
 def _play(fault: str | None, seed: int) -> Outcome:
     outage, verdict = Outage(seed, fault), Verdict.GREEN
-    story = outage.timeline.told
+    ending = []
     try:
         with wall.cpu_limit(CPU_SECONDS_MAX):
             outage.go()
     except Exception as error:  # noqa: BLE001 # whatever it is, it is what the run has found
         verdict = verdict_of(error)
         if not isinstance(error, SimulationFailed):
-            story += "".join(traceback.format_exception(error)).splitlines()[-TRACEBACK_LINES:]
-        story.append(f"{verdict.name.lower()}: {error}")
+            ending += "".join(traceback.format_exception(error)).splitlines()[-TRACEBACK_LINES:]
+        ending.append(f"{verdict.name.lower()}: {error}")
+    story = [one.line() for one in outage.site.told] + ending
     return Outcome(seed, outage.fault, verdict, story, outage.patience.longest, len(outage.programs.acked))
 
 

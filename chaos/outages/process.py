@@ -8,13 +8,11 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
-from quorumlog.chaos.outages.timeline import Timeline
+from quorumlog.chaos.outages.disk import Disk
 from quorumlog.chaos.sim.clocks import NodeClock
-
-if TYPE_CHECKING:
-    from quorumlog.chaos.outages.disk import Disk
+from quorumlog.chaos.sim.timeline import Timeline
 
 LATE_SECONDS: Final = 1e-5
 """Of timers and turns. Whoever sleeps until a deadline must find it passed, and whoever spins must let time go on."""

@@ -59,7 +59,7 @@ class Programs:
 
         def on_done(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:
-                self._site.timeline.fail(error)
+                self._site.fail(error)
 
         task = asyncio.create_task(work)
         task.add_done_callback(on_done)

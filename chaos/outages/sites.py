@@ -6,30 +6,30 @@ from typing import Final
 
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.chaos.outages.network import Network
-from quorumlog.chaos.outages.timeline import Timeline
+from quorumlog.chaos.sim.stage import Stage
 
 CLIENTS: Final = "clients"
 """Their host."""
 
+COORDINATED_SHARE: Final = 0.8
+"""Of the sites: in the others the nodes run no coordination plane."""
 
-class Site:
-    """Where faults strike.
 
-    Args:
-        coordination: whether the nodes run that plane.
-    """
+class Site(Stage):
+    """Where faults strike."""
 
-    def __init__(self, timeline: Timeline, *, coordination: bool) -> None:
-        self.timeline = timeline
-        self.network = Network(timeline)
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.network = Network(self)
+        self.nodes: dict[int, Machine] = {}
         self.machines: list[Machine] = []
         """Without those that were taken out of the cluster."""
-        self.retired: list[Machine] = []
-        self._coordination = coordination
+        self._coordination = self.rng.random() < COORDINATED_SHARE
 
     def add(self) -> Machine:
         """Start one machine more; its node waits."""
-        machine = Machine(self.network, len(self.machines) + len(self.retired) + 1, coordination=self._coordination)
+        machine = Machine(self, self.network, len(self.nodes) + 1, coordination=self._coordination)
+        self.nodes[machine.node_id] = machine
         self.machines.append(machine)
         machine.start()
         return machine
@@ -37,7 +37,6 @@ class Site:
     def retire(self, machine: Machine) -> None:
         """Count a machine no more. It stays as it is, and may disturb the others."""
         self.machines.remove(machine)
-        self.retired.append(machine)
 
     def others(self, machine: Machine) -> list[Machine]:
         """Return all but one."""

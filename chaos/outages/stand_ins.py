@@ -7,18 +7,39 @@ import random
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import patch
 
+from quorumlog.chaos.outages.carried import CarriedBroker
+from quorumlog.chaos.outages.machine import Machine
 from quorumlog.chaos.outages.process import Thread, this_process
 from quorumlog.chaos.outages.rpc import Rpc
-from quorumlog.chaos.outages.timeline import Timeline
+from quorumlog.chaos.outages.sites import Site
 from quorumlog.chaos.sim.storage import SimQuarantine
+from quorumlog.chaos.sim.timeline import Timeline
+from quorumlog.node.storage.database import Database
+from quorumlog.node.storage.files import FileSystem
+from quorumlog.node.storage.identity import IdentityState
+from quorumlog.node.storage.opened import Opened
+from quorumlog.node.storage.opening import open_node
+from quorumlog.raft import NodeId
 
 
 @contextmanager
-def standing_in(timeline: Timeline, rpc: Rpc) -> Iterator[None]:
+def standing_in(site: Site) -> Iterator[None]:
     """Replace them for a while, in the whole interpreter. What is logged goes into the story."""
-    rng, clock = timeline.rng, timeline.clock
+    rng, clock, rpc = site.rng, site.clock, Rpc(site.network)
+
+    def this_machine() -> Machine:
+        return next(machine for machine in site.nodes.values() if machine.host == this_process().host)
+
+    def open_watched(files: FileSystem, database: Database, node_id: NodeId, *more: Any) -> Opened:
+        opened = open_node(files, database, node_id, *more)
+        if opened.identity.state is IdentityState.MEMBER:  # one that waits may become one, and die before it is seen
+            for watcher in site.watchers:
+                watcher.on_opened(site.nodes[node_id], opened)
+        return opened
+
     secrets = SimpleNamespace(randbits=rng.getrandbits, token_bytes=rng.randbytes)
     seeded = SimpleNamespace(Random=lambda: random.Random(rng.getrandbits(64)))
     log = logging.getLogger("quorumlog")
@@ -39,16 +60,18 @@ def standing_in(timeline: Timeline, rpc: Rpc) -> Iterator[None]:
         "quorumlog.node.disk.shutil": SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1 << 40)),
         "quorumlog.node.driver.ThreadPoolExecutor": lambda _, name: Thread(this_process(), name),
         "quorumlog.node.founding.secrets": secrets,
-        "quorumlog.node.server.DataFolder": lambda _: this_process().disk.files,
-        "quorumlog.node.server.DatabaseFolder": lambda *_: this_process().disk.database,
+        "quorumlog.node.server.Broker": lambda **arguments: CarriedBroker(this_machine(), **arguments),
+        "quorumlog.node.server.DataFolder": lambda _: this_machine().files,
+        "quorumlog.node.server.DatabaseFolder": lambda *_: this_machine().database,
         "quorumlog.node.server.SystemClock": lambda: this_process().clock,
-        "quorumlog.node.server.Twins": lambda *_: SimQuarantine(this_process().disk.database, rng.randbytes),
+        "quorumlog.node.server.Twins": lambda *_: SimQuarantine(this_machine().database, rng.randbytes),
+        "quorumlog.node.server.open_node": open_watched,
         "quorumlog.node.server.secrets": secrets,
     }
     with ExitStack() as stack:
         for name, stand_in in stand_ins.items():
             stack.enter_context(patch(name, stand_in))
-        stack.enter_context(patch.multiple(log, handlers=[_Story(timeline)], propagate=False))
+        stack.enter_context(patch.multiple(log, handlers=[_Story(site)], propagate=False))
         stack.callback(log.setLevel, log.level)
         log.setLevel(logging.INFO)
         yield

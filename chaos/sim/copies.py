@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.losses import Losses
-from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.stage import WatchedNode
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.replica.replica import Replica
@@ -43,7 +43,7 @@ class Copies(Watcher):
         if newer and header.kind in (EntryKind.RECORDS, EntryKind.COMMAND):
             self._newest[replica.group_id] = Applied(header.term, header.index, self.world.clock.now())
 
-    def on_deleted(self, node: SimNode, group_id: int, *, ended: bool) -> None:
+    def on_deleted(self, node: WatchedNode, group_id: int, *, ended: bool) -> None:
         """Somebody else has the entry, unless it was given up."""
         self.world.tell(f"node {node.node_id} deletes its replica of group {group_id}", group_id)
         if ended:
@@ -57,6 +57,6 @@ class Copies(Watcher):
             raise Violation(f"group {group_id}: node {node.node_id} {what}", group_id)
 
 
-def _holds(node: SimNode, group_id: int, entry: Applied) -> bool:
+def _holds(node: WatchedNode, group_id: int, entry: Applied) -> bool:
     shadow = node.storage.shadow.visible.get(group_id) if node.database.storage is not None else None
     return shadow is not None and shadow.holds(entry.log_index, entry.term)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NoReturn
 
 from quorumlog.chaos.sim.failures import Violation
-from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.stage import WatchedNode
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.identity import Identity
 from quorumlog.node.storage.opened import Opened
@@ -17,11 +17,11 @@ class Folders:
     def __init__(self) -> None:
         self._known: dict[int, tuple[Identity, bytes]] = {}
 
-    def remember(self, node: SimNode, opened: Opened) -> None:
+    def remember(self, node: WatchedNode, opened: Opened) -> None:
         """The node is this now."""
         self._known[node.node_id] = opened.identity, opened.repair_id
 
-    def check(self, node: SimNode, opened: Opened) -> None:
+    def check(self, node: WatchedNode, opened: Opened) -> None:
         """A disk from which nothing was taken gives back who the node is, and that it has forgotten nothing."""
         identity, repair_id = self._known.get(node.node_id, (opened.identity, opened.repair_id))
         self.remember(node, opened)
@@ -33,7 +33,7 @@ class Folders:
             _fail(node, 0, f"has forgotten something, and its disk lost nothing: {opened.findings}")
 
 
-def check_log(node: SimNode, group_id: int) -> None:
+def check_log(node: WatchedNode, group_id: int) -> None:
     """A log consists of the entries from its first to its last, and of no others."""
     shadow = node.storage.shadow.visible.get(group_id)
     if shadow is None or shadow.gapless:
@@ -47,7 +47,7 @@ def check_log(node: SimNode, group_id: int) -> None:
         _fail(node, group_id, f"{span} lacks entries {missing[:5]} on its disk")
 
 
-def check_match(leader: SimNode, replica: Replica, other: SimNode, match: int) -> None:
+def check_match(leader: WatchedNode, replica: Replica, other: WatchedNode, match: int) -> None:
     """What a peer has acknowledged in the session that it is in now stands on its disk."""
     if other.broker is None or leader.heard.get(other.node_id) != other.session_id:
         return
@@ -62,6 +62,6 @@ def check_match(leader: SimNode, replica: Replica, other: SimNode, match: int) -
         _fail(leader, group_id, what)
 
 
-def _fail(node: SimNode, group_id: int, what: str) -> NoReturn:
+def _fail(node: WatchedNode, group_id: int, what: str) -> NoReturn:
     where = f"group {group_id}: " if group_id else ""
     raise Violation(f"seed {node.world.seed}: {where}node {node.node_id} {what}", group_id)

@@ -29,11 +29,10 @@ from typing import Final
 
 from quorumlog.chaos.sim.disk_checks import Folders, check_log, check_match
 from quorumlog.chaos.sim.failures import Violation
-from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.replay import Replay
 from quorumlog.chaos.sim.shadow import Did, GroupShadow, Step, kind_of, steps_of
+from quorumlog.chaos.sim.stage import Stage, WatchedNode
 from quorumlog.chaos.sim.watching import Watcher
-from quorumlog.chaos.sim.world import World
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
@@ -58,7 +57,7 @@ _OF_THE_NEXT_TERM: Final = (MessageType.PRE_VOTE, MessageType.PRE_VOTE_RESPONSE)
 class Invariants(Watcher):
     """Watches a world from its beginning to its end. Raises Violation."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Stage) -> None:
         self.world = world
         self.leaders: dict[tuple[int, int], int] = {}
         self.applied: dict[int, dict[int, EntryHeader]] = defaultdict(dict)
@@ -188,18 +187,18 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ members
 
-    def on_expelled(self, node: SimNode, by: SimNode) -> None:
+    def on_expelled(self, node: WatchedNode, by: WatchedNode) -> None:
         """One such word makes a node refuse all its clients, so it must be true."""
         if node.incarnation in self._members:
             self._fail(CLUSTER_GROUP_ID, f"node {by.node_id} tells node {node.node_id} that it is no member")
 
     # ------------------------------------------------------------------------------------------------ repair
 
-    def on_opened(self, node: SimNode, opened: Opened) -> None:
+    def on_opened(self, node: WatchedNode, opened: Opened) -> None:
         """See Folders."""
         self._folders.check(node, opened)
 
-    def on_started(self, node: SimNode) -> None:
+    def on_started(self, node: WatchedNode) -> None:
         """Remember what was committed when a process began: what it may have promised before is in that."""
         self._committed_at_start[node.node_id] = dict(self.upto)
         assert node.broker is not None
@@ -231,7 +230,7 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ the disk
 
-    def on_write(self, node: SimNode, steps: Sequence[Step]) -> None:
+    def on_write(self, node: WatchedNode, steps: Sequence[Step]) -> None:
         """A batch goes to a database: logs match, and nothing that counts is cut off."""
         begins = {step.group_id: step.one for step in steps if step.what is Did.BEGIN}
         changed = self._changed[node.node_id]
@@ -249,7 +248,7 @@ class Invariants(Watcher):
                 if shadow is not None and step.one < shadow.term:
                     self._fail(step.group_id, f"node {node.node_id}: its term falls from {shadow.term} to {step.one}")
 
-    def _on_put(self, node: SimNode, step: Step, before: int | None) -> None:
+    def _on_put(self, node: WatchedNode, step: Step, before: int | None) -> None:
         group_id, index, term = step.group_id, step.one, step.two
         shadow = node.storage.shadow.visible.get(group_id)
         if before is None:
@@ -262,7 +261,7 @@ class Invariants(Watcher):
         if kind_of(step.data) == EntryKind.CONFIGURATION:
             self._on_configuration(node, group_id, index, term)
 
-    def _on_configuration(self, node: SimNode, group_id: int, index: int, term: int) -> None:
+    def _on_configuration(self, node: WatchedNode, group_id: int, index: int, term: int) -> None:
         known = self._configurations[group_id]
         if self.leaders.get((group_id, term)) == node.node_id and index not in known:
             replica = node.broker.multi.replicas.get(group_id) if node.broker is not None else None
@@ -277,7 +276,7 @@ class Invariants(Watcher):
                     )
         known[index] = term
 
-    def _on_cut(self, node: SimNode, step: Step, begin: int) -> None:
+    def _on_cut(self, node: WatchedNode, step: Step, begin: int) -> None:
         group_id = step.group_id
         shadow = node.storage.shadow.visible.get(group_id)
         if shadow is None or step.two == 1 << 63:
@@ -301,12 +300,13 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ promises
 
-    def on_said(self, node: SimNode, group_id: int, message: Message) -> None:
+    def on_said(self, node: WatchedNode, group_id: int, message: Message) -> None:
         """Whatever a message promises would be kept if the power went now."""
         self._changed[node.node_id].add(group_id)
         if message.type in _OF_THE_NEXT_TERM:
             return
-        term, vote = node.votes_durable.get(group_id, (0, 0))
+        kept = node.votes_durable.get(group_id)
+        term, vote = (kept.term, kept.vote) if kept is not None else (0, 0)
         shadow = node.storage.shadow
         durable, visible = shadow.durable.get(group_id), shadow.visible.get(group_id)
         # The database has it written at least: what the votes file kept of an earlier birth needs no sync of its own.
@@ -324,14 +324,14 @@ class Invariants(Watcher):
         elif message.type is MessageType.APPEND_RESPONSE and message.counting and not message.reject:
             self._must_be_durable(node, group_id, durable, message)
 
-    def _must_have_voted(self, node: SimNode, group_id: int, term: int, vote: int, kept: tuple[int, int]) -> None:
+    def _must_have_voted(self, node: WatchedNode, group_id: int, term: int, vote: int, kept: tuple[int, int]) -> None:
         if kept[0] == term and kept[1] != vote:
             self._fail(
                 group_id,
                 f"node {node.node_id} votes for {vote} in term {term}, but would come back having voted for {kept[1]}",
             )
 
-    def _must_be_durable(self, node: SimNode, group_id: int, durable: GroupShadow | None, message: Message) -> None:
+    def _must_be_durable(self, node: WatchedNode, group_id: int, durable: GroupShadow | None, message: Message) -> None:
         """The leader's entry at the index acknowledged stands on the disk; who leads no more cannot be asked.
 
         An acknowledgement of an earlier term may leave behind a later leader's cut: whoever elected that one did not
@@ -356,7 +356,7 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ turns
 
-    def on_step(self, node: SimNode) -> None:
+    def on_step(self, node: WatchedNode) -> None:
         """A node has finished a turn: look at the replicas that had a part in it."""
         broker = node.broker
         changed = self._changed[node.node_id]
@@ -383,10 +383,10 @@ class Invariants(Watcher):
                     self._fail(group_id, f"node {node.node_id} {what}")
             self._look(node, replica)
         changed.clear()
-        if len(node.timers) > TIMERS_MAX:
-            self._fail(0, f"node {node.node_id} has {len(node.timers)} timers")
+        if len(broker.timers) > TIMERS_MAX:
+            self._fail(0, f"node {node.node_id} has {len(broker.timers)} timers")
 
-    def _look(self, node: SimNode, replica: Replica) -> None:
+    def _look(self, node: WatchedNode, replica: Replica) -> None:
         raft = replica.raft
         raft.check_invariants()
         if len(replica._waiting) > WAITING_MAX:

@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
-from quorumlog.chaos.sim.clocks import NodeClock
-from quorumlog.chaos.sim.shadow import Shadow, Step
-from quorumlog.chaos.sim.storage import Past, SimQuarantine, SimStorage
+from quorumlog.chaos.sim.stage import WatchedNode
+from quorumlog.chaos.sim.storage import Past, SimQuarantine
 from quorumlog.chaos.sim.watching import WatchedBroker
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.mending import ENTRY_COST_BYTES
 from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.config import NodeConfig
 from quorumlog.node.errors import StorageFailed
 from quorumlog.node.greeting import Acquaintances, Greeting
-from quorumlog.node.storage.database import MemoryDatabase
 from quorumlog.node.storage.identity import Founder, Founding, Identity, IdentityState, save_identity
 from quorumlog.node.storage.interface import Storage
 from quorumlog.node.storage.memory import SyncToken
-from quorumlog.node.storage.memory_files import MemoryFileSystem, SimulatedCrash
+from quorumlog.node.storage.memory_files import SimulatedCrash
 from quorumlog.node.storage.memory_files import SyncToken as FileSyncToken
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.opening import open_node
@@ -45,6 +44,9 @@ READ_SECONDS_MIN: Final = 0.00025
 
 KEEPALIVE_SECONDS: Final = 2.0
 """After this long without a sign of life a client breaks its connection."""
+
+PIECE_SIZE_BYTES: Final = 1000
+"""The states of simulated groups are small, and shall come in several pieces all the same."""
 
 WAKE_SECONDS_MIN: Final = 1e-6
 """Of the world's time; two clocks never agree to the last bit."""
@@ -76,21 +78,14 @@ class Losable(Protocol):
         """The process is gone."""
 
 
-class SimNode:
-    """The disk of one node, and the process on it while it runs.
+class SimNode(WatchedNode):
+    """A node whose broker is carried from here, with no event loop and no threads."""
 
-    `broker` is None while no process runs, or while one runs that belongs to no cluster and waits.
-    """
+    world: World
 
     def __init__(self, world: World, node_id: int) -> None:
-        self.world = world
-        self.node_id = node_id
-        self.clock = NodeClock(world.clock)
+        super().__init__(world, node_id)
         self.address = f"node{node_id}:7070"
-        self.incarnation = b""
-        self.broker: Broker | None = None
-        self.opened: Opened | None = None
-        self.session_id = 0
         self.timers = Timers()
         self.sync_held = False
         self.sync_slowness = 1.0
@@ -99,8 +94,6 @@ class SimNode:
         """Until the supervisor starts the process again, where it is not as long as elsewhere."""
         self.dead = False
         """Never to be started again."""
-        self.robbed = False
-        """Something that was durable has been taken from the disk since the data folder was opened last."""
         self._unnoticed = False
         self._lives: set[bytes] = set()
         self._promised: dict[bytes, int] = {}  # by incarnation: how much of its votes file was durable last
@@ -109,30 +102,19 @@ class SimNode:
         """What the replicas of the last process went by when it ended, by group."""
         self.calls: list[Losable] = []
         self.streams: list[Losable] = []
-        self.votes_durable: dict[int, tuple[int, int]] = {}
-        """Term and vote of each group as the votes file would survive the power."""
-        self.heard: dict[int, int] = {}
-        """The sessions that have opened a stream to the present process, by node."""
         self.broken: set[int] = set()
-        """Those of them whose stream has broken since. The session is not over for that."""
+        """Those of `heard` whose stream has broken since. The session is not over for that."""
         self.peers: dict[int, bytes] = {}
         """Whom the present process dials and listens to: incarnations, by node."""
         self._held: list[_Sync] = []
         self._backlog: list[Callable[[], object]] = []
         self._wake_at: float | None = None
         self._in_burst = False
-        self.past_shadows: list[Shadow] = []
-        """Of the databases that this machine has lost."""
-        self._shadow: Shadow | None = None
-        self.lose_disk()
 
     def lose_disk(self) -> None:
-        """Begin with an empty disk."""
-        assert self.broker is None, "a disk is lost under a process that is gone"
-        self.robbed = True
+        """See WatchedNode."""
+        super().lose_disk()
         self.configurations = {}
-        self.files = MemoryFileSystem()
-        self.database = MemoryDatabase(self.files, self.world.rng.randbytes, self._make_storage)
 
     def go_back(self, past: Past) -> None:
         """Have the database be what `SimStorage.present` has seen of it."""
@@ -152,31 +134,6 @@ class SimNode:
         for name, data in copy.files.items():
             self.files.replace(name, data)
         self.go_back(copy.database)
-
-    def _make_storage(self, database_id: bytes) -> SimStorage:
-        storage = SimStorage(database_id, self._on_write)
-        if self._shadow is not None:
-            self.past_shadows.append(self._shadow)
-        self._shadow = storage.shadow
-        return storage
-
-    def shadows(self) -> Iterator[Shadow]:
-        """What every database of this machine holds or held, the present one first."""
-        if self._shadow is not None:
-            yield self._shadow
-        yield from reversed(self.past_shadows)
-
-    @property
-    def storage(self) -> SimStorage:
-        """The database, which must be there."""
-        storage = self.database.storage
-        assert storage is not None, "this node has no database"
-        return cast("SimStorage", storage)
-
-    @property
-    def running(self) -> bool:
-        """Whether a member of the cluster runs here."""
-        return self.broker is not None
 
     def prepare(self) -> None:
         """Make the data folder, as a first start does, and leave it waiting."""
@@ -246,7 +203,7 @@ class SimNode:
     def join(self, opened: Opened) -> None:
         """Run as a member of the cluster."""
         self.opened = opened
-        self.votes_durable = {group_id: (state.term, state.vote) for group_id, state in opened.votes.rows().items()}
+        self.votes_durable = opened.votes.rows()
         self.greeting = Greeting(self.descriptor(), self.session_id, opened.lineage)
         self.pacer = WatermarkPacer(opened.watermark.mark.sequence)
         try:
@@ -277,7 +234,7 @@ class SimNode:
 
     def _make_broker(self, opened: Opened) -> Broker:
         world, pace = self.world, self.world.pace
-        return WatchedBroker(
+        broker = WatchedBroker(
             self,
             config=NodeConfig(
                 self.node_id,
@@ -309,6 +266,14 @@ class SimNode:
             on_coordination=lambda sender, session, payload: None,
             group_settings=world.group_settings,
         )
+        broker.snapshots.chunk_size_bytes = broker.mending.answer_size_bytes_max = PIECE_SIZE_BYTES
+        if pace.scarce_bytes:
+            broker.multi.tails.size_bytes_max = broker.multi.allowance.size_bytes_max = pace.scarce_bytes
+        if pace.crowded:
+            broker.ticker.groups_per_tick_max = 15  # about as many as are awake, so that the stretch comes and goes
+            broker.retention.groups_per_tick_max, broker.retention.patience_seconds = 2, 3.0
+            broker.mending.tick_cost_bytes_max = 8 * ENTRY_COST_BYTES
+        return broker
 
     def hello(self, peer: SimNode) -> peer_pb2.Hello:
         """The first frame of a stream to a peer."""
@@ -350,10 +315,7 @@ class SimNode:
     def _end(self, what: str) -> None:
         self._leave()
         self.opened = None
-        storage = self.database.storage
-        keep = self.world.rng.randint(0, storage.unsynced_batches()) if storage is not None else 0
-        self.files.crash(self.world.rng)
-        self.database.crash(keep)
+        keep = self.lose_unsynced()
         self.paused = False
         self.world.tell(f"{what}; {keep} unsynced batches are left")
         self._say_gone()
@@ -467,7 +429,7 @@ class SimNode:
             self.storage.finish_sync(sync.token)
             if sync.votes_token is not None:
                 self.files.finish_sync(sync.votes_token)
-                self.votes_durable.update((group_id, (one.term, one.vote)) for group_id, one in sync.states.items())
+                self.votes_durable.update(sync.states)
         except StorageFailed as error:
             self.exit(str(error))
             return
@@ -540,10 +502,6 @@ class SimNode:
 
     def _send(self, peer: int, lane: Lane, packet: Packet) -> None:
         self.world.send(self, peer, lane, packet)
-
-    def _on_write(self, steps: list[Step]) -> None:
-        for watcher in self.world.watchers:
-            watcher.on_write(self, steps)
 
 
 class _ColdReads:

@@ -11,6 +11,7 @@ from quorumlog.chaos.sim import operators, processes
 from quorumlog.chaos.sim.field import Field
 from quorumlog.chaos.sim.losses import Losses
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.stage import WatchedNode
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.metadata.topics import CLUSTER_TOPIC
@@ -46,12 +47,12 @@ class Recoveries(Watcher):
         self._cluster_recovered = 0, 0.0
         world.watchers.append(self)
 
-    def on_recovered(self, node: SimNode, group_id: int, term: int) -> None:
+    def on_recovered(self, node: WatchedNode, group_id: int, term: int) -> None:
         """See Watcher."""
         self.losses.end(group_id, term)
         self.world.count("recoveries")
 
-    def on_deleted(self, node: SimNode, group_id: int, *, ended: bool) -> None:
+    def on_deleted(self, node: WatchedNode, group_id: int, *, ended: bool) -> None:
         """See Watcher. Where `__cluster` forgets that a topic was deleted, it is back with what other nodes have."""
         if ended:
             self.losses.end(group_id)

@@ -36,8 +36,9 @@ from quorumlog.chaos.sim.rescue import Rescue
 from quorumlog.chaos.sim.shrink import shrink
 from quorumlog.chaos.sim.story import story
 from quorumlog.chaos.sim.swarm import SCRUB_PERIOD_SECONDS
+from quorumlog.chaos.sim.timeline import TOLD_MAX
 from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import TOLD_MAX, Pace, World
+from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 

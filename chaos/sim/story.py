@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.chaos.sim.failures import SimulationFailed, verdict_of
 from quorumlog.chaos.sim.run import Run
-from quorumlog.chaos.sim.world import Told, World
+from quorumlog.chaos.sim.world import World
 
 LINES_MAX: Final = 50
 TRACEBACK_LINES: Final = 12
@@ -18,7 +18,7 @@ def story(world: World, began: float, error: BaseException, lines_max: int = LIN
     """The last things that concerned the group of the failure, the failure itself, and who was how in the end."""
     group_id = error.group_id if isinstance(error, SimulationFailed) else 0
     told = [one for one in world.told if one.group_id in (0, group_id)]
-    lines = [_line(began, one) for one in told[-lines_max:]]
+    lines = [one.line(began) for one in told[-lines_max:]]
     lines.append(f"{verdict_of(error).name.lower()}: {str(error) or type(error).__name__}")
     lines.extend(_ends(world, group_id))
     if not isinstance(error, SimulationFailed):
@@ -36,11 +36,6 @@ def replay_command(run: Run, strokes: Sequence[int] | None) -> str:
     if strokes is not None:
         words.append("--only " + (",".join(map(str, strokes)) or "none"))
     return " ".join(words)
-
-
-def _line(began: float, one: Told) -> str:
-    where = f"group {one.group_id}: " if one.group_id else ""
-    return f"{one.at - began:8.3f} s  {where}{one.text}"
 
 
 def _ends(world: World, group_id: int) -> list[str]:

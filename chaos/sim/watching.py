@@ -4,23 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import product
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
 from quorumlog.chaos.sim.shadow import Step
+from quorumlog.chaos.sim.stage import WatchedNode
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.mending import ENTRY_COST_BYTES
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import EntryHeader
 from quorumlog.node.storage.interface import WriteBatch
 from quorumlog.node.storage.opened import Opened
 from quorumlog.raft import EntryKind, LogIndex, Message, Term
-
-if TYPE_CHECKING:
-    from quorumlog.chaos.sim.node import SimNode
-
-
-PIECE_SIZE_BYTES: Final = 1000
-"""The states of simulated groups are small, and shall come in several pieces all the same."""
 
 
 class Watcher:
@@ -38,45 +31,38 @@ class Watcher:
     def on_repaired(self, node_id: int, replica: Replica, batch: WriteBatch) -> None:
         """A replica leaves REPAIR with the batch that is being made."""
 
-    def on_deleted(self, node: SimNode, group_id: int, *, ended: bool) -> None:
+    def on_deleted(self, node: WatchedNode, group_id: int, *, ended: bool) -> None:
         """A node deletes its replica with the batch that is being made. `ended`: with its topic."""
 
-    def on_recovered(self, node: SimNode, group_id: int, term: int) -> None:
+    def on_recovered(self, node: WatchedNode, group_id: int, term: int) -> None:
         """A group goes on from a node's replica alone, in this term."""
 
-    def on_said(self, node: SimNode, group_id: int, message: Message) -> None:
+    def on_said(self, node: WatchedNode, group_id: int, message: Message) -> None:
         """A node lets a message of a group go."""
 
-    def on_write(self, node: SimNode, steps: Sequence[Step]) -> None:
+    def on_write(self, node: WatchedNode, steps: Sequence[Step]) -> None:
         """A batch is being written to a node's database; its shadow does not show it yet."""
 
-    def on_opened(self, node: SimNode, opened: Opened) -> None:
+    def on_opened(self, node: WatchedNode, opened: Opened) -> None:
         """A data folder was opened, by a process that is a member or that waits."""
 
-    def on_started(self, node: SimNode) -> None:
+    def on_started(self, node: WatchedNode) -> None:
         """A process has opened its data folder and begun."""
 
-    def on_expelled(self, node: SimNode, by: SimNode) -> None:
+    def on_expelled(self, node: WatchedNode, by: WatchedNode) -> None:
         """A node is told that it is no member."""
 
-    def on_step(self, node: SimNode) -> None:
+    def on_step(self, node: WatchedNode) -> None:
         """A node has finished a turn."""
 
 
 class WatchedBroker(Broker):
     """A broker that tells the watchers of its world what it does."""
 
-    def __init__(self, node: SimNode, **arguments: Any) -> None:
+    def __init__(self, node: WatchedNode, **arguments: Any) -> None:
         self._node = node
         self._watchers = node.world.watchers
         super().__init__(**arguments)
-        self.snapshots.chunk_size_bytes = self.mending.answer_size_bytes_max = PIECE_SIZE_BYTES
-        if scarce_bytes := node.world.pace.scarce_bytes:
-            self.multi.tails.size_bytes_max = self.multi.allowance.size_bytes_max = scarce_bytes
-        if node.world.pace.crowded:
-            self.ticker.groups_per_tick_max = 15  # about as many as are awake, so that the stretch comes and goes
-            self.retention.groups_per_tick_max, self.retention.patience_seconds = 2, 3.0
-            self.mending.tick_cost_bytes_max = 8 * ENTRY_COST_BYTES
         say = self.multi._send
 
         watchers = self._watchers

@@ -1,39 +1,24 @@
-"""A whole cluster in one thread under virtual time: nodes, a heap of events, and what is told of them.
-
-Everything random comes from one seed, so a run can be replayed event by event. `trace` is a running hash of what
-happened.
-"""
+"""A whole cluster in one thread under virtual time: nodes, and the network between them."""
 
 from __future__ import annotations
 
-import hashlib
-import heapq
-import random
-from collections import Counter, deque
-from collections.abc import Callable
+from collections import Counter
 from dataclasses import dataclass
 from functools import partial
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
 
-from quorumlog.chaos.sim.failures import NotConverged
 from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.watching import Watcher
-from quorumlog.node.broker.broker import Broker
+from quorumlog.chaos.sim.stage import Stage
 from quorumlog.node.broker.outbox import Lane, Packet
-from quorumlog.node.clock import ManualClock
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.metadata import decisions
 from quorumlog.proto import internal_pb2
 
-TOLD_MAX: Final = 4000
-"""The last things told are kept, for the story of a failure."""
-
 FRAME_SIZE_BYTES: Final = 50
 """What a packet weighs besides its entries."""
 
-_MOMENT: Final = Struct(">d")
 _PACKET: Final = Struct(">d4I")
 _MESSAGES: Final = Struct(">5Q")
 
@@ -83,15 +68,7 @@ class Pace:
     """A dozen groups meet the limits that are there for thousands, and retention waits seconds, not a minute."""
 
 
-class Told(NamedTuple):
-    """One sentence of a run's story. `group_id` is 0 where it concerns all groups."""
-
-    at: float
-    group_id: int
-    text: str
-
-
-class World:
+class World(Stage):
     """Nodes, network and time. `now` starts at 1000 s.
 
     Args:
@@ -106,25 +83,15 @@ class World:
         pace: Pace = Pace(),
         groups_partitions: int | None = None,
     ) -> None:
-        self.seed = seed
-        self.rng = random.Random(seed)
-        self.clock = ManualClock(1000.0)
+        super().__init__(seed, 1000.0)
         self.faults = Faults()
         self.pace = pace
-        self.watchers: list[Watcher] = []
         self.cut: set[tuple[int, int]] = set()
         self._breaks: Counter[tuple[int, int]] = Counter()  # by sender and target: each loses what is on its way
         self._bulk_free_at: dict[tuple[int, int], float] = {}
         self.group_settings = group_settings
-        self.counts: Counter[str] = Counter()
-        self.told: deque[Told] = deque(maxlen=TOLD_MAX)
         self.restart_seconds = 0.5
-        self._events: list[tuple[float, int, Callable[[], None]]] = []
-        self._count = 0
-        self._hash = hashlib.blake2b(digest_size=16)
-        self.events_run = 0
-        self.check_every = 1 << 60
-        self.nodes = {node_id: SimNode(self, node_id) for node_id in range(1, nodes + 1)}
+        self.nodes: dict[int, SimNode] = {node_id: SimNode(self, node_id) for node_id in range(1, nodes + 1)}
         for node in self.nodes.values():
             node.prepare()
         founding = decisions.founding(
@@ -141,79 +108,6 @@ class World:
     def coordination(self, node_id: int) -> CoordinationView:
         """What the broker of this node is given; a test may put something else in its place."""
         return NoCoordination()
-
-    # ------------------------------------------------------------------------------------------------ time
-
-    def at(self, when: float, action: Callable[[], None]) -> None:
-        """Let `action` happen at a time of the world's clock."""
-        self._count += 1
-        heapq.heappush(self._events, (when, self._count, action))
-
-    def after(self, seconds: float, action: Callable[[], None]) -> None:
-        """Let `action` happen in a while."""
-        self.at(self.clock.now() + seconds, action)
-
-    def step(self) -> bool:
-        """Run the next event; False when there is none."""
-        if not self._events:
-            return False
-        when, _, action = heapq.heappop(self._events)
-        seconds = when - self.clock.now()
-        if seconds > 0.0:
-            self.clock.advance(seconds)
-        self.events_run += 1
-        action()
-        if self.events_run % self.check_every == 0:
-            self.check()
-        return True
-
-    def check(self) -> None:
-        """Called after every `check_every` events; a test puts its invariants here."""
-
-    def run(self, seconds: float) -> None:
-        """Let `seconds` pass."""
-        until = self.clock.now() + seconds
-        events, step = self._events, self.step
-        while events and events[0][0] <= until:
-            step()
-        self.clock.advance(until - self.clock.now())
-
-    def run_until(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
-        """Run until `condition` holds; fail after `seconds` of virtual time."""
-        until = self.clock.now() + seconds
-        while not condition():
-            due = self._events[0][0] if self._events else float("inf")
-            if due > until:
-                raise NotConverged(f"seed {self.seed}: {what} within {seconds} s")
-            self.step()
-
-    # ------------------------------------------------------------------------------------------------ telling
-
-    def note(self, text: str) -> None:
-        """Add to the trace."""
-        self._hash.update(_MOMENT.pack(self.clock.now()) + text.encode())
-
-    def _note_packet(self, sender: int, target: int, packet: Packet) -> None:
-        """Add enough of a packet to tell two runs apart; half of all events are packets, so without making words."""
-        gist = _PACKET.pack(self.clock.now(), sender, target, len(packet.forwarded), len(packet.forwarded_results))
-        if packet.raft:
-            group_id, last = packet.raft[-1]
-            gist += _MESSAGES.pack(len(packet.raft), group_id, last.type, last.term, last.index)
-        self._hash.update(gist)
-
-    def tell(self, text: str, group_id: int = 0) -> None:
-        """Add to the trace and to the story."""
-        self.told.append(Told(self.clock.now(), group_id, text))
-        self.note(text)
-
-    def count(self, what: str, times: int = 1) -> None:
-        """Count something that a run is asked about at its end."""
-        self.counts[what] += times
-
-    @property
-    def trace(self) -> str:
-        """A hash of everything that happened."""
-        return self._hash.hexdigest()
 
     # ------------------------------------------------------------------------------------------------ network
 
@@ -274,6 +168,14 @@ class World:
         else:
             self._note_packet(sender.node_id, target.node_id, packet)
             target.broker.on_packet(sender.node_id, sent_by, packet)
+
+    def _note_packet(self, sender: int, target: int, packet: Packet) -> None:
+        """Add enough of a packet to tell two runs apart; half of all events are packets, so without making words."""
+        gist = _PACKET.pack(self.clock.now(), sender, target, len(packet.forwarded), len(packet.forwarded_results))
+        if packet.raft:
+            group_id, last = packet.raft[-1]
+            gist += _MESSAGES.pack(len(packet.raft), group_id, last.type, last.term, last.index)
+        self._hash.update(gist)
 
     def _dial(self, sender: SimNode, target: SimNode) -> bool:
         """Whether a stream from one member to another begins: the one dials those it knows, the other judges."""
@@ -349,10 +251,6 @@ class World:
         for node in self.nodes.values():
             if node.opened is None and not node.dead:
                 node.start()
-
-    def brokers(self) -> dict[int, Broker]:
-        """The brokers of all nodes that run."""
-        return {node_id: node.broker for node_id, node in self.nodes.items() if node.broker is not None}
 
     def found(self, seconds: float = 30.0) -> None:
         """Start every node and wait until the founding record is applied everywhere."""

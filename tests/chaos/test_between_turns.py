@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.stage import WatchedNode
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.node.storage.interface import Storage
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
@@ -15,7 +16,7 @@ class Turns(Watcher):
         self.node, self.happened = node, happened
         node.world.watchers.append(self)
 
-    def on_step(self, node: SimNode) -> None:
+    def on_step(self, node: WatchedNode) -> None:
         if node is self.node:
             self.happened.append("turn")
 

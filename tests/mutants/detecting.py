@@ -74,6 +74,8 @@ def command_of(detector: str, search_seconds: float) -> list[str]:
         return ["-m", "tests.mutants.random_cores", str(search_seconds)]
     if detector == "groups":
         return ["-m", "tests.mutants.random_groups", str(search_seconds)]
+    if detector == "outages":
+        return ["-m", "tests.mutants.random_outages", str(search_seconds)]
     if detector == "sim":
         return [
             "-m",

@@ -51,9 +51,8 @@ class Scene:
 
 
 def broker_of(machine: Machine) -> Broker:
-    assert machine.server is not None
-    assert machine.server.broker is not None
-    return machine.server.broker
+    assert machine.broker is not None
+    return machine.broker
 
 
 async def assigned(consumer: Consumer, partitions: int) -> None:
@@ -76,4 +75,4 @@ def play(act: Callable[[Scene], Coroutine[None, None, None]], nodes: int = 3) ->
     try:
         outage.run(whole)
     finally:
-        print(*outage.timeline.told, sep="\n")
+        print(*(one.line() for one in outage.site.told), sep="\n")

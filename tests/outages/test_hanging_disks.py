@@ -28,7 +28,7 @@ def test_a_node_that_is_told_to_stop_gives_up_on_its_disk_and_says_so(
         await scene.send()
         machine.terminate()
         await asyncio.sleep(machine.config.stop_timeout_seconds + LAST_SYNC_SECONDS + SOON_SECONDS)
-        assert any("exits: /data: the disk does not answer" in line for line in scene.site.timeline.told)
+        assert any("exits: /data: the disk does not answer" in one.text for one in scene.site.told)
 
     play(act)
 
@@ -40,7 +40,7 @@ def test_a_node_that_is_given_no_time_to_hand_over_does_not_blame_its_disk() -> 
         for _ in range(2):  # the second process has the setting
             machine.terminate()
             await asyncio.sleep(SOON_SECONDS)
-        assert not any("exits" in line for line in scene.site.timeline.told)
+        assert not any("exits" in one.text for one in scene.site.told)
 
     play(act)
 

@@ -6,7 +6,6 @@ from collections import Counter
 
 import pytest
 
-from quorumlog.chaos.sim import watching
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
@@ -479,7 +478,7 @@ def test_no_record_goes_that_may_still_be_read_here(monkeypatch: pytest.MonkeyPa
 def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_others_kept(
     monkeypatch: pytest.MonkeyPatch, piece_bytes: int
 ) -> None:
-    monkeypatch.setattr(watching, "PIECE_SIZE_BYTES", piece_bytes)
+    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", piece_bytes)
     world = founded()
     node = world.nodes[1]
     one = world.nodes[2]

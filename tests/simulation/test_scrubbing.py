@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.stage import WatchedNode
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.node.broker.scrubbing import BURST_SECONDS, ENTRY_COST_BYTES, GROUP_COST_BYTES
@@ -41,7 +42,7 @@ class Sleep(Watcher):
         self.steps = 0
         world.watchers.append(self)
 
-    def on_step(self, node: SimNode) -> None:
+    def on_step(self, node: WatchedNode) -> None:
         assert node.broker is not None
         assert node.broker.multi.replicas[self._group_id].raft.quiesced
         self.steps += 1

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.stage import WatchedNode
 from quorumlog.chaos.sim.watching import Watcher
 from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.proto import client_pb2 as pb
@@ -99,7 +99,7 @@ def test_a_replica_leaves_repair_under_load_though_the_heartbeat_that_lets_it_wa
     peer = others(world, node)[0]
 
     class Loses(Watcher):
-        def on_said(self, _: SimNode, group_id: int, message: Message) -> None:
+        def on_said(self, _: WatchedNode, group_id: int, message: Message) -> None:
             if group_id == replica_of(node).group_id and message.type is MessageType.HEARTBEAT and message.nonce:
                 world.watchers.remove(self)
                 world.after(0.001, partial(world.break_stream, node, peer))

@@ -6,7 +6,6 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim import watching
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
@@ -45,7 +44,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(folds, "FOLD_SIZE_BYTES_MIN", 500)
     monkeypatch.setattr(folds, "FOLD_AMPLIFICATION_MIN", 0)
     monkeypatch.setattr(group_log, "ENTRIES_PER_ROW", 4)
-    monkeypatch.setattr(watching, "PIECE_SIZE_BYTES", PIECE)
+    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", PIECE)
 
 
 def behind(partitions: int = 1) -> tuple[World, SimNode, SimNode]:
@@ -409,7 +408,7 @@ def test_more_snapshots_than_are_sent_at_once_come_over_a_link_that_is_never_emp
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(snapshots, "SENT_AT_ONCE_MAX", 1)
-    monkeypatch.setattr(watching, "PIECE_SIZE_BYTES", 1000)
+    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", 1000)
     world, _, dead = behind(6)
     dead.start()
     keep_full(world, dead, 1.5 * snapshots.RESEND_SECONDS)
