@@ -33,9 +33,34 @@ def _nodes(words: str) -> tuple[NodeId, ...]:
     return tuple(NodeId(int(word)) for word in words.split(",") if word)
 
 
-def run_script(text: str) -> str:
-    """Runs every command of a script and returns the script with the outputs as they are now."""
-    script = Script()
+class Interpreter:
+    """Takes `a-b 1 c=d` for `do_a_b(1, c="d")`, and keeps the lines printed by the present command."""
+
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+        self.quiet = False
+
+    def run(self, line: str) -> list[str]:
+        name, *words = line.split()
+        options = dict(word.split("=", 1) for word in words if "=" in word)
+        numbers = [int(word) for word in words if "=" not in word]
+        self.lines = []
+        try:
+            getattr(self, "do_" + name.replace("-", "_"))(*numbers, **options)
+        except RaftError as error:
+            self.print(f"{type(error).__name__}: {error}")
+        except ValueError as error:
+            self.print(f"ValueError: {error}")
+        return self.lines or ["ok"]
+
+    def print(self, line: str) -> None:
+        if not self.quiet:
+            self.lines.append(line)
+
+
+def run_script(text: str, interpreter: Interpreter | None = None) -> str:
+    """Runs every command of a script, by default on cores alone, and returns it with the outputs as they are now."""
+    script = interpreter or Script()
     out: list[str] = []
     lines = iter(text.splitlines())
     for line in lines:
@@ -121,31 +146,13 @@ class ScriptTracer(Tracer):
         self.print_line(f"{self.node_id} {'falls asleep' if quiesced else 'wakes up'}")
 
 
-class Script:
-    """The replicas of one script, the messages between them, and the lines printed by the present command."""
+class Script(Interpreter):
+    """The replicas of one script, and the messages between them."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.shells: dict[int, Shell] = {}
         self.network: list[Message] = []
-        self.lines: list[str] = []
-        self.quiet = False
-
-    def run(self, line: str) -> list[str]:
-        name, *words = line.split()
-        options = dict(word.split("=", 1) for word in words if "=" in word)
-        numbers = [int(word) for word in words if "=" not in word]
-        self.lines = []
-        try:
-            getattr(self, "do_" + name.replace("-", "_"))(*numbers, **options)
-        except RaftError as error:
-            self.print(f"{type(error).__name__}: {error}")
-        except ValueError as error:
-            self.print(f"ValueError: {error}")
-        return self.lines or ["ok"]
-
-    def print(self, line: str) -> None:
-        if not self.quiet:
-            self.lines.append(line)
 
     # Making replicas
 

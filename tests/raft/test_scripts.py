@@ -8,10 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.raft.node_script import NodeScript
 from tests.raft.script import run_script
 
 HERE = Path(__file__).parent
-SCRIPTS = sorted((HERE / "testdata").glob("*.txt"))
+CORE_SCRIPTS = sorted((HERE / "testdata").glob("*.txt"))
+NODE_SCRIPTS = sorted((HERE / "testdata" / "node").glob("*.txt"))
+SCRIPTS = CORE_SCRIPTS + NODE_SCRIPTS
 README = HERE / "README.md"
 BEGIN_OF_TABLE = "<!-- the table is written by QUORUMLOG_RAFT_REWRITE=1 -->\n\n"
 
@@ -36,21 +39,33 @@ CLASSES = {
     "R18": "snapshot and log not switched at once",
     "R19": "snapshots that are stale, come twice or get lost",
     "R20": "a healthy replica stays behind for ever",
+    "R21": "a stored state and its applied index do not belong together",
+    "R22": "a command that cannot be applied is passed over, applied twice, or takes the node down",
+    "R23": "many groups: one taken for a deleted one, hidden by its node's heartbeat, or holding up the others",
     "R24": "a transfer leaves two writers or loses proposals",
-}  # R21 to R23 are of the shell: applying, and which group a message is for.
+}
 
 
-@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", CORE_SCRIPTS, ids=lambda path: path.stem)
 def test_script_prints_what_it_says(path: Path) -> None:
-    before = path.read_text()
-    now = run_script(before)
+    check_or_rewrite(path, run_script(path.read_text()))
+
+
+@pytest.mark.parametrize("path", NODE_SCRIPTS, ids=lambda path: path.stem)
+def test_node_script_prints_what_it_says_under_any_seed(path: Path) -> None:
+    check_or_rewrite(path, run_script(path.read_text(), NodeScript(seed=1)))
+    # What chance decides would change with every edit that draws one number more.
+    assert run_script(path.read_text(), NodeScript(seed=2)) == path.read_text()
+
+
+def check_or_rewrite(path: Path, now: str) -> None:
     if os.environ.get("QUORUMLOG_RAFT_REWRITE"):
         path.write_text(now)
     else:
-        assert now == before
+        assert now == path.read_text()
 
 
-def test_every_class_of_bugs_that_is_the_cores_has_scripts() -> None:
+def test_every_class_of_bugs_has_scripts() -> None:
     assert set(scripts_by_class()) == set(CLASSES)
     assert len(SCRIPTS) >= 30
 
@@ -67,7 +82,7 @@ def scripts_by_class() -> dict[str, list[str]]:
         assert purpose, f"{path.name} begins without classes and purpose"
         for mark in marks.split(", "):
             assert mark in CLASSES, f"{path.name} is of class {mark}"
-            found.setdefault(mark, []).append(path.stem)
+            found.setdefault(mark, []).append(path.relative_to(HERE / "testdata").with_suffix("").as_posix())
     return found
 
 
