@@ -106,7 +106,7 @@ def _may_quiesce(core: Core, leadership: Leadership) -> bool:
     last_index = core.log.last_index
     return (
         leadership.idle_elapsed >= core.config.election_ticks
-        and core.commit_index == last_index
+        and core.applied == last_index  # it may stop at an entry, and nobody would wake the others
         and leadership.reads.idle
         and leadership.transferring_to is None
         and all(
