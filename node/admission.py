@@ -58,6 +58,12 @@ class Admission:
         found = descriptor_of(answer)
         here = found.node_id, found.incarnation
         known = next((peer for peer in broker.peers() if (peer.node_id, peer.incarnation) == here), None)
+        done: asyncio.Future[client_pb2.AddNodeResponse] = asyncio.get_running_loop().create_future()
+
+        def reply(response: client_pb2.AddNodeResponse) -> None:
+            if not done.done():
+                done.set_result(response)
+
         if answer.cluster_id and known is None and found.node_id != broker.node_id:
             # Its replicas count themselves whole, and would vote in the place of those that acknowledged more since.
             error = make_error(
@@ -65,17 +71,14 @@ class Admission:
                 f"node {answer.node_id} at {request.address} runs on the data folder of a former member",
                 hint="start it with an empty data folder, or with that of the present member",
             )
-            return client_pb2.AddNodeResponse(error=error)
-        if known is not None and not request.validate_only:
-            found.admitted_at_version = known.admitted_at_version
-            self._meet(found)
-        done: asyncio.Future[client_pb2.AddNodeResponse] = asyncio.get_running_loop().create_future()
-
-        def reply(response: client_pb2.AddNodeResponse) -> None:
-            if not done.done():
-                done.set_result(response)
-
-        broker.members.add_node(found, reply, validate_only=request.validate_only)
+            if not broker.cluster.takes_requests:  # it may have been admitted, and this node has not heard of it
+                return client_pb2.AddNodeResponse(error=broker.cluster.not_leader())
+            broker.cluster.refuse(error, lambda certain: reply(client_pb2.AddNodeResponse(error=certain)))
+        else:
+            if known is not None and not request.validate_only:
+                found.admitted_at_version = known.admitted_at_version
+                self._meet(found)
+            broker.members.add_node(found, reply, validate_only=request.validate_only)
         self._wake()
         return await done
 

@@ -9,6 +9,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
 from tests.node.broker.lone_broker import LoneBroker
 from tests.node.metadata.founded import descriptor, good, incarnation
+from tests.simulation.scenes import founded, isolate
+from tests.simulation.test_moving import decider
 
 
 @pytest.mark.parametrize("replaced", [True, False])
@@ -31,10 +33,30 @@ def test_a_former_member_cannot_be_added_with_the_data_that_it_had(
         )
 
     monkeypatch.setattr("quorumlog.node.admission.identify", identify)
-    admission = Admission(lone.broker, wake=lambda: None, meet=lambda node: None)
+    admission = Admission(lone.broker, wake=lone.settle, meet=lambda node: None)
     response = asyncio.run(admission.add(pb.AddNodeRequest(address="node2:7170")))
     assert "runs on the data folder of a former member" in response.error.message
     assert "empty data folder" in response.error.hint
+
+
+@pytest.mark.parametrize("seconds", [0.0, 3.0], ids=["takes itself for the leader", "knows of none"])
+def test_a_node_that_may_have_missed_an_admission_calls_nobody_a_former_member(
+    seconds: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may be asked by a client whose first attempt has admitted that node, and got no answer."""
+    world = founded()
+    world.run(1.0)
+    node = decider(world)
+    assert node.broker is not None
+    isolate(world, node)
+    world.run(seconds)
+
+    async def identify(address: str, name: str) -> peer_pb2.IdentifyResponse:
+        return peer_pb2.IdentifyResponse(node_id=4, incarnation=incarnation(9), cluster_id=world.founding.cluster_id)
+
+    monkeypatch.setattr("quorumlog.node.admission.identify", identify)
+    admission = Admission(node.broker, wake=lambda: world.run(10.0), meet=lambda node: None)
+    assert asyncio.run(admission.add(pb.AddNodeRequest(address="node4:7170"))).error.retriable
 
 
 def test_a_node_that_is_asked_to_add_itself_says_that_it_is_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
