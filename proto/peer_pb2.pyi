@@ -205,6 +205,8 @@ class Frame(_message.Message):
     STOPPING_FIELD_NUMBER: _builtins.int
     AWAKE_GROUPS_FIELD_NUMBER: _builtins.int
     CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    UNHEARD_FIELD_NUMBER: _builtins.int
+    OUT_OF_TOUCH_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.bytes
     """of the sender: in every other frame"""
     ping: _builtins.bool
@@ -223,6 +225,8 @@ class Frame(_message.Message):
     """of the sender: the more there are on any node, the more slowly all groups tick"""
     catalogue_version: _builtins.int
     """of the sender: a node that stays behind the others hands its leaderships over"""
+    unheard: _builtins.bool
+    """the sender does not hear the receiver"""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """first, alone"""
@@ -245,6 +249,10 @@ class Frame(_message.Message):
     def entries_requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___EntriesRequest]: ...
     @_builtins.property
     def entries_answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___EntriesAnswer]: ...
+    @_builtins.property
+    def out_of_touch(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """nodes that the sender does not hear, or they not it: groups are led from where few are"""
+
     def __init__(
         self,
         *,
@@ -266,10 +274,12 @@ class Frame(_message.Message):
         stopping: _builtins.bool = ...,
         awake_groups: _builtins.int = ...,
         catalogue_version: _builtins.int = ...,
+        unheard: _builtins.bool = ...,
+        out_of_touch: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "ping", b"ping", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "out_of_touch", b"out_of_touch", "ping", b"ping", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -159,9 +159,10 @@ def mute(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
 
 
 @_fault
-def cut_link(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
-    """It cannot reach one peer, or that one cannot reach it, or both."""
-    chosen = rng.sample(_both_ways(victim, [rng.choice(site.others(victim)).host]), rng.randint(1, 2))
+def cut_links(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
+    """Some of the links from it and to it carry nothing."""
+    links = _both_ways(victim, [other.host for other in site.others(victim)])
+    chosen = sorted(rng.sample(links, rng.randint(1, len(links) - 1)))
     site.tell(", ".join(f"{dialler} cannot reach {listener}" for dialler, listener in chosen))
     with _swallowing(site, chosen):
         yield

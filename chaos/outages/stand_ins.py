@@ -22,7 +22,6 @@ from quorumlog.node.storage.files import FileSystem
 from quorumlog.node.storage.identity import IdentityState
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.opening import open_node
-from quorumlog.raft import NodeId
 
 
 @contextmanager
@@ -33,11 +32,11 @@ def standing_in(site: Site) -> Iterator[None]:
     def this_machine() -> Machine:
         return next(machine for machine in site.nodes.values() if machine.host == this_process().host)
 
-    def open_watched(files: FileSystem, database: Database, node_id: NodeId, *more: Any) -> Opened:
-        opened = open_node(files, database, node_id, *more)
+    def open_watched(files: FileSystem, database: Database, *more: Any) -> Opened:
+        opened = open_node(files, database, *more)
         if opened.identity.state is IdentityState.MEMBER:  # one that waits may become one, and die before it is seen
             for watcher in site.watchers:
-                watcher.on_opened(site.nodes[node_id], opened)
+                watcher.on_opened(site.nodes[opened.identity.node_id], opened)
         return opened
 
     secrets = SimpleNamespace(randbits=rng.getrandbits, token_bytes=rng.randbytes)

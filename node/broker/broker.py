@@ -128,6 +128,7 @@ class Broker(ReplicaHooks):
         self._tick_at = 0.0
         self._pressure_at = 0.0
         self._founders = tuple(node.node_id for node in founding.nodes)
+        self._out_of_touch: frozenset[int] = frozenset()
         self._retrying_write = False
         self._register_at = 0.0
         self._registered: Node | None = None  # what the catalogue said of this node when there was nothing to tell it
@@ -254,7 +255,9 @@ class Broker(ReplicaHooks):
             catch_up=self.cluster.catch_up,
             check_seconds=config.retention_check_seconds,
         )
-        self.balance = LeaderBalance(multi=self.multi, catalogue=self.catalogue, liveness=self.liveness)
+        self.balance = LeaderBalance(
+            node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness
+        )
         self.mending = Mending(multi=self.multi, storage=opened.storage, outbox=self.outbox, liveness=self.liveness)
         self.scrubbing = Scrubbing(
             multi=self.multi,
@@ -343,6 +346,8 @@ class Broker(ReplicaHooks):
             stopping=packet.stopping,
             awake_groups=packet.awake_groups,
             catalogue_version=packet.catalogue_version,
+            unheard=packet.unheard,
+            out_of_touch=packet.out_of_touch,
         ):
             return
         self.witness.hear(sender, session_id, packet.sequence, packet.promised)
@@ -404,6 +409,7 @@ class Broker(ReplicaHooks):
             packet.wall_ms = self.clock.machine_wall_ms()
             packet.disk_full, packet.stopping = self.gate.disk_full is not None, self.gate.stopping
             packet.awake_groups, packet.catalogue_version = self.ticker.awake_groups, self.catalogue.catalogue_version
+            packet.unheard, packet.out_of_touch = not self.liveness.is_alive(peer), self._out_of_touch
             self._send(peer, lane, packet)
 
     def _on_synced(self, sequence: int, promised: int) -> None:
@@ -441,6 +447,7 @@ class Broker(ReplicaHooks):
         if not self.gate.stopping:
             self.balance.tick(now)
         others = [node_id for node_id in self.catalogue.nodes or self._founders if node_id != self.node_id]
+        self._out_of_touch = self.liveness.out_of_touch(others)
         self.claims.tick(now, others)
         self._found_catalogue()
         self._register(now)

@@ -1,5 +1,6 @@
 """Which of its groups a node leads: preferred leaders get their groups back, a stopping node hands all of its own
-over, and so, a few at a time, does one whose catalogue stays behind.
+over, and so, a few at a time, does one whose catalogue stays behind. A group is not led from where fewer of its
+replicas are reached than from elsewhere.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from typing import Final
 
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import NodeId, NotLeader
@@ -16,9 +18,6 @@ BALANCE_SECONDS: Final = 5.0
 OFFER_AGAIN_SECONDS: Final = 120.0
 """A preferred leader that fails to take over, as with a slow disk, may have deposed the leader by trying."""
 
-UNANSWERED_SECONDS: Final = 30.0
-"""A new replica that has taken nothing for so long may not hear its leader, although that hears its node."""
-
 TRANSFERS_PER_ROUND_MAX: Final = 8
 """Each transfer stops a group's writes for a moment; not all groups at once."""
 
@@ -26,7 +25,8 @@ TRANSFERS_PER_ROUND_MAX: Final = 8
 class LeaderBalance:
     """Moves leadership of the groups led here."""
 
-    def __init__(self, *, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness) -> None:
+    def __init__(self, *, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness) -> None:
+        self._node_id = node_id
         self._multi = multi
         self._catalogue = catalogue
         self._liveness = liveness
@@ -37,8 +37,9 @@ class LeaderBalance:
         self._offered: dict[int, set[int]] = {}
         self._given_back: dict[tuple[int, int], float] = {}
         """When, by group and to whom, until that one is seen to lead."""
-        self._unanswered_since: dict[int, float] = {}
-        """By group that this node is to leave: since when a new replica has taken nothing."""
+        self._unreached: dict[int, frozenset[int]] = {}
+        """By node, this one too: with whom it was out of touch in this round."""
+        self._unreached_before: dict[int, frozenset[int]] = {}
 
     def tick(self, now: float) -> None:
         """Give groups to those that should lead them, where they are alive, whole and hold everything."""
@@ -53,21 +54,14 @@ class LeaderBalance:
         informed = {node_id for node_id, version in versions.items() if version >= self._version_due}
         behind = self._catalogue.catalogue_version < self._version_due
         self._version_due = max([self._catalogue.catalogue_version, *versions.values()])
+        self._look_who_reaches_whom()
         if first:
             return
         moved = 0
-        before, self._unanswered_since = self._unanswered_since, {}
         for replica in self._multi.replicas.values():
-            group = self._catalogue.group(replica.group_id)
-            if group is None or not replica.ready_to_decide or replica.raft.transferring_to is not None:
+            if not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
-            # One that is to leave fills the new replicas first, unless it does not hear them, or they not it.
-            new = set() if replica.node_id in group.replicas else {*group.replicas} - {*replica.voters}
-            since = now
-            if any((progress := replica.raft.progress(NodeId(one))) and not progress.match_index for one in new):
-                since = self._unanswered_since[replica.group_id] = before.get(replica.group_id, now)
-            anyone = behind or not new <= versions.keys() or now - since >= UNANSWERED_SECONDS
-            candidates = group.replicas if anyone else group.replicas[:1]
+            candidates = self._candidates(replica, anyone=behind)
             fit = (one for one in candidates if one in informed and self._may_lead(replica, one))
             successor = next((one for one in fit if (replica.group_id, one) not in self._given_back), None)
             if successor is not None:
@@ -77,13 +71,39 @@ class LeaderBalance:
                 if moved == TRANSFERS_PER_ROUND_MAX:
                     return
 
+    def _look_who_reaches_whom(self) -> None:
+        others = self._catalogue.nodes.keys() - {self._node_id}
+        own = self._liveness.out_of_touch(others)
+        self._unreached_before = self._unreached
+        self._unreached = {one: self._liveness.peers[one].out_of_touch for one in others - own} | {self._node_id: own}
+
+    def _candidates(self, replica: Replica, *, anyone: bool) -> list[int]:
+        """Who should lead a group rather than this node, the best one first."""
+        now, before = self._unreached, self._unreached_before
+        if replica.group_id == CLUSTER_GROUP_ID:
+            members, voters, preferred = {*self._catalogue.nodes}, self._catalogue.voters, None
+        elif (group := self._catalogue.group(replica.group_id)) is not None:
+            members, voters, preferred = {*group.replicas}, group.replicas, group.replicas[0]
+        else:
+            return []
+        missed = members & now[self._node_id]
+        # Nodes notice one after the other that another one goes or comes: only what two rounds agree on counts.
+        missed_long = missed.intersection(before.get(self._node_id, ()))
+
+        def is_better(one: int) -> bool:
+            if anyone or (one == preferred and len(members & now[one]) <= len(missed)):
+                return True
+            return one in before and len(members & (now[one] | before[one])) < len(missed_long)
+
+        in_touch = (one for one in voters if one != self._node_id and one in now)
+        return sorted(filter(is_better, in_touch), key=lambda one: len(members & now[one]))
+
     def _may_lead(self, replica: Replica, node_id: int) -> bool:
         progress = replica.raft.progress(NodeId(node_id))
         return (
             progress is not None
             and node_id in replica.voters  # one that has just been placed learns first
             and progress.counting  # in repair it would not campaign, and the offer stops writes until it is given up
-            and self._liveness.is_alive(node_id)
             and not self._liveness.is_stopping(node_id)
             and node_id not in self._liveness.full_disks()  # it may end soon
             and progress.match_index >= replica.raft.commit_index

@@ -7,6 +7,7 @@ told apart from nodes here only: the cores below know nothing of streams.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from quorumlog.node.replica.multi_raft import MultiRaft
@@ -24,7 +25,17 @@ keeps, so a shorter silence must not decide."""
 class Peer:
     """What is known of one other node."""
 
-    __slots__ = ("alive", "awake_groups", "catalogue_version", "disk_full", "heard_at", "session_id", "stopping")
+    __slots__ = (
+        "alive",
+        "awake_groups",
+        "catalogue_version",
+        "disk_full",
+        "heard_at",
+        "hears_me",
+        "out_of_touch",
+        "session_id",
+        "stopping",
+    )
 
     def __init__(self) -> None:
         self.session_id = 0
@@ -34,6 +45,8 @@ class Peer:
         self.stopping = False
         self.awake_groups = 0
         self.catalogue_version = 0
+        self.hears_me = True
+        self.out_of_touch: frozenset[int] = frozenset()
 
 
 class Liveness:
@@ -52,6 +65,10 @@ class Liveness:
         """Whether a peer was heard of lately in its present session."""
         peer = self.peers.get(node_id)
         return peer is not None and peer.alive
+
+    def out_of_touch(self, node_ids: Iterable[int]) -> frozenset[int]:
+        """Those of these peers that are not alive, or say that they do not hear this node."""
+        return frozenset(one for one in node_ids if not (self.is_alive(one) and self.peers[one].hears_me))
 
     def is_gone(self, node_id: int, now: float) -> bool:
         """Whether a peer has been silent for longer than a restart takes."""
@@ -101,6 +118,8 @@ class Liveness:
         stopping: bool = False,
         awake_groups: int = 0,
         catalogue_version: int = 0,
+        unheard: bool = False,
+        out_of_touch: frozenset[int] = frozenset(),
     ) -> bool:
         """Something came from a peer. False: from a process that is not there any more, so it must be dropped."""
         peer = self.peers.get(node_id)
@@ -111,6 +130,8 @@ class Liveness:
         peer.disk_full = disk_full
         peer.awake_groups = awake_groups
         peer.catalogue_version = catalogue_version
+        peer.hears_me = not unheard
+        peer.out_of_touch = out_of_touch
         peer.stopping = peer.stopping or stopping  # what was said before may come later, on the other lane
         return True
 

@@ -25,7 +25,8 @@ class Packet:
     pieces of snapshots, `sequence` and `promised` say what is durable here (see `Witness`), `wall_ms` is the clock of
     this machine (see `ClusterClock`), `disk_full` whether less than `disk_free_bytes_min` is free here,
     `stopping` whether this node is about to end, `awake_groups` how many groups do not sleep here (see `Ticker`),
-    `catalogue_version` how far this node's catalogue has come (see `LeaderBalance`).
+    `catalogue_version` how far this node's catalogue has come (see `LeaderBalance`), `unheard` whether it does not hear
+    the peer, `out_of_touch` the nodes that it does not hear, or they not it (see `Liveness`).
     """
 
     raft: list[tuple[int, Message]] = field(default_factory=list)
@@ -44,6 +45,8 @@ class Packet:
     stopping: bool = False
     awake_groups: int = 0
     catalogue_version: int = 0
+    unheard: bool = False
+    out_of_touch: frozenset[int] = frozenset()
 
 
 PACKET_SIZE_BYTES_MAX: Final = 4 << 20

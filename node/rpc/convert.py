@@ -22,6 +22,7 @@ def frame_of(packets: Iterable[Packet], incarnation: bytes) -> peer_pb2.Frame:
         frame.sequence, frame.promised, frame.wall_ms = packet.sequence, packet.promised, packet.wall_ms
         frame.disk_full, frame.stopping = packet.disk_full, packet.stopping
         frame.awake_groups, frame.catalogue_version = packet.awake_groups, packet.catalogue_version
+        frame.unheard, frame.out_of_touch[:] = packet.unheard, packet.out_of_touch
         for group_id, message in packet.raft:
             frame.raft.append(_to_wire(group_id, message))
         frame.forwarded.extend(packet.forwarded)
@@ -55,6 +56,8 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
         stopping=frame.stopping,
         awake_groups=frame.awake_groups,
         catalogue_version=frame.catalogue_version,
+        unheard=frame.unheard,
+        out_of_touch=frozenset(frame.out_of_touch),
     )
 
 

@@ -6,10 +6,25 @@ import pytest
 
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.leadership import BALANCE_SECONDS, UNANSWERED_SECONDS
+from quorumlog.node.broker.leadership import BALANCE_SECONDS
+from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.scenes import answer, leader, leaders, replica_of
-from tests.simulation.test_moving import decider, drain, group_of, reassign, settled, world_of
+from tests.simulation.scenes import answer, leader, leaders, replica_of, values_on
+from tests.simulation.test_moving import decider, drain, group_of, reassign, settled, world_of, written
+
+WAYS = ["out", "in", "both"]
+
+
+def cut(world: World, node_id: int, other: int, ways: str) -> None:
+    """Let nothing go out from a node to another one, or come in from there, or neither."""
+    world.cut |= {link for way, link in (("out", (node_id, other)), ("in", (other, node_id))) if ways in (way, "both")}
+
+
+def cluster_replica(world: World) -> Replica:
+    broker = decider(world).broker
+    assert broker is not None
+    assert broker.cluster.replica is not None
+    return broker.cluster.replica
 
 
 def led_by_another_than_the_decider() -> tuple[World, int, list[int]]:
@@ -26,9 +41,17 @@ def led_by_another_than_the_decider() -> tuple[World, int, list[int]]:
     return world, deciding, rest
 
 
+def let_it_go_on_deciding(world: World) -> None:
+    """As where every other voter of the metadata is out of touch with some node, too."""
+    broker = decider(world).broker
+    assert broker is not None
+    broker.balance.tick = lambda now: None  # type: ignore[method-assign]
+
+
 @pytest.mark.parametrize("one_way", [False, True])
 def test_a_node_that_hears_no_news_of_the_catalogue_hands_its_groups_to_those_that_do(one_way: bool) -> None:
     world, deciding, (cut_off, *_) = led_by_another_than_the_decider()
+    let_it_go_on_deciding(world)
     world.cut |= {(deciding, cut_off)} if one_way else {(deciding, cut_off), (cut_off, deciding)}
     world.run(3.0)
     drain(world, cut_off)
@@ -38,6 +61,7 @@ def test_a_node_that_hears_no_news_of_the_catalogue_hands_its_groups_to_those_th
 
 def test_it_offers_them_to_the_next_one_where_the_first_does_not_hear_it() -> None:
     world, deciding, (cut_off, second, *_) = led_by_another_than_the_decider()
+    let_it_go_on_deciding(world)
     reassign(world, [cut_off, deciding, second])
     settled(world)
     world.run(3.0)
@@ -50,6 +74,7 @@ def test_it_offers_them_to_the_next_one_where_the_first_does_not_hear_it() -> No
 
 def test_such_a_node_is_preferred_again_only_once_it_has_heard_them() -> None:
     world, deciding, (cut_off, second, _, spare) = led_by_another_than_the_decider()
+    let_it_go_on_deciding(world)
     world.cut |= {(deciding, cut_off), (cut_off, deciding)}
     drain(world, spare)
     world.run(3 * BALANCE_SECONDS)
@@ -61,12 +86,12 @@ def test_such_a_node_is_preferred_again_only_once_it_has_heard_them() -> None:
     world.run_until(lambda: leaders(world) == [world.nodes[cut_off]], 3 * BALANCE_SECONDS, "it does not lead again")
 
 
-@pytest.mark.parametrize("hears_it", [False, True])
-def test_a_leader_that_is_to_leave_and_cannot_reach_the_new_replica_lets_another_fill_it(hears_it: bool) -> None:
+@pytest.mark.parametrize("ways", WAYS)
+def test_a_leader_that_is_to_leave_and_cannot_reach_the_new_replica_lets_another_fill_it(ways: str) -> None:
     world, _, (leaving, second, third, new) = led_by_another_than_the_decider()
-    world.cut |= {(leaving, new)} if hears_it else {(leaving, new), (new, leaving)}
+    cut(world, leaving, new, ways)
     reassign(world, [new, second, third])
-    settled(world, 3 * BALANCE_SECONDS + hears_it * UNANSWERED_SECONDS)
+    settled(world, 3 * BALANCE_SECONDS)
 
 
 def test_one_that_can_reach_it_fills_it_first() -> None:
@@ -77,6 +102,60 @@ def test_one_that_can_reach_it_fills_it_first() -> None:
     world.run(2 * BALANCE_SECONDS)
     world.nodes[new].release_syncs()
     settled(world)
+
+
+@pytest.mark.parametrize("ways", WAYS)
+def test_a_leader_that_is_to_stay_and_cannot_reach_the_new_replica_lets_another_fill_it(ways: str) -> None:
+    world, _, (staying, second, _, new) = led_by_another_than_the_decider()
+    cut(world, staying, new, ways)
+    reassign(world, [staying, second, new])
+    settled(world, 4 * BALANCE_SECONDS)
+
+
+@pytest.mark.parametrize("ways", WAYS)
+def test_a_partition_is_led_from_where_all_its_replicas_are_reached_until_the_preferred_one_reaches_them(
+    ways: str,
+) -> None:
+    world, _, (preferred, second, third, _) = led_by_another_than_the_decider()
+    cut(world, preferred, second, ways)
+    world.run(3 * BALANCE_SECONDS)
+    term = replica_of(leader(world)).raft.term
+    world.run(4 * BALANCE_SECONDS)
+    assert (leader(world).node_id, replica_of(leader(world)).raft.term) == (third, term)
+    values = written(world, 0)
+    world.run(1.0)
+    assert values_on(world, world.nodes[second]) == values
+    world.cut.clear()
+    world.run_until(lambda: leaders(world) == [world.nodes[preferred]], 2 * BALANCE_SECONDS, "it does not lead again")
+
+
+@pytest.mark.parametrize("ways", WAYS)
+def test_the_metadata_is_led_from_where_all_nodes_are_reached(ways: str) -> None:
+    world, deciding, rest = led_by_another_than_the_decider()
+    for node_id in rest[:2]:
+        cut(world, deciding, node_id, ways)
+    world.run(3 * BALANCE_SECONDS)
+    create_topic(world, "new", 5)
+    for partition in range(5):
+        leader(world, partition, "new")
+    assert all(broker.catalogue.topic("new") for broker in world.brokers().values())
+
+
+@pytest.mark.parametrize("seconds", [0.5, BALANCE_SECONDS / 2, 3 * BALANCE_SECONDS])
+def test_a_node_that_all_lose_and_find_again_one_after_the_other_moves_no_leader(seconds: float) -> None:
+    world, deciding, (preferred, second, third, spare) = led_by_another_than_the_decider()
+    terms = [replica.raft.term for replica in (replica_of(leader(world)), cluster_replica(world))]
+    turns = [deciding, preferred, third, spare]
+    for _ in range(5):
+        for node_id in turns:
+            cut(world, node_id, second, "both")
+            world.run(0.3)
+        world.run(seconds)
+        for node_id in reversed(turns):
+            world.cut -= {(node_id, second), (second, node_id)}
+            world.run(0.3)
+        world.run(BALANCE_SECONDS + 0.7)
+    assert [replica.raft.term for replica in (replica_of(leader(world)), cluster_replica(world))] == terms
 
 
 @pytest.mark.parametrize("name", ["new", "t"], ids=["a change", "a refusal"])
