@@ -673,9 +673,10 @@ class Replica:
         self._hooks.on_role(self)
 
     def _begin_leadership(self, term: Term) -> bool:
-        """False when the tail cannot be folded, because an entry of it is damaged."""
+        """False when the tail cannot be folded, because an entry of it is damaged, or of a later release: that may be a
+        batch whose producer is about to send it again."""
         tail = self._tail() if self.partition is not None else []
-        if tail is None:
+        if tail is None or any(entry.kind is EntryKind.UNKNOWN for entry in tail):
             return False
         self._leads_term = term
         if self.partition is None:

@@ -311,6 +311,32 @@ def test_an_entry_of_a_later_release_stops_its_replica_while_the_node_serves(
     assert [replica.group_id for replica in one.broker.multi.replicas.values() if replica.stopped] == [group_id]
 
 
+def test_who_cannot_read_the_end_of_its_log_takes_no_batch_that_may_stand_there_already() -> None:
+    world, _ = with_topic()
+    first = leader(world)
+    older, third = others(world, first)
+    once = batch([b"once"], producer_id=7, sequence=0)
+    world.run(0.1)
+    world.cut |= {(older.node_id, first.node_id), (third.node_id, first.node_id)}
+    produce(first, once)
+    world.run(0.02)
+    stored = replica_of(older)
+    for node in world.nodes.values():
+        node.crash()
+    world.cut.clear()
+    make_unknown(older, stored.group_id, stored.raft.stable_index)
+    older.start()
+    third.start()
+    world.run(0.01)
+    older.enter(replica_of(older).raft.campaign)
+    world.run_until(lambda: replica_of(older).raft.is_leader, 5.0, "the older release is not elected")
+    produce(older, once, attempt=1)
+    world.run(1.0)
+    first.start()
+    assert acked(world, produce(leader(world), once, attempt=2)).base_offset == 0
+    assert values_on(world, leader(world)) == [b"once"]
+
+
 @pytest.mark.parametrize("fetch_format", [pb.BATCHES, pb.ROWS])
 def test_records_of_a_later_release_are_refused_to_readers_where_a_later_fold_stands_for_them(
     fetch_format: pb.FetchFormat.ValueType,
