@@ -201,6 +201,11 @@ class RawNode:
 
     # Outputs
 
+    def drop_messages(self) -> None:
+        """Loses the messages that no Ready has taken out yet, as the network may."""
+        self._core.outbox.clear()
+        self._core.outbox_after_sync.clear()
+
     def has_ready(self) -> bool:
         """Whether `ready` may have something; costs O(1)."""
         core = self._core

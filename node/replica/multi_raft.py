@@ -7,7 +7,9 @@ votes of all groups that change in a turn take one append to the votes file, syn
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 from quorumlog.node.errors import StorageBusy
@@ -16,10 +18,17 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Storage, WriteBatch
 from quorumlog.node.storage.tail_budget import TailBudget
 from quorumlog.node.storage.votes import VoteRecord, VotesFile
-from quorumlog.raft import Message, Ready, StepError
+from quorumlog.raft import Message, Persisted, Ready, StepError
 
 ROUNDS_PER_PUMP_MAX: Final = 8
 """Rounds of one `pump`; then the caller gets the thread back, even if groups feed each other work."""
+
+HELD_MESSAGES_MAX: Final = 32
+"""Of one group, that wait for one sync; older ones are dropped. Peers go on asking while a disk hangs, and the answers
+of minutes would reach them all at once. A newer answer says what the older ones did, and any message may be lost."""
+
+HELD_TICKS_MAX: Final = 10
+"""For the same reason nothing is kept that groups say once the database has pushed back for so long."""
 
 TAILS_BYTES_MAX: Final = 128 << 20
 """Of the newest entries that all groups together keep in memory."""
@@ -32,6 +41,15 @@ class Syncer(Protocol):
         """Sync what is written by now to the database and, if asked, to the votes file; then call `done` from the
         driving thread. A sync that fails never calls it: the node exits.
         """
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """What a replica has for one sync: the newest of its turns, and what may leave afterwards."""
+
+    replica: Replica
+    persisted: Persisted
+    messages: deque[Message]
 
 
 class MultiRaft:
@@ -66,15 +84,14 @@ class MultiRaft:
         self.tails = TailBudget(TAILS_BYTES_MAX)
         self.allowance = Allowance()
         self._dirty: dict[int, Replica] = {}
-        self._unsynced: list[tuple[Replica, Ready]] = []
-        self._unsynced_groups: dict[int, int] = {}
+        self._unsynced: dict[int, _Waiting] = {}  # by group, for the next sync
+        self._syncing: dict[int, _Waiting] | None = None  # and for the one under way
         self._refused: list[tuple[Replica, Ready]] | None = None
         self._votes_unsynced = False
         self._promised_written = votes.promised  # in the votes file, and in the database as well
         self._promised_synced = votes.promised  # opening it has synced it
         self._wanted_sequence = 0  # what somebody waits for, and what a finished sync covers
         self._synced_sequence = 0
-        self._syncing = False
         self._pumping = False
 
     def add(self, replica: Replica) -> None:
@@ -113,6 +130,8 @@ class MultiRaft:
             if replica.raft.quiesced:
                 continue
             replica.tick()
+            if self.stalled_ticks > HELD_TICKS_MAX:
+                replica.raft.drop_messages()
             if replica.raft.has_ready():
                 self._dirty[replica.group_id] = replica
 
@@ -184,9 +203,8 @@ class MultiRaft:
             self.tails.count(replica.log)
         for message in ready.messages:
             self._send(group_id, message)
-        if ready.must_sync or (ready.messages_after_sync and self._unsynced_groups.get(group_id)):
-            self._unsynced.append((replica, ready))
-            self._unsynced_groups[group_id] = self._unsynced_groups.get(group_id, 0) + 1
+        if ready.must_sync or (ready.messages_after_sync and self._awaits_sync(group_id)):
+            self._hold(replica, ready)
         else:
             # Everything before it is durable, and it adds nothing.
             for message in ready.messages_after_sync:
@@ -194,37 +212,43 @@ class MultiRaft:
         if replica.written(ready, self.next_batch) or replica.raft.has_ready():
             self._dirty[group_id] = replica
 
+    def _awaits_sync(self, group_id: int) -> bool:
+        return group_id in self._unsynced or group_id in (self._syncing or ())
+
+    def _hold(self, replica: Replica, ready: Ready) -> None:
+        waiting = self._unsynced.get(replica.group_id)
+        if waiting is None or waiting.replica is not replica:
+            waiting = _Waiting(replica, ready.persisted, deque(maxlen=HELD_MESSAGES_MAX))
+            self._unsynced[replica.group_id] = waiting
+        waiting.persisted = ready.persisted
+        waiting.messages += ready.messages_after_sync
+
     def _start_sync(self) -> None:
         # A vote may stand alone: its replica was removed in the very turn that wrote it.
         wanted = self._synced_sequence < self._wanted_sequence <= self._storage.sequence_number()
-        if self._syncing or not (self._unsynced or self._votes_unsynced or wanted):
+        if self._syncing is not None or not (self._unsynced or self._votes_unsynced or wanted):
             return
-        self._syncing = True
-        job, self._unsynced = self._unsynced, []
+        self._syncing, self._unsynced = self._unsynced, {}
         votes, self._votes_unsynced = self._votes_unsynced, False
         # Read before the sync is submitted: it covers these numbers, perhaps not the next.
         sequence = self._storage.sequence_number()
         promised = self._votes.promised if votes else self._promised_synced
         written = self._promised_written
-        self._syncer.submit(votes=votes, done=lambda: self._finish_sync(job, sequence, promised, written))
+        self._syncer.submit(votes=votes, done=lambda: self._finish_sync(sequence, promised, written))
 
-    def _finish_sync(self, job: list[tuple[Replica, Ready]], sequence: int, promised: int, written: int) -> None:
-        self._syncing = False
+    def _finish_sync(self, sequence: int, promised: int, written: int) -> None:
+        job, self._syncing = self._syncing, None
+        assert job is not None, "a sync ends once"
         self._promised_synced = promised
         self._synced_sequence = sequence
         # A votes file that is made again from the database holds no less than was ever marked.
         self._on_synced(sequence, written)
-        for replica, ready in job:
-            group_id = replica.group_id
-            left = self._unsynced_groups[group_id] - 1
-            if left:
-                self._unsynced_groups[group_id] = left
-            else:
-                del self._unsynced_groups[group_id]
+        for group_id, waiting in job.items():
+            replica = waiting.replica
             if self.replicas.get(group_id) is not replica:
                 continue
-            replica.raft.on_persisted(ready.persisted)
-            for message in ready.messages_after_sync:
+            replica.raft.on_persisted(waiting.persisted)
+            for message in waiting.messages:
                 self._send(group_id, message)
             self._dirty[group_id] = replica
 
@@ -246,6 +270,6 @@ class MultiRaft:
     @property
     def idle(self) -> bool:
         """Nothing to do, nothing on its way to the disk."""
-        unsynced = self._unsynced or self._votes_unsynced or self._syncing
+        unsynced = self._unsynced or self._votes_unsynced or self._syncing is not None
         work = self._dirty or self.allowance.waiting
         return not (work or unsynced or self._refused or not self.next_batch.is_empty())

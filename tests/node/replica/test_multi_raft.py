@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gc
+from unittest.mock import Mock
+
 import pytest
 
 from quorumlog.node.errors import StorageBusy, StorageFailed
 from quorumlog.node.replica import multi_raft
 from quorumlog.node.replica.replica import LOST, Committed
-from quorumlog.raft import LogIndex, Message, MessageType, NodeId, Term
+from quorumlog.raft import LogIndex, Message, MessageType, NodeId, Ready, Term
 from tests.node.replica.rig import Answers, Rig, append
 
 
@@ -157,6 +160,47 @@ def test_nothing_of_a_refused_turn_leaves(rig: Rig) -> None:
     assert not rig.sent
     rig.pump()
     assert MessageType.APPEND in rig.sent_types(7)
+
+
+def heartbeats(rig: Rig, count: int) -> None:
+    for _ in range(count):
+        rig.step(7, Message(MessageType.HEARTBEAT, NodeId(2), NodeId(1), Term(4)))
+        rig.multi.tick()
+        rig.pump()
+
+
+def test_answers_do_not_pile_up_while_the_database_pushes_back(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would leave all at once, and keep the sound nodes busy for longer than these may be silent."""
+    rig.add(7, voters=(1, 2, 3))
+    with monkeypatch.context() as refusing:
+        refusing.setattr(rig.storage, "write", Mock(side_effect=StorageBusy("behind with compaction")))
+        heartbeats(rig, 1000)
+    rig.settle()
+    assert 0 < len(rig.sent) <= multi_raft.HELD_TICKS_MAX
+
+
+def test_nor_while_a_sync_hangs(rig: Rig) -> None:
+    rig.add(7, voters=(1, 2, 3))
+    heartbeats(rig, 1000)
+    rig.step(7, Message(MessageType.VOTE, NodeId(3), NodeId(1), Term(5), force=True))
+    rig.settle()
+    assert len(rig.sent) <= 2 * multi_raft.HELD_MESSAGES_MAX
+    assert rig.sent_types(7)[-1] is MessageType.VOTE_RESPONSE, "the newest are kept"
+
+
+def test_a_leader_that_commits_while_its_sync_hangs_does_not_keep_every_record_in_memory(rig: Rig) -> None:
+    def readys() -> int:
+        return sum(type(one) is Ready for one in gc.get_objects())
+
+    replica, answers, before = rig.leader(7, voters=(1, 2, 3)), Answers(), readys()
+    for _ in range(100):
+        append(rig, replica, answers)
+        rig.pump()
+        for peer in (2, 3):
+            rig.acknowledge(replica, peer)
+    rig.pump()
+    assert len(answers.results) == 100
+    assert readys() <= before
 
 
 def test_a_failed_write_is_for_the_node_to_die_of(rig: Rig) -> None:
