@@ -16,7 +16,7 @@ from quorumlog.node.groups.commits import forget_command, prepare_commit
 from quorumlog.node.groups.freshness import CatchUp, Freshness
 from quorumlog.node.groups.group import Group, Member
 from quorumlog.node.groups.queries import assignment
-from quorumlog.node.groups.requests import is_subscribed, refuse_join, refuse_size, session_timeout_ms
+from quorumlog.node.groups.requests import is_subscribed, refuse_growth, refuse_join, refuse_size, session_timeout_ms
 from quorumlog.node.groups.session import Liveness, Session, SessionState
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState, Result, unknown_member
@@ -79,6 +79,8 @@ class GroupCoordinator(UnaryCalls):
         self._targets = TargetSchedule(settings)
         self._freshness = Freshness(catch_up, self._on_proved)
         self._untold: set[tuple[str, str]] = set()
+        self._adding: dict[str, dict[str, int]] = {}
+        """By group and member: the number of topics in a join that is on its way through the log. One at a time."""
 
     # -- leadership, time, topics -------------------------------------------------------------------------------------
 
@@ -92,6 +94,7 @@ class GroupCoordinator(UnaryCalls):
         self._liveness.clear()
         self._targets.clear()
         self._untold.clear()
+        self._adding.clear()
         self._freshness.end()
         if is_leader:
             self._freshness.begin(now)
@@ -117,7 +120,7 @@ class GroupCoordinator(UnaryCalls):
         for group, member_ids in self._liveness.expired(now).items():
             self._remove(group, member_ids, "session timeout")
         self._liveness.ping(now)
-        for name in self._targets.due(now):
+        for name in self._targets.due(now, self.state.groups):
             self._write_target(name)
         if now >= self._hour_ends_at:
             self._hour_ends_at = now + HOUR_SECONDS
@@ -253,21 +256,25 @@ class GroupCoordinator(UnaryCalls):
         if not leads:
             self._end(session, not_coordinator(session.group))
             return
-        group = self.state.groups.get(join.group)
         # The ids of an instance begin alike, so that it is known again where its welcome was lost (as in KIP-1082).
         # They end at random: whoever comes back under one that was removed must be told so.
         mark = f"{join.instance_id:016x}" if join.instance_id else ""
-        if mark and not join.member_id and group is not None:
-            join.member_id = next((known for known in group.members if known.startswith(mark)), "")
-        if join.member_id:
+        if mark and not join.member_id:
+            join.member_id = next((known for known in self._subscriptions(join.group) if known.startswith(mark)), "")
+        if join.member_id in self._adding.get(join.group, ()):
+            message = f"another join of member {join.member_id!r} of group {join.group!r} is under way"
+            self._end(session, make_error(pb.NOT_YET_AVAILABLE, message))
+        elif join.member_id:
             self._come_back(session, join)
-            return
-        if group is not None and len(group.members) >= self._settings.members_max:
-            message = f"group {join.group!r} has {len(group.members)} members"
-            self._end(session, make_error(pb.INVALID_REQUEST, message, hint="stop members, or use another group"))
-            return
-        session.member_id = mark + f"{self._rng.getrandbits(128):032x}"[len(mark) :]
-        self._add_member(session, join)
+        else:
+            session.member_id = mark + f"{self._rng.getrandbits(128):032x}"[len(mark) :]
+            self._add_member(session, join)
+
+    def _subscriptions(self, name: str) -> dict[str, int]:
+        """How many topics each member has once all joins are through."""
+        group = self.state.groups.get(name)
+        members = group.members.values() if group is not None else ()
+        return {member.member_id: len(member.topics) for member in members} | self._adding.get(name, {})
 
     def _come_back(self, session: Session, join: pb.GroupJoin) -> None:
         group = self.state.groups.get(join.group)
@@ -281,6 +288,13 @@ class GroupCoordinator(UnaryCalls):
                 f"but its epoch is {member.member_epoch}"
             )
             self._end(session, make_error(pb.STALE_MEMBER_EPOCH, message, hint="join again with an empty member_id"))
+            return
+        present = self._liveness.session(join.group, member.member_id)
+        if present is not None and session.attempt < present.attempt:
+            self._end(session, _taken_over(present))
+            return
+        if (refusal := refuse_size("join", len(join.owned), self._settings, owned=len(member.owned))) is not None:
+            self._end(session, refusal)
             return
         session.member_id = join.member_id
         self._vouch(join.group, member)
@@ -307,6 +321,11 @@ class GroupCoordinator(UnaryCalls):
             self._add_member(session, join)
 
     def _add_member(self, session: Session, join: pb.GroupJoin) -> None:
+        others = self._subscriptions(join.group)
+        others.pop(session.member_id, None)
+        if (refusal := refuse_growth(join, others.values(), self._settings)) is not None:
+            self._end(session, refusal)
+            return
         session.state = SessionState.JOINING
         command = internal_pb2.AddMember(
             member_id=session.member_id,
@@ -314,8 +333,13 @@ class GroupCoordinator(UnaryCalls):
             topics=sorted(set(join.topics)),
             session_timeout_ms=session_timeout_ms(join, self._settings),
         )
+        adding = self._adding.setdefault(join.group, {})
+        adding[session.member_id] = len(command.topics)
 
         def added(result: Result) -> None:
+            del adding[session.member_id]
+            if not adding:
+                del self._adding[join.group]
             if isinstance(result, pb.Error):
                 self._end(session, result)
                 return
@@ -336,11 +360,7 @@ class GroupCoordinator(UnaryCalls):
     def _welcome(self, session: Session, member: Member) -> None:
         present = self._liveness.session(session.group, member.member_id)
         if present is not None:
-            message = f"another session of member {member.member_id!r} of group {session.group!r} has taken over"
-            loser = session if session.attempt < present.attempt else present
-            self._end(loser, make_error(pb.INVALID_REQUEST, message, hint="run one session per member"))
-            if loser is session:
-                return
+            self._end(present, _taken_over(present))
         self._liveness.attach(session)
         session.state = SessionState.JOINED
         joined = pb.GroupJoined(
@@ -375,6 +395,9 @@ class GroupCoordinator(UnaryCalls):
     def _on_release(self, session: Session, release: pb.GroupRelease) -> None:
         member = self._member(session)
         owned = member.owned.keys() if member is not None else set()
+        if (refusal := refuse_size("release", len(release.partitions), self._settings, owned=len(owned))) is not None:
+            self._end(session, refusal)
+            return
         released = sorted(owned & {resolve(self._topics, wire) for wire in release.partitions})
         if not released:
             return
@@ -496,3 +519,8 @@ class GroupCoordinator(UnaryCalls):
 
     def _vouch(self, group: str, member: Member) -> None:
         self._liveness.vouch(group, member.member_id, member.session_timeout_ms / 1000, self._now)
+
+
+def _taken_over(session: Session) -> pb.Error:
+    message = f"another session of member {session.member_id!r} of group {session.group!r} has taken over"
+    return make_error(pb.INVALID_REQUEST, message, hint="run one session per member")

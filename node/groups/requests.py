@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
@@ -86,6 +86,21 @@ def _refuse_client_id(join: pb.GroupJoin, settings: GroupSettings) -> pb.Error |
     )
 
 
+def refuse_growth(join: pb.GroupJoin, others: Collection[int], settings: GroupSettings) -> pb.Error | None:
+    """Return why a group has no room for this member, else None. `others`: how many topics each other one has."""
+    subscriptions = sum(others) + len(set(join.topics))
+    if len(others) >= settings.members_max:
+        message = f"group {join.group!r} has {len(others)} members"
+        return make_error(pb.INVALID_REQUEST, message, hint="stop members, or use another group")
+    if subscriptions > settings.subscriptions_max:
+        return make_error(
+            pb.INVALID_REQUEST,
+            f"group {join.group!r} would have {subscriptions} subscriptions, one for each topic of each member",
+            hint=f"keep them to {settings.subscriptions_max}: stop members, or share the topics among several groups",
+        )
+    return None
+
+
 def is_subscribed(join: pb.GroupJoin, state: GroupsState) -> bool:
     """Return whether a member comes back to topics that it was let subscribe to: a missing one was deleted since."""
     if join.was_member:
@@ -100,14 +115,16 @@ def session_timeout_ms(join: pb.GroupJoin, settings: GroupSettings) -> int:
     return join.session_timeout_ms or round(settings.session_timeout_default_seconds * 1000)
 
 
-def refuse_size(what: str, count: int, settings: GroupSettings) -> pb.Error | None:
-    """Return INVALID_REQUEST where one `what` names more partitions than a command may carry, else None."""
-    if count <= settings.commit_partitions_max:
+def refuse_size(what: str, count: int, settings: GroupSettings, *, owned: int = 0) -> pb.Error | None:
+    """Return INVALID_REQUEST where one `what` names more partitions than a command may carry, besides as many as
+    are `owned` by whoever says it, else None.
+    """
+    if count <= settings.commit_partitions_max + owned:
         return None
     return make_error(
         pb.INVALID_REQUEST,
         f"one {what} names {count} partitions",
-        hint=f"name at most {settings.commit_partitions_max} at a time",
+        hint=f"name at most {settings.commit_partitions_max + owned} at a time",
     )
 
 

@@ -15,6 +15,11 @@ class GroupSettings:
     closed. A join that names a topic not known here is refused only after `topic_wait_seconds`, since a topic that was
     created a moment ago on another node may not have arrived yet. A group that has had neither members nor commits for
     `retention_seconds` is forgotten with its offsets.
+
+    A node that is silent for a second is taken for dead, which bounds what a tick may do. A target costs some
+    microseconds for each subscription, that is for each topic of each member, of which a group may have
+    `subscriptions_max`. No further group is looked at in a tick that has seen `work_per_tick_max` subscriptions,
+    offsets and owned partitions.
     """
 
     session_timeout_default_seconds: float = 30.0
@@ -28,6 +33,8 @@ class GroupSettings:
     retention_seconds: float = 7 * 24 * 3600.0
     members_max: int = 1000
     topics_max: int = 1000
+    subscriptions_max: int = 50_000
+    work_per_tick_max: int = 2000
     client_id_characters_max: int = 249
     commit_partitions_max: int = 10_000
     metadata_size_bytes_max: int = 4096

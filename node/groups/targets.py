@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from quorumlog.node.groups.assignor import assign
@@ -69,6 +69,13 @@ def make_target(group: Group, topics: TopicDirectory, *, up_to_date: bool) -> in
     return internal_pb2.SetTarget(group_epoch=group.group_epoch, targets=targets)
 
 
+def _weight(group: Group | None) -> int:
+    """Return how much there is to look through, whether a target comes of it or not."""
+    if group is None:
+        return 1
+    return 1 + len(group.offsets) + len(group.owners) + sum(len(member.topics) for member in group.members.values())
+
+
 @dataclass(slots=True)
 class _Schedule:
     asked_at: float | None = None
@@ -89,9 +96,23 @@ class TargetSchedule:
         if schedule.asked_at is None:
             schedule.asked_at = now
 
-    def due(self, now: float) -> list[str]:
-        """Return the groups whose time has come, sorted."""
-        return sorted(name for name, schedule in self._schedules.items() if self._is_due(schedule, now))
+    def due(self, now: float, groups: Mapping[str, Group]) -> list[str]:
+        """Return as many of the groups whose time has come as one tick has time for: those with members first, and of
+        them those that have waited longest.
+        """
+        waiting = sorted(
+            (name not in groups or not groups[name].members, schedule.asked_at, name)
+            for name, schedule in self._schedules.items()
+            if self._is_due(schedule, now)
+        )
+        due = []
+        left = self._settings.work_per_tick_max
+        for _, _, name in waiting:
+            due.append(name)
+            left -= _weight(groups.get(name))
+            if left <= 0:
+                break
+        return due
 
     def _is_due(self, schedule: _Schedule, now: float) -> bool:
         if schedule.asked_at is None or schedule.in_flight:

@@ -235,6 +235,23 @@ def test_a_late_join_does_not_replace_the_stream_of_a_later_attempt(world: World
     assert shares(member) == [6]
 
 
+@pytest.mark.parametrize("committed", [True, False], ids=["committed", "under way"])
+def test_nor_its_subscription(world: World, committed: bool) -> None:
+    world.directory.create("refunds", 2)
+    (member,) = members(world, 1)
+    late = FakeMember(world)
+    late.member_id, late.member_epoch = member.member_id, member.member_epoch
+    member.break_stream()
+    member.topics, world.apply_at_once = ("orders", "refunds"), committed
+    member.join(attempt=3)
+    late.join(attempt=2, client_id="late")
+    world.apply_at_once = True
+    world.apply()
+    world.pass_time(ROUND)
+    assert last_error(late).code == (pb.INVALID_REQUEST if committed else pb.NOT_YET_AVAILABLE)
+    assert shares(member) == [8]
+
+
 def test_a_member_that_stays_is_given_partitions_while_others_keep_coming_and_going(world: World) -> None:
     leaving = FakeMember(world).join()
     world.pass_time(ROUND)
@@ -269,6 +286,18 @@ def test_a_member_whose_welcome_was_lost_finds_its_place_again(world: World, ele
     world.pass_time(2)
     assert again.member_id == unheard.member_id
     assert (len(again.working), len(other.working)) == (3, 3)
+
+
+def test_an_instance_that_joins_again_before_its_first_join_is_committed_is_one_member(world: World) -> None:
+    world.apply_at_once = False
+    FakeMember(world).join(instance_id=7, attempt=1)
+    again = FakeMember(world).join(instance_id=7, attempt=2)
+    world.apply_at_once = True
+    world.apply()
+    assert last_error(again).retriable
+    again.join(instance_id=7, attempt=3)
+    world.pass_time(ROUND)
+    assert shares(again) == [6]
 
 
 def test_an_instance_that_has_lost_its_place_is_another_member_the_next_time(world: World) -> None:
@@ -601,6 +630,56 @@ def test_a_group_has_a_limit_of_members() -> None:
     world.directory.create("orders", 6)
     members(world, 2)
     assert "has 2 members" in last_error(FakeMember(world).join()).message
+
+
+def test_it_holds_when_all_come_at_once() -> None:
+    world = World(settings=GroupSettings(members_max=2), apply_at_once=False)
+    world.directory.create("orders", 6)
+    joining = [FakeMember(world).join() for _ in range(5)]
+    world.apply()
+    assert [bool(member.joined) for member in joining] == [True, True, False, False, False]
+
+
+def test_a_group_has_a_limit_of_subscriptions_for_which_a_target_is_made_in_time() -> None:
+    world = World(settings=GroupSettings(subscriptions_max=3))
+    both = tuple(world.directory.create(name, 1).name for name in ("orders", "refunds"))
+    wide, narrow = FakeMember(world, both).join(), FakeMember(world).join()
+    assert "4 subscriptions" in last_error(FakeMember(world).join()).message
+    narrow.topics = both
+    assert "4 subscriptions" in last_error(narrow.join()).message
+    assert not wide.join(client_id="renamed").errors, "what it has already is not counted twice"
+
+
+@pytest.mark.parametrize("what", ["release", "join"])
+def test_a_member_cannot_keep_its_coordinator_busy_with_partitions_that_it_never_had(what: str) -> None:
+    world = World(settings=GroupSettings(commit_partitions_max=2))
+    world.directory.create("orders", 6)
+    (member,) = members(world, 1)
+    assert not member.join().errors, "what it owns is never too many"
+    member.working |= {TopicPartition(b"other", number): 0 for number in range(3)}
+    if what == "release":
+        member.release(*member.working)
+    else:
+        member.join()
+    assert f"one {what} names 9 partitions" in last_error(member).message
+
+
+def test_many_idle_groups_are_looked_through_by_and_by_and_after_those_with_members() -> None:
+    """All in one tick would take longer than a node may be silent, and its successor would begin with the same."""
+    world = World(settings=GroupSettings(work_per_tick_max=20))
+    world.directory.create("orders", 6)
+    offsets = [pb.OffsetAndEpoch(partition=FakeMember.wire(one), offset=1) for one in world.partitions("orders")]
+    for number in range(30):
+        world.coordinator.commit_offsets(pb.CommitOffsetsRequest(group=f"a-{number}", offsets=offsets), lambda _: None)
+    world.directory.delete("orders")
+    world.directory.create("orders", 6)
+    world.coordinator.on_catalogue_changed(world.now)
+    member = FakeMember(world).join()
+    world.pass_time(0.1, tick_seconds=0.1)
+    assert shares(member) == [6]
+    assert 25 <= sum(bool(group.offsets) for group in world.state.groups.values()) < 30
+    world.pass_time(ROUND)
+    assert not any(group.offsets for group in world.state.groups.values())
 
 
 def test_an_epoch_that_the_group_never_had_is_refused(world: World) -> None:
