@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 import random
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from itertools import count
@@ -42,7 +43,7 @@ REFRESH_SECONDS = 30.0
 LEADERLESS_SECONDS = 2.0
 # Between two questions who the nodes are: all that are known may be replaced while nothing goes wrong.
 KEEP_UP_SECONDS = 30.0
-# A leader this late may be paused, with another one elected meanwhile: ask who leads.
+# A node this late may be paused: ask the next one, or, of a leader, whether another one was elected meanwhile.
 STALLED_SECONDS = 0.5
 
 
@@ -254,7 +255,8 @@ class Cluster:
         self._silent.pop(address, None)
 
     async def ask_anyone(self, call: Call[_A], timeout: float | None, patience: float = ATTEMPT_SECONDS) -> _A:
-        """Ask one node after the other until one answers, each for `patience` seconds and all for `timeout`.
+        """Ask one node after the other until one answers, each for `patience` seconds and all for `timeout`. The
+        question may be open at several at once.
 
         Raises:
             QuorumlogError: a node refused for good, or the last reason when time was up.
@@ -272,21 +274,46 @@ class Cluster:
             if in_turn:
                 members = self.cache.addresses()
                 candidates.sort(key=lambda one: (one not in members, self._asked_at.get(one, -math.inf)))
-            for address in candidates:
-                self._asked_at[address] = monotonic()
-                try:
-                    return await self.ask(address, call, deadline.remaining(patience))
-                except QuorumlogError as error:
-                    if not error.retriable:
-                        raise
-                    causes.add(address, error)
-                if deadline.passed:
-                    break
+            if (answered := await self._ask_each(candidates, call, deadline, patience, causes)) is not None:
+                return answered.result()
             failures += 1
             if deadline.passed:
                 raise await self._unanswered(causes, deadline)
             self.waiting(causes.summary(), deadline.began)
             await asyncio.sleep(deadline.remaining(full_jitter(failures, self.rng)))
+
+    async def _ask_each(
+        self, addresses: list[str], call: Call[_A], deadline: Deadline, patience: float, causes: Causes
+    ) -> "asyncio.Task[_A] | None":
+        """Return the first attempt that ends in an answer, or in a refusal for good. The next node is asked when the
+        one before has failed or is late (as in RFC 8305), and a late one is still listened to."""
+        unasked = deque(addresses)
+        attempts: dict[asyncio.Task[_A], str] = {}
+        try:
+            while unasked or attempts:
+                if unasked:
+                    address = unasked.popleft()
+                    self._asked_at[address] = monotonic()
+                    attempts[asyncio.ensure_future(self.ask(address, call, deadline.remaining(patience)))] = address
+                seconds = STALLED_SECONDS if unasked else None
+                await asyncio.wait(attempts, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                overtaken = []
+                for attempt, address in list(attempts.items()):
+                    if not attempt.done():
+                        overtaken.append(address)
+                    elif isinstance(error := attempt.exception(), QuorumlogError) and error.retriable:
+                        causes.add(attempts.pop(attempt), error)
+                    else:
+                        for late in overtaken:
+                            self.note(late, no_answer(late))
+                        return attempt
+                if deadline.passed:
+                    unasked.clear()
+            return None
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
+            await asyncio.gather(*attempts, return_exceptions=True)
 
     def _candidates(self) -> list[str]:
         nodes = self.cache.addresses()
@@ -425,7 +452,8 @@ class Cluster:
             self.note(address, no_answer(address))
             successor = watching.result()
             message = f"{address} does not answer, and {successor} leads now"
-            raise NotLeader(message, leader=successor, outcome=Outcome.UNKNOWN) from None
+            hint = "try again; quorumlog doctor says what is wrong with the silent one"
+            raise NotLeader(message, hint=hint, leader=successor, outcome=Outcome.UNKNOWN) from None
 
     async def _successor(self, address: str, who_leads: Call[str], turn: int) -> str:
         """Return who leads instead of `address`, if one of the others knows. Only its own word counts: whoever is

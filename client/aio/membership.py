@@ -559,12 +559,15 @@ def callback_failed(error: BaseException) -> QuorumlogError:
     return failed
 
 
+async def _ask_for_coordinator(group: str, connection: Connection, seconds: float) -> pb.FindCoordinatorResponse:
+    return await connection.groups.FindCoordinator(pb.FindCoordinatorRequest(group=group), timeout=seconds)
+
+
 def who_coordinates(group: str) -> Call[str]:
     """Return the question for the address of a group's coordinator; its answer is empty where none is known."""
 
     async def call(connection: Connection, seconds: float) -> str:
-        answer = await connection.groups.FindCoordinator(pb.FindCoordinatorRequest(group=group), timeout=seconds)
-        return answer.coordinator.address
+        return (await _ask_for_coordinator(group, connection, seconds)).coordinator.address
 
     return call
 
@@ -577,8 +580,7 @@ async def find_coordinator(cluster: Cluster, group: str, timeout: float | None) 
     """
 
     async def call(connection: Connection, seconds: float) -> str:
-        request = pb.FindCoordinatorRequest(group=group)
-        answer = await connection.groups.FindCoordinator(request, timeout=seconds)
+        answer = await _ask_for_coordinator(group, connection, seconds)
         if answer.HasField("error") and answer.error.code != pb.OK:
             raise from_wire(answer.error)
         if answer.coordinator.address:
@@ -587,5 +589,4 @@ async def find_coordinator(cluster: Cluster, group: str, timeout: float | None) 
             return str(cluster.rng.choice(list(answer.replicas)))
         raise NotCoordinator(f"no node coordinates group {group} just now", hint="see quorumlog doctor")
 
-    found: Any = await cluster.ask_anyone(call, timeout, METADATA_SECONDS)
-    return str(found)
+    return await cluster.ask_anyone(call, timeout, METADATA_SECONDS)

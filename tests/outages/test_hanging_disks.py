@@ -28,7 +28,7 @@ def test_a_node_that_is_told_to_stop_gives_up_on_its_disk_and_says_so(
         await scene.send()
         machine.terminate()
         await asyncio.sleep(machine.config.stop_timeout_seconds + LAST_SYNC_SECONDS + SOON_SECONDS)
-        assert any("exits: /data: the disk does not answer" in one.text for one in scene.site.told)
+        assert any("exits: /data: the disk does not answer; check it (dmesg" in one.text for one in scene.site.told)
 
     play(act)
 

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from quorumlog.aio import Consumer
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster
+from quorumlog.aio import Consumer, connect
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Cluster
 from quorumlog.aio.membership import find_coordinator
 from quorumlog.chaos.outages.sites import CLIENTS
 from quorumlog.errors import InvalidRequest, Retriable, TopicExists
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.waiting import Wait
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, broker_of, play
 
 silences = pytest.mark.parametrize("fault", ["blocked", "powerless"])
@@ -186,6 +188,66 @@ def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_ar
             await leaving.close()
             async with asyncio.timeout(2 * SOON_SECONDS):
                 await assigned(staying, 2)
+
+    play(act)
+
+
+@silences
+def test_a_client_that_begins_at_a_silent_node_soon_asks_the_next_one(fault: str) -> None:
+    async def act(scene: Scene) -> None:
+        first = scene.site.machines[0]
+        with scene.fault(fault, first):
+            async with asyncio.timeout(2 * STALLED_SECONDS):
+                await scene.connect(first)
+
+    play(act)
+
+
+def test_but_takes_the_answer_of_a_slow_one_where_no_other_comes() -> None:
+    async def act(scene: Scene) -> None:
+        slow, dead, dark = scene.site.machines
+        scene.site.network.delays[CLIENTS, slow.host] = lambda: STALLED_SECONDS
+        with scene.fault("dead", dead), scene.fault("dark", dark):
+            async with asyncio.timeout(ATTEMPT_SECONDS):
+                await scene.connect(slow)
+
+    play(act)
+
+
+@silences
+@pytest.mark.parametrize("verb", ["list", "describe"])
+def test_groups_are_told_of_as_soon_as_each_has_a_coordinator_again(fault: str, verb: str) -> None:
+    async def act(scene: Scene) -> None:
+        groups = scene.client.groups
+        await groups.reset("g", "t", to="earliest")
+        with scene.fault(fault, scene.coordinator("g")):
+            async with asyncio.timeout(ATTEMPT_SECONDS - 1.0):
+                told = await groups.list() if verb == "list" else [await groups.describe("g")]
+        assert [one.group for one in told] == ["g"]
+
+    play(act)
+
+
+def test_groups_are_listed_by_slow_nodes_that_never_answer_together() -> None:
+    async def act(scene: Scene) -> None:
+        await scene.client.groups.reset("g", "t", to="earliest")
+        await scene.client.groups.list()
+        for machine, seconds in zip(scene.site.others(scene.leader("__cluster")), (0.6, 1.7), strict=True):
+            scene.site.network.delays[CLIENTS, machine.host] = partial(float, seconds)
+        assert [one.group for one in await scene.client.groups.list(timeout=ATTEMPT_SECONDS)] == ["g"]
+
+    play(act)
+
+
+def test_who_has_waited_for_a_silent_leader_is_told_what_to_look_at() -> None:
+    async def act(scene: Scene) -> None:
+        told: list[Wait] = []
+        silent = scene.leader("__cluster")
+        client = await connect(silent.config.client_address, on_waiting=told.append)
+        with scene.fault("blocked", silent):
+            await client.topics.create("new", validate_only=True)
+        assert f"{silent.config.client_address} does not answer, and " in told[-1].cause.message
+        assert "quorumlog doctor" in told[-1].cause.hint
 
     play(act)
 
