@@ -18,6 +18,9 @@ BALANCE_SECONDS: Final = 5.0
 OFFER_AGAIN_SECONDS: Final = 120.0
 """A preferred leader that fails to take over, as with a slow disk, may have deposed the leader by trying."""
 
+UNANSWERED_SECONDS: Final = 30.0
+"""A new replica that has taken nothing for so long may take it from another leader, whoever is in touch with whom."""
+
 TRANSFERS_PER_ROUND_MAX: Final = 8
 """Each transfer stops a group's writes for a moment; not all groups at once."""
 
@@ -40,6 +43,8 @@ class LeaderBalance:
         self._unreached: dict[int, frozenset[int]] = {}
         """By node, this one too: with whom it was out of touch in this round."""
         self._unreached_before: dict[int, frozenset[int]] = {}
+        self._unanswered_since: dict[int, float] = {}
+        """By group that this node is to leave: since when a new replica has taken nothing."""
 
     def tick(self, now: float) -> None:
         """Give groups to those that should lead them, where they are alive, whole and hold everything."""
@@ -58,10 +63,14 @@ class LeaderBalance:
         if first:
             return
         moved = 0
+        before, self._unanswered_since = self._unanswered_since, {}
         for replica in self._multi.replicas.values():
             if not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
-            candidates = self._candidates(replica, anyone=behind)
+            since = now
+            if self._fills_in_vain(replica):
+                since = self._unanswered_since[replica.group_id] = before.get(replica.group_id, now)
+            candidates = self._candidates(replica, anyone=behind or now - since >= UNANSWERED_SECONDS)
             fit = (one for one in candidates if one in informed and self._may_lead(replica, one))
             successor = next((one for one in fit if (replica.group_id, one) not in self._given_back), None)
             if successor is not None:
@@ -70,6 +79,14 @@ class LeaderBalance:
                 moved += 1
                 if moved == TRANSFERS_PER_ROUND_MAX:
                     return
+
+    def _fills_in_vain(self, replica: Replica) -> bool:
+        """Whether this node is to leave a group once its new replicas are filled, and one of them has nothing yet."""
+        group = self._catalogue.group(replica.group_id)
+        if group is None or self._node_id in group.replicas:
+            return False
+        new = (replica.raft.progress(NodeId(one)) for one in group.replicas if one not in replica.voters)
+        return any(progress is not None and not progress.match_index for progress in new)
 
     def _look_who_reaches_whom(self) -> None:
         others = self._catalogue.nodes.keys() - {self._node_id}
