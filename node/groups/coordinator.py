@@ -120,7 +120,7 @@ class GroupCoordinator(UnaryCalls):
         for group, member_ids in self._liveness.expired(now).items():
             self._remove(group, member_ids, "session timeout")
         self._liveness.ping(now)
-        for name in self._targets.due(now, self.state.groups):
+        for name in self._targets.due(now, self.state.groups, self._topics):
             self._write_target(name)
         if now >= self._hour_ends_at:
             self._hour_ends_at = now + HOUR_SECONDS

@@ -18,8 +18,8 @@ class GroupSettings:
 
     A node that is silent for a second is taken for dead, which bounds what a tick may do. A target costs some
     microseconds for each subscription, that is for each topic of each member, of which a group may have
-    `subscriptions_max`. No further group is looked at in a tick that has seen `work_per_tick_max` subscriptions,
-    offsets and owned partitions.
+    `subscriptions_max`. Each of a node's coordinators looks at no further group in a tick in which it has seen
+    `work_per_tick_max` subscriptions, partitions and offsets.
     """
 
     session_timeout_default_seconds: float = 30.0

@@ -22,6 +22,9 @@ from quorumlog.proto.errors import make_error
 NO_OFFSET = -1
 """In a commit: forget the partition. In an answer: nothing is committed."""
 
+CHANGED_GROUPS = 64
+"""So many are left for the next snapshot to encode, which takes 4 microseconds for each offset."""
+
 
 @dataclass(frozen=True, slots=True)
 class GroupChange:
@@ -52,7 +55,10 @@ class GroupsState:
         self.groups: dict[str, Group] = {}
         self.hours = 0
         self._stored: dict[str, bytes] = {}
-        """The groups as the latest snapshot has them, without those that have changed since."""
+        """Groups as a snapshot has them, without those that have changed since they were encoded."""
+        self._changed: dict[str, None] = {}
+        """The others, in the order of their last changes."""
+        self._credit = 0
         self._handlers: dict[str, Callable[[internal_pb2.GroupCommand], Result]] = {
             "add_member": self._add_member,
             "remove_members": self._remove_members,
@@ -75,15 +81,33 @@ class GroupsState:
         kind = command.WhichOneof("command")
         assert kind is not None, "decode lets no empty command through"
         self._stored.pop(command.group, None)
+        self._changed.pop(command.group, None)
         result = self._handlers[kind](command)
-        if command.group in self.groups and not isinstance(result, pb.Error):
-            self.groups[command.group].last_active_hour = self.hours
+        if command.group in self.groups:
+            if not isinstance(result, pb.Error):
+                self.groups[command.group].last_active_hour = self.hours
+            self._changed[command.group] = None
+            self._encode_ahead(1 + len(command.commit_offsets.offsets))
         return result
+
+    def _encode_ahead(self, credit: int) -> None:
+        """Encode the groups that have been idle for longest, so that a snapshot need not do thousands at once. As many
+        offsets as are committed: that keeps up with new groups, and at most doubles what busy ones cost.
+        """
+        self._credit = self._credit + credit if len(self._changed) > CHANGED_GROUPS else 0
+        while len(self._changed) > CHANGED_GROUPS:
+            group = self.groups[next(iter(self._changed))]
+            if self._credit <= len(group.offsets):
+                return
+            self._credit -= 1 + len(group.offsets)
+            del self._changed[group.name]
+            self._stored[group.name] = _encode(group)
 
     def snapshot(self) -> bytes:
         """Return the whole state; see `StateMachine.snapshot`."""
         for name in self.groups.keys() - self._stored.keys():
             self._stored[name] = _encode(self.groups[name])
+        self._changed.clear()
         groups = [self._stored[name] for name in sorted(self.groups)]
         state = internal_pb2.GroupsSnapshot(groups=groups, hours=self.hours)
         return state.SerializeToString(deterministic=True)
@@ -96,6 +120,7 @@ class GroupsState:
         self.hours = snapshot.hours
         self.groups = {state.group: Group.of(state) for state in states}
         self._stored = {state.group: stored for state, stored in zip(states, snapshot.groups, strict=True)}
+        self._changed.clear()
 
     def digest(self) -> bytes:
         """Return a hash of the state; see `StateMachine.digest`."""
@@ -265,6 +290,7 @@ class GroupsState:
         for name in expired:
             del self.groups[name]
             self._stored.pop(name, None)
+            self._changed.pop(name, None)
         return GroupChange(command.group)
 
     def _find_member(self, name: str, member_id: str) -> tuple[Group | None, Member | None]:

@@ -69,11 +69,19 @@ def make_target(group: Group, topics: TopicDirectory, *, up_to_date: bool) -> in
     return internal_pb2.SetTarget(group_epoch=group.group_epoch, targets=targets)
 
 
-def _weight(group: Group | None) -> int:
+def _weight(group: Group | None, topics: TopicDirectory) -> int:
     """Return how much there is to look through, whether a target comes of it or not."""
     if group is None:
         return 1
-    return 1 + len(group.offsets) + len(group.owners) + sum(len(member.topics) for member in group.members.values())
+    subscriptions = sum(len(member.topics) for member in group.members.values())
+    return 1 + len(group.offsets) + subscriptions + sum(universe(group, topics).values())
+
+
+def _rank(group: Group | None) -> int:
+    """Return 0 where members wait for a target, 1 where they may need none, 2 where there are none."""
+    if group is None or not group.members:
+        return 2
+    return int(group.group_epoch == group.target_epoch)
 
 
 @dataclass(slots=True)
@@ -96,12 +104,10 @@ class TargetSchedule:
         if schedule.asked_at is None:
             schedule.asked_at = now
 
-    def due(self, now: float, groups: Mapping[str, Group]) -> list[str]:
-        """Return as many of the groups whose time has come as one tick has time for: those with members first, and of
-        them those that have waited longest.
-        """
+    def due(self, now: float, groups: Mapping[str, Group], topics: TopicDirectory) -> list[str]:
+        """Return as many of the groups whose time has come as one tick has time for, the most urgent ones first."""
         waiting = sorted(
-            (name not in groups or not groups[name].members, schedule.asked_at, name)
+            (_rank(groups.get(name)), schedule.asked_at, name)
             for name, schedule in self._schedules.items()
             if self._is_due(schedule, now)
         )
@@ -109,7 +115,7 @@ class TargetSchedule:
         left = self._settings.work_per_tick_max
         for _, _, name in waiting:
             due.append(name)
-            left -= _weight(groups.get(name))
+            left -= _weight(groups.get(name), topics)
             if left <= 0:
                 break
         return due

@@ -31,7 +31,7 @@ PRODUCERS_MAX = 100_000
 PRODUCER_TTL_MS_MIN = 24 * 3600 * 1000
 """But none before this time is over: clients rely on it."""
 
-RECENT_MAX = 2048
+RECENT_MAX = 128
 """Producers kept decoded. Encoding one takes 13 microseconds, and whoever folds encodes all of them at a stroke."""
 
 PURGE_PERIOD_MS = 3600 * 1000
@@ -140,9 +140,10 @@ class Producers(MutableMapping[int, Producer]):
 
     def __setitem__(self, producer_id: int, producer: Producer) -> None:
         self._quiet.pop(producer_id, None)
+        self._recent.pop(producer_id, None)  # to the end: they stand in the order of their last writes
         self._recent[producer_id] = producer
         if len(self._recent) > RECENT_MAX:
-            self._encode_recent()
+            self._encode_oldest()
 
     def __delitem__(self, producer_id: int) -> None:
         del (self._quiet if producer_id in self._quiet else self._recent)[producer_id]
@@ -156,22 +157,26 @@ class Producers(MutableMapping[int, Producer]):
 
     def stored(self) -> list[bytes]:
         """Return a ProducerState for each, in the order of their ids."""
-        self._encode_recent()
+        while self._recent:
+            self._encode_oldest()
         return [self._quiet[producer_id][1] for producer_id in sorted(self._quiet)]
 
     def forget_idle(self, now_ms: int) -> None:
         """Forget those whose time is over, as of the partition's time `now_ms`."""
-        self._encode_recent()
+        active_ms = {producer_id: kept[0] for producer_id, kept in self._quiet.items()}
+        active_ms |= {producer_id: producer.last_active_ms for producer_id, producer in self._recent.items()}
         oldest_ms = now_ms - PRODUCER_TTL_MS
-        if len(self._quiet) > PRODUCERS_MAX:
-            crowded_out_ms = sorted(last_active_ms for last_active_ms, _ in self._quiet.values())[-PRODUCERS_MAX]
+        if len(active_ms) > PRODUCERS_MAX:
+            crowded_out_ms = sorted(active_ms.values())[-PRODUCERS_MAX]
             oldest_ms = max(oldest_ms, min(crowded_out_ms, now_ms - PRODUCER_TTL_MS_MIN))
-        self._quiet = {producer_id: kept for producer_id, kept in self._quiet.items() if kept[0] >= oldest_ms}
+        for producer_id, last_ms in active_ms.items():
+            if last_ms < oldest_ms:
+                del self[producer_id]
 
-    def _encode_recent(self) -> None:
-        for producer_id, producer in self._recent.items():
-            self._quiet[producer_id] = producer.last_active_ms, _encode(producer_id, producer)
-        self._recent = {}
+    def _encode_oldest(self) -> None:
+        producer_id = next(iter(self._recent))
+        producer = self._recent.pop(producer_id)
+        self._quiet[producer_id] = producer.last_active_ms, _encode(producer_id, producer)
 
 
 def _encode(producer_id: int, producer: Producer) -> bytes:

@@ -682,6 +682,26 @@ def test_many_idle_groups_are_looked_through_by_and_by_and_after_those_with_memb
     assert not any(group.offsets for group in world.state.groups.values())
 
 
+def test_the_partitions_that_groups_are_about_to_get_count_as_well() -> None:
+    world = World(settings=GroupSettings(work_per_tick_max=20))
+    world.directory.create("orders", 20)
+    joined = [FakeMember(world, group=f"group-{number}").join() for number in range(3)]
+    world.pass_time(0.1, tick_seconds=0.1)
+    assert shares(*joined) == [20, 0, 0]
+
+
+def test_a_group_whose_members_have_changed_does_not_wait_for_those_that_are_only_looked_through() -> None:
+    world = World(settings=GroupSettings(work_per_tick_max=1))
+    world.directory.create("orders", 6)
+    for number in range(10):
+        FakeMember(world, group=f"a-{number}").join()
+    world.pass_time(2 * ROUND)
+    world.coordinator.on_catalogue_changed(world.now)
+    member = FakeMember(world).join()
+    world.pass_time(0.1, tick_seconds=0.1)
+    assert shares(member) == [6]
+
+
 def test_an_epoch_that_the_group_never_had_is_refused(world: World) -> None:
     (member,) = members(world, 1)
     member.break_stream()

@@ -1,9 +1,12 @@
 """The state machine of `__groups`: epochs, who owns what, and whose commits count."""
 
+from unittest.mock import Mock
+
 import pytest
 
+from quorumlog.node.groups import state
 from quorumlog.node.groups.group import Committed, Group, stored_offset
-from quorumlog.node.groups.state import GroupChange, GroupsState, Result
+from quorumlog.node.groups.state import CHANGED_GROUPS, GroupChange, GroupsState, Result
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2 as pb
@@ -306,6 +309,22 @@ def test_state_replay_and_snapshot_are_one() -> None:
     script.release("a", 3, P1)
     restored.apply(99, restored.decode(script.payloads[-1]))
     assert restored.digest() == script.state.digest()
+
+
+def test_groups_that_come_and_fall_idle_do_not_wait_for_the_next_snapshot_to_be_encoded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Between two of them they may be thousands, and all replicas take theirs at the same index."""
+    script = Script()
+    for number in range(2 * CHANGED_GROUPS):
+        script.name = f"job-{number}"
+        script.commit("", 0, P0, P1, P2)
+        if number % 10 == 0:
+            script.apply(delete_group=internal_pb2.DeleteGroup())
+    encode = Mock(wraps=state._encode)
+    monkeypatch.setattr(state, "_encode", encode)
+    script.state.snapshot()
+    assert encode.call_count <= CHANGED_GROUPS + 1
 
 
 def test_a_snapshot_encodes_those_groups_alone_that_have_changed_since_the_one_before(
