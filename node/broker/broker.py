@@ -385,7 +385,9 @@ class Broker(ReplicaHooks):
             ]
             self.fetching.on_progress(partitions)
             self.subscribing.on_progress(partitions)
-            again = self.multi.pump() or again
+            if again:  # a backlog may take minutes, and this node has to be heard meanwhile
+                break
+            again = self.multi.pump()
         self.transfers.check()
         self.outbox.flush()
         if self.multi.stalled and not self._retrying_write:
@@ -401,10 +403,15 @@ class Broker(ReplicaHooks):
                 self._reclaim(*reclaim)
         return again
 
+    @property
+    def _mute(self) -> bool:
+        """While the database pushes back no group can speak from here. Groups that sleep on the word that this node is
+        there would get no other leader, so it gives that word no more once those that are awake have given it up.
+        """
+        return self.multi.stalled_ticks > self.config.election_ticks
+
     def _send_packet(self, peer: int, lane: Lane, packet: Packet) -> None:
-        # While the database pushes back no group can speak from here. Groups that sleep on the word that this node is
-        # there would get no other leader, so it gives that word no more once those that are awake have given it up.
-        if self.multi.stalled_ticks <= self.config.election_ticks:
+        if not self._mute:
             packet.sequence, packet.promised = self._statement.sequence, self._statement.promised
             packet.wall_ms = self.clock.machine_wall_ms()
             packet.disk_full, packet.stopping = self.gate.disk_full is not None, self.gate.stopping
@@ -434,6 +441,8 @@ class Broker(ReplicaHooks):
             self.succession.on_lost(peer)
         self.cluster.tick(now)
         self.ticker.tick()
+        if self._mute:
+            self.multi.drop_messages()
         self.hosting.renew()
         self.witness.tick(self.multi.next_batch)
         self.scrubbing.tick(now)

@@ -52,6 +52,9 @@ class Packet:
 PACKET_SIZE_BYTES_MAX: Final = 4 << 20
 """Entries in one packet, beyond the first message; keeps a packet well below gRPC's limit for one message."""
 
+PACKET_ENTRIES_MAX: Final = 2048
+"""Likewise by their number: the peer needs 30 microseconds for each, however small, and does nothing else meanwhile."""
+
 Send = Callable[[int, Lane, Packet], None]
 
 
@@ -62,6 +65,7 @@ class Outbox:
         self._send = send
         self._control: defaultdict[int, Packet] = defaultdict(Packet)
         self._bulk: defaultdict[int, Packet] = defaultdict(Packet)
+        self._entries: defaultdict[int, int] = defaultdict(int)  # in the packets of `_bulk`
 
     def raft(self, group_id: int, message: Message) -> None:
         """Add a message of a group. Appends take the bulk lane, the empty ones as well: one that overtook entries would
@@ -72,6 +76,7 @@ class Outbox:
             return
         packet = self._bulk[message.to]
         packet.raft.append((group_id, message))
+        self._entries[message.to] += len(message.entries)
         self._filled(message.to, packet, sum(len(entry.data) for entry in message.entries))
 
     def snapshot_chunk(self, peer: int, chunk: peer_pb2.SnapshotChunk) -> None:
@@ -88,7 +93,7 @@ class Outbox:
 
     def _filled(self, peer: int, packet: Packet, size_bytes: int) -> None:
         packet.size_bytes += size_bytes
-        if packet.size_bytes >= PACKET_SIZE_BYTES_MAX:
+        if packet.size_bytes >= PACKET_SIZE_BYTES_MAX or self._entries[peer] >= PACKET_ENTRIES_MAX:
             self._flush_bulk(peer)
 
     def control(self, peer: int) -> Packet:
@@ -105,4 +110,5 @@ class Outbox:
             self._flush_bulk(peer)
 
     def _flush_bulk(self, peer: int) -> None:
+        self._entries[peer] = 0
         self._send(peer, Lane.BULK, self._bulk.pop(peer))

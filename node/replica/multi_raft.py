@@ -25,10 +25,7 @@ ROUNDS_PER_PUMP_MAX: Final = 8
 
 HELD_MESSAGES_MAX: Final = 32
 """Of one group, that wait for one sync; older ones are dropped. Peers go on asking while a disk hangs, and the answers
-of minutes would reach them all at once. A newer answer says what the older ones did, and any message may be lost."""
-
-HELD_TICKS_MAX: Final = 10
-"""For the same reason nothing is kept that groups say once the database has pushed back for so long."""
+of minutes would reach them all at once. Any message may be lost."""
 
 TAILS_BYTES_MAX: Final = 128 << 20
 """Of the newest entries that all groups together keep in memory."""
@@ -130,10 +127,13 @@ class MultiRaft:
             if replica.raft.quiesced:
                 continue
             replica.tick()
-            if self.stalled_ticks > HELD_TICKS_MAX:
-                replica.raft.drop_messages()
             if replica.raft.has_ready():
                 self._dirty[replica.group_id] = replica
+
+    def drop_messages(self) -> None:
+        """Lose what groups have said since the database began to push back; see HELD_MESSAGES_MAX for why."""
+        for replica in self.replicas.values():
+            replica.raft.drop_messages()
 
     def pump(self) -> bool:
         """Run turns until nothing is left to do. Returns whether to call again soon, because there is more.

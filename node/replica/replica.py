@@ -56,6 +56,9 @@ from quorumlog.raft import (
 APPLY_SIZE_BYTES_MAX: Final = 4 << 20
 """Applied per turn and group, so that one group's backlog does not hold up the others."""
 
+APPLY_ENTRIES_MAX: Final = 1024
+"""Likewise: small entries cost by their number."""
+
 RECOVERED_TERMS: Final = 1 << 20
 """Terms left out, at least, when an operator lets a group go on from one replica. Half of that is more than the voters
 left behind can have had elections, and more than that replica can have missed.
@@ -620,8 +623,9 @@ class Replica:
             self.raft.withhold(withheld)
 
     def _apply_committed(self, commit_index: int, next_batch: WriteBatch | None = None) -> None:
+        last = LogIndex(min(commit_index, self.raft.applied + APPLY_ENTRIES_MAX))
         try:
-            entries = self.log.entries(LogIndex(self.raft.applied + 1), LogIndex(commit_index), APPLY_SIZE_BYTES_MAX)
+            entries = self.log.entries(LogIndex(self.raft.applied + 1), last, APPLY_SIZE_BYTES_MAX)
         except EntryDamaged as damage:
             self.note_damage(damage.index)
             return  # until it is mended

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.leadership import BALANCE_SECONDS
+from quorumlog.node.broker.leadership import BALANCE_SECONDS, UNANSWERED_SECONDS
+from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.scenes import answer, leader, leaders, replica_of, values_on
+from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, values_on
 from tests.simulation.test_moving import decider, drain, group_of, reassign, settled, world_of, written
 
 WAYS = ["out", "in", "both"]
@@ -94,6 +98,28 @@ def test_a_leader_that_is_to_leave_and_cannot_reach_the_new_replica_lets_another
     settled(world, 3 * BALANCE_SECONDS)
 
 
+def test_so_does_one_whose_entries_alone_do_not_get_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on a link that swallows large packets: the lanes are connections of their own."""
+    world, _, (leaving, second, third, new) = led_by_another_than_the_decider()
+    send = world.send
+
+    def swallow(sender: SimNode, peer: int, lane: Lane, packet: Packet) -> None:
+        if (sender.node_id, peer, lane) != (leaving, new, Lane.BULK):
+            send(sender, peer, lane, packet)
+
+    monkeypatch.setattr(world, "send", swallow)
+    reassign(world, [new, second, third])
+    settled(world, 3 * BALANCE_SECONDS + UNANSWERED_SECONDS)
+
+
+def test_and_one_that_misses_no_more_replicas_than_the_others() -> None:
+    world, _, (leaving, second, third, new) = led_by_another_than_the_decider()
+    cut(world, leaving, new, "both")
+    cut(world, second, third, "both")
+    reassign(world, [new, second, third])
+    settled(world, 3 * BALANCE_SECONDS + UNANSWERED_SECONDS)
+
+
 def test_one_that_can_reach_it_fills_it_first() -> None:
     world, _, (_, second, third, new) = led_by_another_than_the_decider()
     world.cut |= {(second, new), (new, second)}
@@ -174,3 +200,19 @@ def test_a_leader_of_the_metadata_whose_database_takes_nothing_sends_on_whoever_
     node.storage.refusing = False
     world.run(2.0)
     assert len(answers) == 1
+
+
+def test_answers_do_not_pile_up_while_a_database_pushes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would leave all at once, and keep the sound nodes busy for longer than these may be silent."""
+    world = world_of(3)
+    node = others(world, leader(world))[0]
+    node.storage.refusing = True
+    acked(world, produce(leader(world), batch([b"something to write"])))
+    world.run(10.0)
+    assert node.broker is not None
+    send = Mock(wraps=world.send)
+    monkeypatch.setattr(world, "send", send)
+    node.storage.refusing = False
+    world.run(1.0)
+    assert max(len(call.args[-1].raft) for call in send.call_args_list) < 5 * len(node.broker.multi.replicas)
+    assert values_on(world, node) == [b"something to write"]

@@ -13,6 +13,7 @@ from quorumlog.node.broker import mending
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica import folds
+from quorumlog.node.replica.multi_raft import ROUNDS_PER_PUMP_MAX
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage import group_log, log_opening
 from quorumlog.node.storage.identity import FormatTooNew
@@ -103,6 +104,22 @@ def test_a_follower_has_its_damaged_entries_back_without_losing_its_vote() -> No
     one.crash()
     one.start()
     assert damaged(replica_of(one)) == [], "what was mended is on the disk"
+
+
+def test_what_has_waited_behind_a_damaged_entry_is_applied_by_and_by(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may be the work of hours, and the node has to be heard meanwhile."""
+    monkeypatch.setattr("quorumlog.node.replica.replica.APPLY_ENTRIES_MAX", 1)
+    world, node = filled()
+    one = others(world, node)[0]
+    written(world, len(RECORDS), 50)
+    one.crash()
+    flip(one, replica_of(node).group_id, 3)
+    one.start()
+    world.run_until(lambda: not damaged(replica_of(one)), 5.0, "it is not mended")
+    world.run_until(lambda: replica_of(one).applied >= 3, 5.0, "it is not applied")
+    assert replica_of(one).applied <= 3 + 2 * ROUNDS_PER_PUMP_MAX
+    world.run(1.0)
+    assert replica_of(one).applied == replica_of(node).applied
 
 
 def test_a_leader_with_a_damaged_entry_hands_over_and_is_mended() -> None:

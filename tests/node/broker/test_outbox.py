@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorumlog.node.broker.outbox import PACKET_SIZE_BYTES_MAX, Lane, Outbox, Packet
+from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Outbox, Packet
 from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, NodeId, Term
 
 
@@ -69,3 +69,14 @@ def test_an_open_packet_without_content_is_a_sign_of_life() -> None:
     outbox.control(2)
     outbox.flush()
     assert sent.of(2, Lane.CONTROL) == [Packet()]
+
+
+def test_many_small_entries_are_several_packets() -> None:
+    """To take an entry in costs the same however small it is, and the peer does nothing else meanwhile."""
+    sent = Sent()
+    outbox = Outbox(sent)
+    entries = (Entry(LogIndex(1), Term(1), EntryKind.RECORDS, b"x"),) * (PACKET_ENTRIES_MAX // 2)
+    for group_id in range(5):
+        outbox.raft(group_id, Message(MessageType.APPEND, NodeId(1), NodeId(2), Term(1), entries=entries))
+    outbox.flush()
+    assert [len(packet.raft) for packet in sent.of(2, Lane.BULK)] == [2, 2, 1]

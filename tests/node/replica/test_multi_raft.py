@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-from unittest.mock import Mock
 
 import pytest
 
@@ -162,26 +161,12 @@ def test_nothing_of_a_refused_turn_leaves(rig: Rig) -> None:
     assert MessageType.APPEND in rig.sent_types(7)
 
 
-def heartbeats(rig: Rig, count: int) -> None:
-    for _ in range(count):
-        rig.step(7, Message(MessageType.HEARTBEAT, NodeId(2), NodeId(1), Term(4)))
-        rig.multi.tick()
-        rig.pump()
-
-
-def test_answers_do_not_pile_up_while_the_database_pushes_back(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_answers_do_not_pile_up_while_a_sync_hangs(rig: Rig) -> None:
     """They would leave all at once, and keep the sound nodes busy for longer than these may be silent."""
     rig.add(7, voters=(1, 2, 3))
-    with monkeypatch.context() as refusing:
-        refusing.setattr(rig.storage, "write", Mock(side_effect=StorageBusy("behind with compaction")))
-        heartbeats(rig, 1000)
-    rig.settle()
-    assert 0 < len(rig.sent) <= multi_raft.HELD_TICKS_MAX
-
-
-def test_nor_while_a_sync_hangs(rig: Rig) -> None:
-    rig.add(7, voters=(1, 2, 3))
-    heartbeats(rig, 1000)
+    for _ in range(1000):
+        rig.step(7, Message(MessageType.HEARTBEAT, NodeId(2), NodeId(1), Term(4)))
+        rig.pump()
     rig.step(7, Message(MessageType.VOTE, NodeId(3), NodeId(1), Term(5), force=True))
     rig.settle()
     assert len(rig.sent) <= 2 * multi_raft.HELD_MESSAGES_MAX
