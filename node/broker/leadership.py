@@ -19,7 +19,7 @@ OFFER_AGAIN_SECONDS: Final = 120.0
 """A preferred leader that fails to take over, as with a slow disk, may have deposed the leader by trying."""
 
 UNANSWERED_SECONDS: Final = 30.0
-"""A new replica that has taken nothing for so long may take it from another leader, whoever is in touch with whom."""
+"""A new replica that has stored no entry for so long may take them from another leader, whoever hears whom."""
 
 TRANSFERS_PER_ROUND_MAX: Final = 8
 """Each transfer stops a group's writes for a moment; not all groups at once."""

@@ -53,7 +53,8 @@ PACKET_SIZE_BYTES_MAX: Final = 4 << 20
 """Entries in one packet, beyond the first message; keeps a packet well below gRPC's limit for one message."""
 
 PACKET_ENTRIES_MAX: Final = 2048
-"""Likewise by their number: the peer needs 30 microseconds for each, however small, and does nothing else meanwhile."""
+"""Likewise by their number, without the last message: the peer needs 30 microseconds for each entry, however small,
+and does nothing else meanwhile."""
 
 Send = Callable[[int, Lane, Packet], None]
 

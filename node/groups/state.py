@@ -91,15 +91,16 @@ class GroupsState:
         return result
 
     def _encode_ahead(self, credit: int) -> None:
-        """Encode the groups that have been idle for longest, so that a snapshot need not do thousands at once. As many
-        offsets as are committed: that keeps up with new groups, and at most doubles what busy ones cost.
+        """Encode the groups that have been idle for longest, so that a snapshot need not do thousands at once. As much
+        as is committed: that keeps up with new groups, and costs busy ones about as much again as applying does.
         """
         self._credit = self._credit + credit if len(self._changed) > CHANGED_GROUPS else 0
         while len(self._changed) > CHANGED_GROUPS:
             group = self.groups[next(iter(self._changed))]
-            if self._credit <= len(group.offsets):
+            cost = 1 + len(group.offsets) + len(group.members) + 2 * len(group.owners)  # owned, and in a target
+            if self._credit < cost:
                 return
-            self._credit -= 1 + len(group.offsets)
+            self._credit -= cost
             del self._changed[group.name]
             self._stored[group.name] = _encode(group)
 

@@ -31,8 +31,11 @@ PRODUCERS_MAX = 100_000
 PRODUCER_TTL_MS_MIN = 24 * 3600 * 1000
 """But none before this time is over: clients rely on it."""
 
-RECENT_MAX = 128
+RECENT_MAX = 2048
 """Producers kept decoded. Encoding one takes 13 microseconds, and whoever folds encodes all of them at a stroke."""
+
+RECENT_MS = 60_000
+"""One that has been silent for so long is encoded when another one writes: the partitions of a topic fold together."""
 
 PURGE_PERIOD_MS = 3600 * 1000
 """Expired producers are looked for when the partition's time enters another period of this length."""
@@ -142,7 +145,8 @@ class Producers(MutableMapping[int, Producer]):
         self._quiet.pop(producer_id, None)
         self._recent.pop(producer_id, None)  # to the end: they stand in the order of their last writes
         self._recent[producer_id] = producer
-        if len(self._recent) > RECENT_MAX:
+        silent_ms = producer.last_active_ms - next(iter(self._recent.values())).last_active_ms
+        if len(self._recent) > RECENT_MAX or silent_ms >= RECENT_MS:
             self._encode_oldest()
 
     def __delitem__(self, producer_id: int) -> None:

@@ -327,6 +327,22 @@ def test_groups_that_come_and_fall_idle_do_not_wait_for_the_next_snapshot_to_be_
     assert encode.call_count <= CHANGED_GROUPS + 1
 
 
+def test_small_commits_of_large_groups_do_not_have_them_encoded_again_and_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(state, "CHANGED_GROUPS", 1)
+    monkeypatch.setattr(GroupsState, "check_invariants", lambda _: None)  # which encodes as well
+    script, names = Script(), ("billing", "mailing")
+    for script.name in names:
+        script.join("a")
+        script.target(a=[TopicPartition(ORDERS, number) for number in range(100)])
+    encode = Mock(wraps=state._encode)
+    monkeypatch.setattr(state, "_encode", encode)
+    for script.name in names * 100:
+        script.commit("a", 1, P0)
+    assert encode.call_count <= 2
+
+
 def test_a_snapshot_encodes_those_groups_alone_that_have_changed_since_the_one_before(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -133,14 +133,21 @@ def test_a_fold_is_given_what_an_earlier_one_had_of_the_producers_that_were_sile
 
 def test_no_write_and_no_purge_encodes_many_producers(monkeypatch: pytest.MonkeyPatch) -> None:
     """The partitions of a topic come to the same point together, and may be a thousand."""
-    monkeypatch.setattr(module, "RECENT_MAX", 10)
     producers, encoded = Producers(), Mock(wraps=module._encode)
     monkeypatch.setattr(module, "_encode", encoded)
     for producer_id in range(1, 16):
-        producers[producer_id] = producer(0, (0, 1))
+        producers[producer_id] = SEVEN._replace(last_active_ms=producer_id * module.RECENT_MS // 10)
         assert encoded.call_count == max(producer_id - 10, 0)
-    producers.forget_idle(0)
+    producers.forget_idle(2 * module.RECENT_MS)
     assert (len(producers), encoded.call_count) == (15, 5)
+
+
+def test_hundreds_that_write_in_turn_stay_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
+    producers, encoded = Producers(), Mock(wraps=module._encode)
+    monkeypatch.setattr(module, "_encode", encoded)
+    for turn in range(5000):
+        producers[1 + turn % 500] = SEVEN._replace(last_active_ms=turn * 50)
+    assert not encoded.called
 
 
 def test_a_fold_has_few_producers_to_encode_however_many_have_written(monkeypatch: pytest.MonkeyPatch) -> None:
