@@ -44,9 +44,9 @@ class Causes:
             self._by_address[address] = error
         self._maybe_done |= error.outcome is Outcome.UNKNOWN
 
-    def refused(self, error: QuorumlogError) -> None:
-        """Take over a refusal for good. Its outcome is unknown where an attempt before may have done what was asked: a
-        topic may not be there because that one has deleted it."""
+    def ended(self, error: QuorumlogError) -> None:
+        """Take over the error that the call ends with. Its outcome is unknown where any attempt may have done what was
+        asked: a topic may not be there because that one has deleted it."""
         if self._maybe_done:
             error.outcome = Outcome.UNKNOWN
 

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import math
 import random
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from itertools import count
@@ -43,7 +42,7 @@ REFRESH_SECONDS = 30.0
 LEADERLESS_SECONDS = 2.0
 # Between two questions who the nodes are: all that are known may be replaced while nothing goes wrong.
 KEEP_UP_SECONDS = 30.0
-# A node this late may be paused: ask the next one, or, of a leader, whether another one was elected meanwhile.
+# A leader this late may be paused, with another one elected meanwhile: ask who leads.
 STALLED_SECONDS = 0.5
 
 
@@ -140,7 +139,7 @@ class Cluster:
                 if rpc_failed(connection.address, error).code != "NOT_FOUNDED":
                     raise
 
-        await self._ask_anyone(reached, Deadline(timeout))
+        await self._ask_anyone(reached, Deadline(timeout), METADATA_SECONDS)
         if self._keeping_up is None:
             self._keeping_up = asyncio.ensure_future(self._keep_up(call))
 
@@ -255,8 +254,7 @@ class Cluster:
         self._silent.pop(address, None)
 
     async def ask_anyone(self, call: Call[_A], timeout: float | None, patience: float = ATTEMPT_SECONDS) -> _A:
-        """Ask one node after the other until one answers, each for `patience` seconds and all for `timeout`. The
-        question may be open at several at once.
+        """Ask one node after the other until one answers, each for `patience` seconds and all for `timeout`.
 
         Raises:
             QuorumlogError: a node refused for good, or the last reason when time was up.
@@ -274,46 +272,21 @@ class Cluster:
             if in_turn:
                 members = self.cache.addresses()
                 candidates.sort(key=lambda one: (one not in members, self._asked_at.get(one, -math.inf)))
-            if (answered := await self._ask_each(candidates, call, deadline, patience, causes)) is not None:
-                return answered.result()
+            for address in candidates:
+                self._asked_at[address] = monotonic()
+                try:
+                    return await self.ask(address, call, deadline.remaining(patience))
+                except QuorumlogError as error:
+                    if not error.retriable:
+                        raise
+                    causes.add(address, error)
+                if deadline.passed:
+                    break
             failures += 1
             if deadline.passed:
                 raise await self._unanswered(causes, deadline)
             self.waiting(causes.summary(), deadline.began)
             await asyncio.sleep(deadline.remaining(full_jitter(failures, self.rng)))
-
-    async def _ask_each(
-        self, addresses: list[str], call: Call[_A], deadline: Deadline, patience: float, causes: Causes
-    ) -> "asyncio.Task[_A] | None":
-        """Return the first attempt that ends in an answer, or in a refusal for good. The next node is asked when the
-        one before has failed or is late (as in RFC 8305), and a late one is still listened to."""
-        unasked = deque(addresses)
-        attempts: dict[asyncio.Task[_A], str] = {}
-        try:
-            while unasked or attempts:
-                if unasked:
-                    address = unasked.popleft()
-                    self._asked_at[address] = monotonic()
-                    attempts[asyncio.ensure_future(self.ask(address, call, deadline.remaining(patience)))] = address
-                seconds = STALLED_SECONDS if unasked else None
-                await asyncio.wait(attempts, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-                overtaken = []
-                for attempt, address in list(attempts.items()):
-                    if not attempt.done():
-                        overtaken.append(address)
-                    elif isinstance(error := attempt.exception(), QuorumlogError) and error.retriable:
-                        causes.add(attempts.pop(attempt), error)
-                    else:
-                        for late in overtaken:
-                            self.note(late, no_answer(late))
-                        return attempt
-                if deadline.passed:
-                    unasked.clear()
-            return None
-        finally:
-            for attempt in attempts:
-                attempt.cancel()
-            await asyncio.gather(*attempts, return_exceptions=True)
 
     def _candidates(self) -> list[str]:
         nodes = self.cache.addresses()
@@ -349,7 +322,8 @@ class Cluster:
             return cause
         found = await diagnose(address)
         talks_otherwise = isinstance(cause, ConnectionFailed) and not cause.refused
-        if found.stage != "protocol" or talks_otherwise or asked_seconds >= CERTAIN_SECONDS:
+        never_greeted = cause.outcome is Outcome.NONE and asked_seconds >= CERTAIN_SECONDS
+        if found.stage != "protocol" or talks_otherwise or never_greeted:
             return found
         return no_answer(address)
 
@@ -373,8 +347,8 @@ class Cluster:
             who_leads: as in `unless_succeeded`.
 
         Raises:
-            QuorumlogError: a refusal for good, or the last reason when time was up. The outcome of a refusal is UNKNOWN
-                where an attempt before may have done what was asked.
+            QuorumlogError: a refusal for good, or the last reason when time was up. Its outcome is UNKNOWN where any
+                attempt may have done what was asked.
             TimedOut: nobody answered, and it is not certain that anything is wrong.
         """
         deadline = Deadline(timeout)
@@ -400,13 +374,15 @@ class Cluster:
                 if not sent:
                     error.outcome = Outcome.NONE
                 if not error.retriable:
-                    causes.refused(error)
+                    causes.ended(error)
                     raise
                 causes.add(address, error)
                 if error.leader != address:  # a leader that cannot do it yet is asked again
                     learn(error.leader)
                 if deadline.passed:
-                    raise await self._unanswered(causes, deadline) from error
+                    failed = await self._unanswered(causes, deadline)
+                    causes.ended(failed)
+                    raise failed from error
                 self.waiting(causes.summary(), deadline.began)
                 if error.leader and error.leader != address and failures == 0:
                     failures += 1

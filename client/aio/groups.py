@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
-from quorumlog.aio.channels import Connection, no_answer
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Call, Cluster, Deadline, ask_nodes
+from quorumlog.aio.channels import Connection
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline, ask_nodes
 from quorumlog.aio.membership import find_coordinator, who_coordinates
 from quorumlog.aio.offsets import list_offsets, parting_offset
 from quorumlog.backoff import full_jitter
@@ -40,56 +40,39 @@ class Groups:
             NoLeader: some groups have no coordinator.
         """
         deadline = Deadline(limit("timeout", timeout))
-        asking: dict[str, asyncio.Task[pb.ListGroupsResponse]] = {}
-        latest: dict[str, pb.ListGroupsResponse] = {}
-        failures = 0
-        try:
-            while True:
-                causes = Causes()
-                latest |= await self._ask_all(asking, causes, deadline)
-                answers = latest.values()
-                covered = {partition for answer in answers for partition in answer.partitions}
-                if answers and len(covered) >= max(answer.partition_count for answer in answers):
-                    found = {group.group: group for answer in answers for group in answer.groups}
-                    return [GroupSummary(name, found[name].state, found[name].members) for name in sorted(found)]
-                causes.add("", NoLeader("some groups have no coordinator just now"))
-                if deadline.passed:
-                    raise causes.summary()
-                self._cluster.waiting(causes.summary(), deadline.began)
-                failures += 1
-                await asyncio.sleep(deadline.remaining(full_jitter(failures, self._cluster.rng)))
-        finally:
-            for task in asking.values():
-                task.cancel()
-            await asyncio.gather(*asking.values(), return_exceptions=True)
 
-    async def _ask_all(
-        self, asking: "dict[str, asyncio.Task[pb.ListGroupsResponse]]", causes: Causes, deadline: Deadline
-    ) -> dict[str, pb.ListGroupsResponse]:
-        """Return what the nodes say of the groups they coordinate, by address. A late one stays in `asking`: it may
-        be slow, or silent, and then others take its groups over meanwhile."""
+        failures = 0
+        while True:
+            nodes = (await self._cluster.ask_anyone(ask_nodes, deadline.left())).nodes
+            causes = Causes()
+            asked = await asyncio.gather(*(self._coordinated_by(node, causes, deadline) for node in nodes))
+            answers = [answer for answer in asked if answer is not None]
+            covered = {partition for answer in answers for partition in answer.partitions}
+            if answers and len(covered) >= max(answer.partition_count for answer in answers):
+                found = {group.group: group for answer in answers for group in answer.groups}
+                return [GroupSummary(name, found[name].state, found[name].members) for name in sorted(found)]
+            causes.add("", NoLeader("some groups have no coordinator just now"))
+            if deadline.passed:
+                raise causes.summary()
+            self._cluster.waiting(causes.summary(), deadline.began)
+            failures += 1
+            await asyncio.sleep(deadline.remaining(full_jitter(failures, self._cluster.rng)))
+
+    async def _coordinated_by(
+        self, node: pb.NodeInfo, causes: Causes, deadline: Deadline
+    ) -> pb.ListGroupsResponse | None:
+        """Return what one node says of the groups it coordinates; None, and a cause, where it does not answer."""
 
         async def call(connection: Connection, seconds: float) -> pb.ListGroupsResponse:
             return await connection.groups.ListGroups(pb.ListGroupsRequest(), timeout=seconds)
 
-        for node in (await self._cluster.ask_anyone(ask_nodes, deadline.left())).nodes:
-            if node.address not in asking:
-                question = self._cluster.ask(node.address, call, deadline.remaining(ATTEMPT_SECONDS))
-                asking[node.address] = asyncio.ensure_future(question)
-        if asking:  # a node that has just been founded knows of none
-            await asyncio.wait(asking.values(), timeout=STALLED_SECONDS)
-        answers = {}
-        for address, task in list(asking.items()):
-            if not task.done():
-                causes.add(address, no_answer(address))
-                continue
-            try:
-                answers[address] = asking.pop(address).result()
-            except QuorumlogError as error:
-                if not error.retriable:
-                    raise
-                causes.add(address, error)
-        return answers
+        try:
+            return await self._cluster.ask(node.address, call, deadline.remaining(ATTEMPT_SECONDS))
+        except QuorumlogError as error:
+            if not error.retriable:
+                raise
+            causes.add(node.address, error)
+            return None
 
     async def describe(self, group: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> GroupDescription:
         """Return a group's members, committed offsets and lag.

@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from quorumlog.aio import Consumer, connect
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Cluster
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, CERTAIN_SECONDS, METADATA_SECONDS, Cluster
 from quorumlog.aio.membership import find_coordinator
 from quorumlog.chaos.outages.sites import CLIENTS
-from quorumlog.errors import InvalidRequest, Retriable, TopicExists
+from quorumlog.errors import InvalidRequest, Outcome, Retriable, TopicExists
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, broker_of, play
@@ -197,44 +196,32 @@ def test_a_client_that_begins_at_a_silent_node_soon_asks_the_next_one(fault: str
     async def act(scene: Scene) -> None:
         first = scene.site.machines[0]
         with scene.fault(fault, first):
-            async with asyncio.timeout(2 * STALLED_SECONDS):
+            async with asyncio.timeout(METADATA_SECONDS + 0.5):
                 await scene.connect(first)
 
     play(act)
 
 
-def test_but_takes_the_answer_of_a_slow_one_where_no_other_comes() -> None:
-    async def act(scene: Scene) -> None:
-        slow, dead, dark = scene.site.machines
-        scene.site.network.delays[CLIENTS, slow.host] = lambda: STALLED_SECONDS
-        with scene.fault("dead", dead), scene.fault("dark", dark):
-            async with asyncio.timeout(ATTEMPT_SECONDS):
-                await scene.connect(slow)
-
-    play(act)
-
-
 @silences
-@pytest.mark.parametrize("verb", ["list", "describe"])
-def test_groups_are_told_of_as_soon_as_each_has_a_coordinator_again(fault: str, verb: str) -> None:
-    async def act(scene: Scene) -> None:
-        groups = scene.client.groups
-        await groups.reset("g", "t", to="earliest")
-        with scene.fault(fault, scene.coordinator("g")):
-            async with asyncio.timeout(ATTEMPT_SECONDS - 1.0):
-                told = await groups.list() if verb == "list" else [await groups.describe("g")]
-        assert [one.group for one in told] == ["g"]
-
-    play(act)
-
-
-def test_groups_are_listed_by_slow_nodes_that_never_answer_together() -> None:
+def test_a_group_is_described_by_its_next_coordinator(fault: str) -> None:
     async def act(scene: Scene) -> None:
         await scene.client.groups.reset("g", "t", to="earliest")
-        await scene.client.groups.list()
-        for machine, seconds in zip(scene.site.others(scene.leader("__cluster")), (0.6, 1.7), strict=True):
-            scene.site.network.delays[CLIENTS, machine.host] = partial(float, seconds)
-        assert [one.group for one in await scene.client.groups.list(timeout=ATTEMPT_SECONDS)] == ["g"]
+        with scene.fault(fault, scene.coordinator("g")):
+            await scene.client.groups.describe("g", timeout=ATTEMPT_SECONDS)
+
+    play(act)
+
+
+@pytest.mark.parametrize("what", ["topics", "groups"])
+def test_a_deletion_that_nobody_answers_may_have_been_made(what: str) -> None:
+    async def act(scene: Scene) -> None:
+        await scene.client.groups.reset("t", "t", to="earliest")
+        for machine in scene.site.machines:
+            machine.disk.hanging = {"sync"}
+        with pytest.raises(Retriable) as raised:
+            await getattr(scene.client, what).delete("t", timeout=CERTAIN_SECONDS + 2.0)
+        assert raised.value.outcome is Outcome.UNKNOWN
+        assert "quorumlog doctor" in raised.value.hint, "it is a node, for it has said hello"
 
     play(act)
 
