@@ -15,7 +15,7 @@ from pathlib import Path
 from quorumlog.node import commands, server
 from quorumlog.node.errors import NodeError
 
-class Server:
+class Server(server.NodeServer):
     def __init__(self, config):
         self.failed = asyncio.get_running_loop().create_future()
 
