@@ -23,6 +23,9 @@ from quorumlog.proto.errors import kind_of
 
 SETTINGS: Final = ProducerSettings(batch_size=400)
 
+DRAWS_MAX = 30
+"""Questions in vain after which nodes are asked in turn, as the shipped client does: only one may know."""
+
 
 @dataclass(slots=True)
 class Sent:
@@ -86,9 +89,10 @@ class Metadata:
             self._failures += 1
             world.after(full_jitter(self._failures, self._rng), over)
 
-        self.channel.ask(
-            self.channel.anyone(), lambda broker, reply: broker.admin.metadata(request, reply), answered, lost
-        )
+        address = self.channel.anyone()
+        if self._failures >= DRAWS_MAX:
+            address = list(world.nodes.values())[self._failures % len(world.nodes)].address
+        self.channel.ask(address, lambda broker, reply: broker.admin.metadata(request, reply), answered, lost)
 
 
 class SimProducer:

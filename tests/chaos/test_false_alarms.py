@@ -9,10 +9,12 @@ import pytest
 
 from quorumlog.chaos.sim import operators
 from quorumlog.chaos.sim.atlas import Atlas
-from quorumlog.chaos.sim.channel import CLIENTS
+from quorumlog.chaos.sim.channel import CLIENTS, Channel
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.invariants import Invariants
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.producers import Metadata
+from quorumlog.chaos.sim.readers import CATCH_UP_SECONDS
 from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.sim.stories import Story
 from quorumlog.chaos.sim.swarm import Swarm
@@ -24,7 +26,7 @@ from quorumlog.node.storage.keys import log_key
 from quorumlog.node.storage.opened import NodeState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
-from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, values_on
+from tests.simulation.scenes import FAST, acked, batch, find_replica, leader, others, produce, replica_of, values_on
 from tests.simulation.test_moving import drain
 from tests.simulation.test_quarantine import lose_identity
 
@@ -212,3 +214,20 @@ def test_a_node_that_was_to_stay_is_switched_off_where_its_removal_was_decided_f
     run.world.run(operators.GOING_SECONDS + 15.0)
     assert run.world.counts["nodes_removed"] == 1
     assert run.world.nodes[node_id].dead
+
+
+def test_a_client_finds_the_one_node_that_knows_a_leader_whatever_it_draws(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In story 62013 it drew 68 times among seven nodes, and never that one. The shipped client asks them in turn."""
+    world = World(1, nodes=4, groups_partitions=1)
+    world.found()
+    create_topic(world, "t", 1)
+    world.run(3.0)
+    (unaware,) = (node for node in world.nodes.values() if find_replica(node) is None)
+    monkeypatch.setattr(Channel, "anyone", lambda _: unaware.address)
+    metadata = Metadata(Channel(world), world.rng)
+
+    def ask() -> None:
+        metadata.refresh({"t"}, ask)
+
+    ask()
+    world.run_until(lambda: metadata.cache.leader("t", 0) is not None, CATCH_UP_SECONDS, "it finds no leader")
