@@ -78,6 +78,7 @@ class FakeCluster:
 
     def __exit__(self, *exc: object) -> None:
         self.run(self._stop())
+        self.run(self._unwind())
         self.loop.call_soon_threadsafe(self.loop.stop)
         self.thread.join()
         self.loop.close()
@@ -94,6 +95,13 @@ class FakeCluster:
 
     def run(self, work: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(20)
+
+    async def _unwind(self) -> None:
+        """End what is left of calls. Collected in some later test, gRPC would print their tracebacks there."""
+        while left := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in left:
+                task.cancel()
+            await asyncio.wait(left)
 
     async def _start(self) -> None:
         addresses, self.addresses = self.addresses or ["127.0.0.1:0"] * 2, []
