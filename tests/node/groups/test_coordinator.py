@@ -295,6 +295,7 @@ def test_an_instance_that_joins_again_before_its_first_join_is_committed_is_one_
     world.apply_at_once = True
     world.apply()
     assert last_error(again).retriable
+    assert "of group 'billing' is under way" in last_error(again).message
     again.join(instance_id=7, attempt=3)
     world.pass_time(ROUND)
     assert shares(again) == [6]
@@ -647,6 +648,7 @@ def test_a_group_has_a_limit_of_subscriptions_for_which_a_target_is_made_in_time
     assert "4 subscriptions" in last_error(FakeMember(world).join()).message
     narrow.topics = both
     assert "4 subscriptions" in last_error(narrow.join()).message
+    assert "keep them to 3" in last_error(narrow).hint
     assert not wide.join(client_id="renamed").errors, "what it has already is not counted twice"
 
 
