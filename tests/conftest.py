@@ -1,7 +1,20 @@
 """What holds for all tests."""
 
+import gc
+
 from hypothesis import settings
 
 # How long an example takes says how busy the machine is, not whether the code is right.
 settings.register_profile("quorumlog", deadline=None)
 settings.load_profile("quorumlog")
+
+
+def pytest_sessionstart() -> None:
+    # Simulated clusters make objects by the million, and looking for garbage every 700 of them costs a tenth of the run.
+    gc.set_threshold(50_000, 20, 20)
+
+
+def pytest_collection_finish() -> None:
+    # The tests and their modules stay to the end: each full collection would walk over all of them again.
+    gc.collect()
+    gc.freeze()

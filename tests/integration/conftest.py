@@ -14,9 +14,10 @@ from tests.integration.cluster import LocalCluster
 MakeCluster = Callable[..., LocalCluster]
 
 
-@pytest.fixture(scope="session")
+# Not for the session: idle, they take a fifth of a core from the tests that have no use for them.
+@pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three nodes for every test that leaves them alive; each test makes topics and groups of its own."""
+    """Three nodes for the tests of a file that leave them alive; each test makes topics and groups of its own."""
     cluster = LocalCluster(tmp_path_factory.mktemp("shared"))
     try:
         yield cluster.up()
