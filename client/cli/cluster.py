@@ -6,7 +6,7 @@ import asyncio
 from quorumlog.cli.arguments import CLIENT_ID, add_common, open_client, pair, positive_32, whole_32
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.members import add_verbs
-from quorumlog.cli.output import print_json, print_table, size
+from quorumlog.cli.output import Progress, print_json, print_table, size
 from quorumlog.cli.waiting import Waiting
 from quorumlog.descriptions import ClusterStatus, MovingPartition, NodeStatus
 
@@ -141,14 +141,20 @@ def _leads(node: NodeStatus) -> int:
 
 def run_transfer(arguments: argparse.Namespace) -> int:
     """Move one leadership, and wait until the node leads."""
+    name, progress = f"{arguments.topic}[{arguments.partition}]", Progress()
     with open_client(arguments) as client:
-        client.cluster.transfer(
-            arguments.topic,
-            arguments.partition,
-            arguments.to,
-            validate_only=arguments.dry_run,
-            timeout=arguments.timeout,
-        )
+        if not arguments.dry_run:
+            progress.show(f"handing {name} to node {arguments.to}")
+        try:
+            client.cluster.transfer(
+                arguments.topic,
+                arguments.partition,
+                arguments.to,
+                validate_only=arguments.dry_run,
+                timeout=arguments.timeout,
+            )
+        finally:
+            progress.clear()
     if arguments.output == "json":
         print_json(
             {
@@ -160,7 +166,7 @@ def run_transfer(arguments: argparse.Namespace) -> int:
         )
     else:
         leads = "would lead" if arguments.dry_run else "leads"
-        print(f"node {arguments.to} {leads} {arguments.topic}[{arguments.partition}]")
+        print(f"node {arguments.to} {leads} {name}")
     return 0
 
 

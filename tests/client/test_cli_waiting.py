@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import sys
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
@@ -10,6 +11,7 @@ import pytest
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster
+from quorumlog.cli import cluster as cluster_verbs
 from quorumlog.cli import members, topic
 from quorumlog.cli.main import main
 from quorumlog.cli.waiting import Waiting
@@ -107,6 +109,23 @@ def test_the_creation_of_a_topic_fails_when_it_has_waited_for_leaders_in_vain(
     monkeypatch.setattr(topic, "monotonic", Mock(side_effect=[0.0, waited_seconds]))
     assert main(["topic", "create", "orders", "--if-not-exists", "--timeout", "30"]) == code
     assert ("topic orders was created, but nobody leads 1 of its 1 partitions" in capsys.readouterr().err) == bool(code)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "code", "then"),
+    [(None, 0, ""), (NoLeader("nobody leads orders[0]"), 1, "quorumlog: nobody leads orders[0]")],
+)
+def test_a_terminal_is_shown_a_transfer_while_it_is_under_way(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, outcome: NoLeader | None, code: int, then: str
+) -> None:
+    client = MagicMock()
+    client.__enter__().cluster.transfer.side_effect = [outcome]
+    client.__exit__.return_value = False
+    monkeypatch.setattr(cluster_verbs, "open_client", lambda arguments: client)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    assert main(["cluster", "transfer", "orders", "0", "--to", "3"]) == code
+    first_line = capsys.readouterr().err.partition("\n")[0]
+    assert first_line.split("\r\x1b[K") == ["", "handing orders[0] to node 3", then]
 
 
 ON_ITS_WAY = MovingPartition("orders", 0, replicas=(3,), leaving=(4,), replicas_wanted=1, settled=False)
