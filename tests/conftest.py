@@ -2,6 +2,7 @@
 
 import gc
 
+import pytest
 from hypothesis import settings
 
 # How long an example takes says how busy the machine is, not whether the code is right.
@@ -9,8 +10,14 @@ settings.register_profile("quorumlog", deadline=None)
 settings.load_profile("quorumlog")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--rewrite", action="store_true", help="write what the scripts of tests/raft print into their files"
+    )
+
+
 def pytest_sessionstart() -> None:
-    # Simulated clusters make objects by the million, and looking for garbage every 700 of them costs a tenth of the run.
+    # Simulated clusters make objects by the million: to look for garbage every 700 of them costs a tenth of the run.
     gc.set_threshold(50_000, 20, 20)
 
 

@@ -1,10 +1,9 @@
 """Every replica meets every message in an older, the present and a later term, and somebody has decided what happens.
 
-The decisions stand in dispatch_table.md. QUORUMLOG_RAFT_REWRITE=1 writes what happens now into it; commit only changes
+The decisions stand in dispatch_table.md. `--rewrite` writes what happens now into it; commit only changes
 that you understand.
 """
 
-import os
 from itertools import product
 from pathlib import Path
 
@@ -26,6 +25,7 @@ from quorumlog.raft import (
 )
 from quorumlog.raft.dispatch import DISPATCH, ignore, impossible
 from quorumlog.raft.validation import CHECKS
+from tests.raft.conftest import Expect
 from tests.raft.memory_shell import MemoryLog, Shell, SteadyRandom, configuration, entry
 
 TABLE = Path(__file__).parent / "dispatch_table.md"
@@ -127,7 +127,7 @@ def outcome(kind: str, one: Message) -> str:
 
 HEAD = """# What happens when a replica of term 3 gets a message of node 2
 
-Written by `QUORUMLOG_RAFT_REWRITE=1 pytest tests/raft/test_dispatch.py`. `ignored`: no change, no answer.
+Written by `pytest tests/raft/test_dispatch.py --rewrite`. `ignored`: no change, no answer.
 `refused`: StepError. `follows 2`: takes node 2 for the leader. `to 2`: answered.
 """
 
@@ -142,11 +142,8 @@ def table() -> str:
     return "".join(lines)
 
 
-def test_every_cell_is_decided() -> None:
-    now = table()
-    if os.environ.get("QUORUMLOG_RAFT_REWRITE"):
-        TABLE.write_text(now)
-    assert TABLE.read_text() == now
+def test_every_cell_is_decided(expect: Expect) -> None:
+    expect(TABLE, table())
 
 
 def test_the_table_of_handlers_names_every_pair_and_nothing_else() -> None:

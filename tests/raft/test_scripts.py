@@ -1,13 +1,13 @@
 """The transcripts of testdata/: each says in its first lines what it shows.
 
-QUORUMLOG_RAFT_REWRITE=1 writes what they print now into their files; commit only changes that you understand.
+`--rewrite` writes what they print now into their files; commit only changes that you understand.
 """
 
-import os
 from pathlib import Path
 
 import pytest
 
+from tests.raft.conftest import Expect
 from tests.raft.node_script import NodeScript
 from tests.raft.script import run_script
 
@@ -16,7 +16,7 @@ CORE_SCRIPTS = sorted((HERE / "testdata").glob("*.txt"))
 NODE_SCRIPTS = sorted((HERE / "testdata" / "node").glob("*.txt"))
 SCRIPTS = CORE_SCRIPTS + NODE_SCRIPTS
 README = HERE / "README.md"
-BEGIN_OF_TABLE = "<!-- the table is written by QUORUMLOG_RAFT_REWRITE=1 -->\n\n"
+BEGIN_OF_TABLE = "<!-- the table is written by `--rewrite` -->\n\n"
 
 CLASSES = {
     "R1": "term, vote or entries not durable before the reply",
@@ -47,22 +47,15 @@ CLASSES = {
 
 
 @pytest.mark.parametrize("path", CORE_SCRIPTS, ids=lambda path: path.stem)
-def test_script_prints_what_it_says(path: Path) -> None:
-    check_or_rewrite(path, run_script(path.read_text()))
+def test_script_prints_what_it_says(path: Path, expect: Expect) -> None:
+    expect(path, run_script(path.read_text()))
 
 
 @pytest.mark.parametrize("path", NODE_SCRIPTS, ids=lambda path: path.stem)
-def test_node_script_prints_what_it_says_under_any_seed(path: Path) -> None:
-    check_or_rewrite(path, run_script(path.read_text(), NodeScript(seed=1)))
+def test_node_script_prints_what_it_says_under_any_seed(path: Path, expect: Expect) -> None:
+    expect(path, run_script(path.read_text(), NodeScript(seed=1)))
     # What chance decides would change with every edit that draws one number more.
     assert run_script(path.read_text(), NodeScript(seed=2)) == path.read_text()
-
-
-def check_or_rewrite(path: Path, now: str) -> None:
-    if os.environ.get("QUORUMLOG_RAFT_REWRITE"):
-        path.write_text(now)
-    else:
-        assert now == path.read_text()
 
 
 def test_every_class_of_bugs_has_scripts() -> None:
@@ -70,8 +63,8 @@ def test_every_class_of_bugs_has_scripts() -> None:
     assert len(SCRIPTS) >= 30
 
 
-def test_the_readme_lists_the_scripts_of_every_class() -> None:
-    assert README.read_text().split(BEGIN_OF_TABLE)[1] == table()
+def test_the_readme_lists_the_scripts_of_every_class(expect: Expect) -> None:
+    expect(README, README.read_text().split(BEGIN_OF_TABLE)[0] + BEGIN_OF_TABLE + table())
 
 
 def scripts_by_class() -> dict[str, list[str]]:
@@ -92,7 +85,3 @@ def table() -> str:
         for mark, scripts in sorted(scripts_by_class().items(), key=lambda row: int(row[0][1:]))
     ]
     return "| class | what goes wrong | scripts |\n|---|---|---|\n" + "".join(rows)
-
-
-if os.environ.get("QUORUMLOG_RAFT_REWRITE"):
-    README.write_text(README.read_text().split(BEGIN_OF_TABLE)[0] + BEGIN_OF_TABLE + table())
