@@ -78,6 +78,7 @@ search: setup ## every order in which two or three replicas can come to grief, t
 	$(SIM).search --start lagging --timeouts 2 --requests 1 --depth 9 --reach commit successor snapshot
 	$(SIM).search --start elected --synced --change --compact --timeouts 2 --requests 0 --failures 0 --depth 11 \
 		--reach commit successor change
+	QUORUMLOG_RAFT_GRAPHS=5 $(BIN)/pytest tests/raft/test_partial_partitions.py
 
 outages: setup ## SEEDS=n FIRST=k: whole servers and clients under virtual time, and one fault that lasts
 	$(BIN)/python -m quorumlog.chaos.outages --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST))
