@@ -55,7 +55,7 @@ class Spoiled(NamedTuple):
     changes: list[tuple[str, Any]]
 
 
-CHANGES = st.one_of(st.tuples(st.just(name), values) for name, values in FIELDS.items())
+CHANGES = st.one_of([st.tuples(st.just(name), values) for name, values in FIELDS.items()])
 SPOILED = st.builds(Spoiled, st.sampled_from([*MessageType, *[MessageType.APPEND] * 3]), st.lists(CHANGES, max_size=2))
 OWN_DOINGS = st.sampled_from(["tick", "campaign", "ready", "sync", "read", "propose"])
 ACTIONS = st.one_of(st.builds(Message, type=st.sampled_from(MessageType), **FIELDS), SPOILED, OWN_DOINGS)
