@@ -15,6 +15,7 @@ from quorumlog.chaos.sim.invariants import Invariants
 from quorumlog.chaos.sim.load import GROUPS, Load
 from quorumlog.chaos.sim.logs import committed_offsets
 from quorumlog.chaos.sim.plane import LyingPlane
+from quorumlog.chaos.sim.queues import occupied
 from quorumlog.chaos.sim.schedule import Stroke
 from quorumlog.chaos.sim.settled import is_placed, laggard
 from quorumlog.chaos.sim.swarm import BRIEF, PARTITIONS, Swarm
@@ -188,6 +189,7 @@ class Run:
         self._wait(lambda: is_placed(self.world, self.dead), "groups do not come to where they are wanted")
         self._wait(lambda: not laggard(self.world), "replicas do not become equal")
         self.world.run(QUIET_SECONDS)
+        self._wait_for_queues()
         # What a producer has given up may have been committed only now, by a new leader.
         self._wait(
             lambda: is_placed(self.world, self.dead) and not laggard(self.world) and self._consumed(),
@@ -202,6 +204,15 @@ class Run:
             if self.world.clock.now() >= until:
                 raise NotConverged(f"seed {self.seed}: {what} within {SETTLING_SECONDS:.0f} s", laggard(self.world))
             self.world.run(0.25)
+
+    def _wait_for_queues(self) -> None:
+        """Each has to be seen empty once; not all at the same time, for the groups go on reading."""
+        until, left = self.world.clock.now() + SETTLING_SECONDS, occupied(self.world)
+        while left:
+            if self.world.clock.now() >= until:
+                raise Violation(f"seed {self.seed}: never empty within {SETTLING_SECONDS:.0f} s: {sorted(left)}", 0)
+            self.world.run(0.05)
+            left &= occupied(self.world)
 
     def _scrubbed(self) -> bool:
         """Whether every node has read all its logs through since the faults were over."""
