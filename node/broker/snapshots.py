@@ -116,8 +116,10 @@ class Snapshots:
         """Begin, go on, ask again, and let go of what is not needed any more."""
         for key in [key for key, sending in self._sending.items() if not sending.needed]:
             del self._sending[key]
-        for group_id in [group_id for group_id in self._receiving if group_id not in self._multi.replicas]:
-            del self._receiving[group_id]
+        for group_id, receiving in list(self._receiving.items()):
+            replica = self._multi.replicas.get(group_id)
+            if replica is None or receiving.index <= replica.raft.commit_index:  # another leader had the entries
+                del self._receiving[group_id]
         queues: defaultdict[int, list[_Sending]] = defaultdict(list)
         for sending in self._sending.values():
             queues[sending.peer].append(sending)

@@ -154,6 +154,23 @@ def test_another_leader_goes_on_with_it(small: None) -> None:
     assert more[0].position > 0, "replicas cut at the same folds, so the snapshot is the same"
 
 
+def test_the_pieces_of_one_that_entries_have_overtaken_are_let_go(small: None) -> None:
+    world, node, dead = behind()
+    (follower,) = (one for one in world.nodes.values() if one not in (node, dead))
+    assert follower.broker is not None
+    snapshots, replica = follower.broker.snapshots, replica_of(follower)
+    # As from a leader that had trimmed its log, and is followed by one that has not.
+    piece = peer_pb2.SnapshotChunk(
+        group_id=replica.group_id, term=replica.raft.term, index=replica.raft.last_index + 1, size_bytes=99, data=b"x"
+    )
+    snapshots.on_chunk(node.node_id, piece)
+    world.run(1.0)
+    assert snapshots._receiving, "the rest may come yet"
+    acked(world, produce(node, batch([b"beyond it"])))
+    world.run(1.0)
+    assert not snapshots._receiving
+
+
 def test_its_pace_is_bounded(small: None) -> None:
     world, node, dead = behind()
     sent = pieces_sent(node)
