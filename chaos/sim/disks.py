@@ -91,12 +91,19 @@ def low_disk(field: Field, rng: random.Random) -> bool:
 
 
 def sync_error(field: Field, rng: random.Random) -> bool:
-    """A sync fails: the process exits, and what it wrote last is there or not."""
+    """A sync of the database or of a file fails: the process exits, and what it wrote last is there or not."""
     node = field.running(rng)
     if node is None:
         return False
-    field.tell(f"the next sync of node {node.node_id} fails")
-    node.storage.fail_next_sync = StorageFailed("input/output error: made to fail")
+    if rng.random() < 0.5:
+        field.tell(f"the next sync of the database of node {node.node_id} fails")
+        node.storage.fail_next_sync = StorageFailed("input/output error: made to fail")
+        return True
+    if rng.random() < 0.5:  # a start syncs files that nothing else does
+        node.crash()
+        field.world.start_later(node, rng.uniform(0.1, 3.0))
+    field.tell(f"the next sync of a file of node {node.node_id} fails")
+    node.files.fail_next_sync = True
     return True
 
 

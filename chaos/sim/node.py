@@ -428,6 +428,8 @@ class SimNode(WatchedNode):
         try:
             self.storage.finish_sync(sync.token)
             if sync.votes_token is not None:
+                if self.files.fail_next_sync:
+                    raise StorageFailed(f"syncing {VOTES_NAME} failed: made to fail")
                 self.files.finish_sync(sync.votes_token)
                 self.votes_durable.update(sync.states)
         except StorageFailed as error:
