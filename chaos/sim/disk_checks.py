@@ -47,6 +47,17 @@ def check_log(node: WatchedNode, group_id: int) -> None:
         _fail(node, group_id, f"{span} lacks entries {missing[:5]} on its disk")
 
 
+def check_stable(node: WatchedNode, replica: Replica) -> None:
+    """What a replica takes for durable stands on its disk, and not another entry that stood there before."""
+    if not replica.counting:  # its log may end in entries that a salvage has lost, and that are being written again
+        return
+    shadow, group_id, index = node.storage.shadow, replica.group_id, replica.raft.stable_index
+    visible, durable = shadow.visible.get(group_id), shadow.durable.get(group_id)
+    term = visible.terms.get(index) if visible is not None else None
+    if term is not None and (durable is None or not durable.holds(index, term)):
+        _fail(node, group_id, f"takes entry {index} of term {term} for durable, which is not on its disk")
+
+
 def check_match(leader: WatchedNode, replica: Replica, other: WatchedNode, match: int) -> None:
     """What a peer has acknowledged in the session that it is in now stands on its disk."""
     if other.broker is None or leader.heard.get(other.node_id) != other.session_id:

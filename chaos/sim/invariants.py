@@ -6,14 +6,18 @@ log matching            entries of one index and term are one entry, and so are 
 leader completeness     who begins to lead holds what was committed in earlier terms
 state machine safety    the entry applied at an index is the same on every replica, for ever; an applied entry is
                         never cut off behind, and is durable on a majority when it is applied first
+mandates                a leader was elected by a majority, counts only entries of its term, asks before it reads,
+                        and hands over to voters that have caught up
 promises                whatever leaves a node - a vote, an acknowledgement that counts, a term - would survive its
                         power going
 monotone                terms and commit indexes within a process, matches within a session of a peer
 serial changes          no configuration is appended before the one before it is committed
 equal state             replicas that have applied the same have the same state
 deduplication           a partition keeps of its producers what a dumb replay of all its entries gives
+fencing                 a member commits offsets only of partitions that it owns
 up to date              who says that it may decide has applied everything that was committed before its term
-matches                 what a leader takes for matched stands on the disk of the peer whose session it counts
+matches                 what a replica takes for durable stands on its disk, and what a leader takes for matched on
+                        that of the peer whose session it counts
 whole logs              the entries on a disk are those from the log's first to its last, and no others
 repair                  who leaves REPAIR has everything that was committed when it came back
 power                   what a node is in its cluster, and that it has forgotten nothing, outlives its power going
@@ -24,11 +28,13 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Final
 
-from quorumlog.chaos.sim.disk_checks import Folders, check_log, check_match
+from quorumlog.chaos.sim.disk_checks import Folders, check_log, check_match, check_stable
 from quorumlog.chaos.sim.failures import Violation
+from quorumlog.chaos.sim.fencing import trespass
+from quorumlog.chaos.sim.mandates import Mandates, are_majorities
 from quorumlog.chaos.sim.replay import Replay
 from quorumlog.chaos.sim.shadow import Did, GroupShadow, Step, kind_of, steps_of
 from quorumlog.chaos.sim.stage import Stage, WatchedNode
@@ -42,7 +48,7 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.entry import EntryHeader
 from quorumlog.node.storage.interface import WriteBatch
 from quorumlog.node.storage.opened import Opened
-from quorumlog.raft import Configuration, Entry, EntryKind, LogIndex, Message, MessageType, Term
+from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, Term
 
 DIGEST_EVERY: Final = 8
 """Entries of a partition or a group's offsets; of `__cluster` every state is compared."""
@@ -77,6 +83,7 @@ class Invariants(Watcher):
         self._to_apply: dict[tuple[int, int], int] = {}
         self._members: set[bytes] = set()  # incarnations, by the latest catalogue that anybody has applied
         self._folders = Folders()
+        self._mandates = Mandates(world, self.upto)
         self._changed: dict[int, set[int]] = defaultdict(set)
         world.watchers.append(self)
 
@@ -96,6 +103,7 @@ class Invariants(Watcher):
         first = self.leaders.setdefault((group_id, raft.term), node_id)
         if first != node_id:
             self._fail(group_id, f"nodes {first} and {node_id} both lead in term {raft.term}")
+        self._mandates.on_elected(replica)
         self.world.count("elections")
         self.world.tell(f"node {node_id} leads in term {raft.term}", group_id)
         for term, index in reversed(self._committed_in[group_id]):
@@ -126,6 +134,7 @@ class Invariants(Watcher):
         if known is None:
             log[index] = header
             self._on_committed(node_id, replica, header)
+            self._check_fencing(replica, header, value)
         elif known != header:
             self._fail(group_id, f"node {node_id} applies {header} where {known} was applied")
         if isinstance(value, Trimmed):
@@ -154,7 +163,7 @@ class Invariants(Watcher):
         }
         raft = replica.raft
         in_force = raft.configuration_at(LogIndex(index)), raft.configuration
-        if not any(_majorities(configuration, holders) for configuration in in_force):
+        if not any(are_majorities(configuration, holders) for configuration in in_force):
             self._fail(
                 group_id,
                 f"node {node_id} applies entry {index} of term {header.term}, which is durable on {sorted(holders)} "
@@ -166,6 +175,13 @@ class Invariants(Watcher):
             entry = Entry(LogIndex(index), Term(header.term), header.kind, data)
             if wrong := replay.take(entry) or replay.compare(replica.partition):
                 self._fail(group_id, f"node {node_id} applies entry {index}: {wrong}")
+
+    def _check_fencing(self, replica: Replica, header: EntryHeader, value: object) -> None:
+        state = replica.machine.state_machine if isinstance(replica.machine, CommandMachine) else None
+        if isinstance(state, GroupsState) and header.kind is EntryKind.COMMAND:
+            data, _ = self._entries[replica.group_id, header.index, header.term]
+            if wrong := trespass(state, data, value):
+                self._fail(replica.group_id, f"entry {header.index}: {wrong}")
 
     def on_installed(self, node_id: int, replica: Replica) -> None:
         """A snapshot stands for committed entries, and its state is the one that they lead to."""
@@ -274,6 +290,8 @@ class Invariants(Watcher):
                         f"node {node.node_id} appends the configuration at {index} before the one at {max(earlier)} is "
                         "committed",
                     )
+                if replica.leads and replica.raft.term == term:
+                    self._mandates.on_change(replica, index)
         known[index] = term
 
     def _on_cut(self, node: WatchedNode, step: Step, begin: int) -> None:
@@ -305,6 +323,7 @@ class Invariants(Watcher):
         self._changed[node.node_id].add(group_id)
         if message.type in _OF_THE_NEXT_TERM:
             return
+        self._mandates.on_said(node.node_id, group_id, message)
         kept = node.votes_durable.get(group_id)
         term, vote = (kept.term, kept.vote) if kept is not None else (0, 0)
         shadow = node.storage.shadow
@@ -372,9 +391,12 @@ class Invariants(Watcher):
             key = node.node_id, group_id
             now = replica, raft.commit_index, raft.term
             before = self._seen.get(key)
-            if before is not None and before[0] is replica and (before[1] > now[1] or before[2] > now[2]):
-                what = f"commit index and term fall from {before[1:]} to {now[1:]}"
-                self._fail(group_id, f"node {node.node_id}: {what}")
+            if before is not None and before[0] is replica:
+                if before[1] > now[1] or before[2] > now[2]:
+                    what = f"commit index and term fall from {before[1:]} to {now[1:]}"
+                    self._fail(group_id, f"node {node.node_id}: {what}")
+                if before[1] < now[1] and before[2] == now[2] and replica.leads:
+                    self._mandates.on_committed(replica)
             self._seen[key] = now
             if key in self._to_apply and replica.ready_to_decide:
                 index = self._to_apply.pop(key)
@@ -389,6 +411,7 @@ class Invariants(Watcher):
     def _look(self, node: WatchedNode, replica: Replica) -> None:
         raft = replica.raft
         raft.check_invariants()
+        check_stable(node, replica)
         if len(replica._waiting) > WAITING_MAX:
             self._fail(replica.group_id, f"node {node.node_id}: {len(replica._waiting)} proposers wait")
         if not raft.is_leader:
@@ -416,9 +439,3 @@ class Invariants(Watcher):
             for replica in broker.multi.replicas.values():
                 replica.raft.check_invariants()
                 self._check_digest(node_id, replica)
-
-
-def _majorities(configuration: Configuration, holders: Collection[int]) -> bool:
-    """Whether these nodes are a majority of every set of voters."""
-    parts = [voters for voters in (configuration.voters, configuration.outgoing) if voters]
-    return all(2 * sum(voter in holders for voter in voters) > len(voters) for voters in parts)

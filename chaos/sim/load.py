@@ -57,12 +57,15 @@ class Load:
         self._sending = False
 
     def replace_member(self, rng: random.Random) -> None:
-        """A member dies or leaves, and another one joins."""
+        """A member dies, leaves or falls mute, and another one joins."""
         group = rng.choice(sorted(self.members))
         members = self.members[group]
         place = rng.randrange(len(members))
-        if rng.random() < 0.5:
+        fate = rng.random()
+        if fate < 1 / 3:
             members[place].die()
+        elif fate < 2 / 3:
+            members[place].mute = True
         else:
             members[place].leave()
         members[place] = self._join(group)

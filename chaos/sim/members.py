@@ -15,7 +15,7 @@ from quorumlog.chaos.sim.world import World
 from quorumlog.cursor import Chunk, Cursor
 from quorumlog.errors import ConnectionFailed, QuorumlogError
 from quorumlog.fetching import Fetch, FetchCore, FetchSettings, Lookup
-from quorumlog.member import Assigned, Committed, Ended, Event, Lost, Member, Revoked
+from quorumlog.member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, Record, TopicPartition
 
@@ -128,6 +128,8 @@ class SimMember(Fetcher):
         self.deliveries = deliveries
         self.handler_seconds = handler_seconds
         self.stuck = False
+        self.mute = False
+        """It answers no pings any more and works on, until it is thrown out: that is its end."""
         self.committed: dict[tuple[bytes, int], int] = {}
         self.errors: list[QuorumlogError] = []
         self._stream: GroupStream | None = None
@@ -235,6 +237,7 @@ class SimMember(Fetcher):
             return
         stream.break_off()
         self._stream = None
+        self.dead |= self.mute
         self.member.disconnected()
         settling, self._settling = self._settling, {}
         for go_on in settling.values():
@@ -245,7 +248,7 @@ class SimMember(Fetcher):
     def _flush(self) -> None:
         outbox, self.member.outbox = self.member.outbox, []
         for request in outbox:
-            if self._stream is not None and not self.dead:
+            if self._stream is not None and not self.dead and not (self.mute and request.HasField("pong")):
                 self._stream.write(request)
 
     # Assignments, one event after the other
@@ -287,8 +290,9 @@ class SimMember(Fetcher):
             for tp, cursor in self._draining.items():
                 if self.member.owns(tp, cursor.topic_id):  # it came back in the meantime
                     self.core.take_back(cursor)
+            drained = list(self._draining.values())
             self._draining.clear()
-            self.member.release(partitions)
+            self._release(partitions, drained)
             self._flush()
             self._work()
 
@@ -304,6 +308,14 @@ class SimMember(Fetcher):
 
         self._settling[commit_id] = go_on
         self.world.after(COMMIT_ANSWER_SECONDS, go_on)
+
+    def _release(self, partitions: tuple[TopicPartition, ...], drained: list[Cursor]) -> None:
+        """Every other member commits once more behind its release, as a program may whose threads do not agree."""
+        outbox = self.member.outbox
+        late = self.number % 2 == 0 and self.member.commit(_positions(drained)) is not None
+        commits = [outbox.pop()] if late else []
+        self.member.release(partitions)
+        outbox += commits
 
     # Commits
 
@@ -322,16 +334,13 @@ class SimMember(Fetcher):
         self._work()
 
     def _commit(self, cursors: list[Cursor]) -> int | None:
-        positions = {}
-        for cursor in cursors:
-            done = cursor.done
-            if done is not None and done.offset + 1 != cursor.committed:
-                positions[cursor.tp] = cursor.topic_id, Offset(done.offset + 1, done.leader_epoch)
-                cursor.committed = -1  # until that is answered
-        if not positions:
+        ahead = [one for one in cursors if one.done is not None and one.done.offset + 1 != one.committed]
+        if not ahead:
             return None
+        for cursor in ahead:
+            cursor.committed = -1  # until that is answered
         self.world.count("operations")
-        commit_id = self.member.commit(positions)
+        commit_id = self.member.commit(_positions(ahead))
         self._flush()
         return commit_id
 
@@ -406,6 +415,15 @@ class SimMember(Fetcher):
             if cursor.error is error:
                 cursor.error = None
                 cursor.retry_at = self.world.clock.now() + 0.2
+
+
+def _positions(cursors: list[Cursor]) -> Positions:
+    """Behind what was handled last."""
+    return {
+        one.tp: (one.topic_id, Offset(one.done.offset + 1, one.done.leader_epoch))
+        for one in cursors
+        if one.done is not None
+    }
 
 
 def _broken(address: str) -> ConnectionFailed:

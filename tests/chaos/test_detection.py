@@ -70,6 +70,20 @@ def test_acknowledgements_and_votes_that_do_not_wait_for_the_disk(monkeypatch: p
     assert "would come back" in outcome.message or "not on its disk" in outcome.message
 
 
+def test_a_single_read_that_is_never_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    heal = Run.heal
+
+    def heal_and_forget(self: Run) -> None:
+        heal(self)
+        broker, *_ = self.world.brokers().values()
+        next(one for one in broker.multi.replicas.values() if not one.leads)._reads[0] = lambda confirmed: None
+
+    monkeypatch.setattr(Run, "heal", heal_and_forget)
+    outcome = perform(Job(1, 3, 1.0, ()))
+    assert outcome.verdict is Verdict.CORRECTNESS
+    assert "never empty within 90 s: ['reads of group" in outcome.message
+
+
 def test_a_leader_that_counts_itself_before_its_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     after_write = MultiRaft._after_write
 
@@ -81,7 +95,7 @@ def test_a_leader_that_counts_itself_before_its_sync(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(MultiRaft, "_after_write", hasty)
     outcome = first_failure()
     assert outcome.verdict is Verdict.CORRECTNESS
-    assert "durable on" in outcome.message
+    assert "for durable, which is not on its disk" in outcome.message
 
 
 def test_votes_that_are_in_the_database_alone(monkeypatch: pytest.MonkeyPatch) -> None:

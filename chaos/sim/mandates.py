@@ -1,0 +1,96 @@
+"""By what right a leader does what it does: looked at by the invariants of a run.
+
+A leader that skips one of these rules loses a record only if several more things go wrong at once, which may take
+thousands of seeds. The rule itself is broken within a few.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import NoReturn
+
+from quorumlog.chaos.sim.failures import Violation
+from quorumlog.chaos.sim.stage import Stage
+from quorumlog.node.replica.replica import Replica
+from quorumlog.raft import Configuration, LogIndex, Message, MessageType
+
+
+class Mandates:
+    """Who has voted for whom and answered whom, and what leaders make of it. Raises Violation.
+
+    Args:
+        upto: the highest index that was applied anywhere, by group; kept up to date by the caller.
+    """
+
+    def __init__(self, world: Stage, upto: Mapping[int, int]) -> None:
+        self._world = world
+        self._upto = upto
+        self._voters: dict[tuple[int, int, int], set[int]] = defaultdict(set)  # by group, term and candidate
+        self._answers: dict[tuple[int, int], int] = defaultdict(int)  # by group and leader
+        self._first_indexes: dict[tuple[int, int], int] = {}  # by group and term
+
+    def on_said(self, node_id: int, group_id: int, message: Message) -> None:
+        """Note a vote, or an answer to a leader."""
+        kind = message.type
+        if kind is MessageType.APPEND_RESPONSE or kind is MessageType.HEARTBEAT_RESPONSE:
+            self._answers[group_id, message.to] += 1
+        elif kind is MessageType.VOTE_RESPONSE and message.counting and not message.reject:
+            self._voters[group_id, message.term, message.to].add(node_id)
+
+    def on_elected(self, replica: Replica) -> None:
+        """A majority has voted for it, however often each vote arrived (Raft 5.2)."""
+        raft = replica.raft
+        voters = {replica.node_id, *self._voters[replica.group_id, raft.term, replica.node_id]}
+        if not are_majorities(raft.configuration, voters):
+            self._fail(replica, f"leads in term {raft.term} by {sorted(voters)} alone, under {raft.configuration}")
+        self._first_indexes.setdefault((replica.group_id, raft.term), raft.last_index)
+        replica.read_index = partial(self._read, replica)  # type: ignore[method-assign]  # to hear of it
+
+    def on_committed(self, replica: Replica) -> None:
+        """A leader's commit index has risen: to an entry of its own term, for it counts no others (Raft 5.4.2)."""
+        raft = replica.raft
+        if raft.commit_index < self._first_indexes.get((replica.group_id, raft.term), 0):
+            self._fail(replica, f"leads in term {raft.term} and commits {raft.commit_index}, of an earlier term")
+
+    def on_change(self, replica: Replica, index: int) -> None:
+        """A leader changes its group once it has committed something, in such a way that the majorities before and
+        after meet, and makes voters only of those that hold what it has committed (Ongaro's thesis, 4.2.1 and 4.3).
+        """
+        raft, group_id = replica.raft, replica.group_id
+        first = self._first_indexes.get((group_id, raft.term), 0)
+        if raft.commit_index < first:
+            self._fail(replica, f"appends the configuration at {index} before anything of its term is committed")
+        before, after = raft.configuration_at(LogIndex(index - 1)), raft.configuration_at(LogIndex(index))
+        if before.voters not in (after.voters, after.outgoing):
+            self._fail(replica, f"goes from {before} to {after} in one step")
+        for voter in sorted(set(after.voters) - set(before.voters)):
+            if not any(shadow.ever_held(group_id, first, raft.term) for shadow in self._world.nodes[voter].shadows()):
+                self._fail(replica, f"makes a voter of node {voter}, which never held entry {first}")
+
+    def _read(self, replica: Replica, reply: Callable[[bool], None]) -> None:
+        """A read sees all that was committed when it was asked for, and somebody has answered since (thesis, 6.4)."""
+        key = replica.group_id, replica.node_id
+        committed, answers = self._upto.get(replica.group_id, 0), self._answers[key]
+        alone = are_majorities(replica.raft.configuration, {replica.node_id})
+
+        def checked(confirmed: bool) -> None:
+            if confirmed and replica.applied < committed:
+                self._fail(replica, f"reads at {replica.applied}, and {committed} was committed before")
+            unanswered = confirmed and not alone and self._answers[key] == answers
+            if unanswered and not are_majorities(replica.raft.configuration, {replica.node_id}):
+                self._fail(replica, "reads, and nobody has answered it since that was asked for")
+            reply(confirmed)
+
+        Replica.read_index(replica, checked)
+
+    def _fail(self, replica: Replica, what: str) -> NoReturn:
+        group_id = replica.group_id
+        raise Violation(f"seed {self._world.seed}: group {group_id}: node {replica.node_id} {what}", group_id)
+
+
+def are_majorities(configuration: Configuration, nodes: Collection[int]) -> bool:
+    """Whether these nodes are a majority of every set of voters."""
+    parts = [voters for voters in (configuration.voters, configuration.outgoing) if voters]
+    return all(2 * sum(voter in nodes for voter in voters) > len(voters) for voters in parts)
