@@ -13,7 +13,9 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import accumulate
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 from tests.mutants.catalogue import GENERAL, SIMULATED, Mutant, all_mutants
@@ -47,14 +49,12 @@ def main(words: Sequence[str] | None = None) -> int:
             if not all(list(pool.map(lambda one: _is_sound(sound, one, known), _detectors(mutants)))):
                 return 1
             print("| class | mutant | killed by | seconds |\n|---|---|---|---|", flush=True)
-            survived = 0
-            for mutant, findings in zip(
-                mutants,
-                pool.map(lambda one: _try(one, sound, Path(folder), known, options.search), mutants),
-                strict=True,
-            ):
-                survived += not _tell(mutant, findings)
-    print(f"mutants {len(mutants)} killed {len(mutants) - survived} survived {survived}")
+            tried = pool.map(lambda one: _try(one, sound, Path(folder), known, options.search), mutants)
+            kills = [seconds for seconds in map(_tell, mutants, tried) if seconds is not None]
+    if kills:
+        print(f"seconds until killed: median {median(kills):.0f}, at most {max(kills):.0f}")
+    survived = len(mutants) - len(kills)
+    print(f"mutants {len(mutants)} killed {len(kills)} survived {survived}")
     return 1 if survived else 0
 
 
@@ -114,19 +114,22 @@ def _try(mutant: Mutant, sound: Path, folder: Path, known: Results, seconds: flo
     return findings
 
 
-def _tell(mutant: Mutant, findings: list[Finding] | DoesNotApply) -> bool:
-    """Print a row; whether the mutant is dead, by a detector that may kill its class."""
+def _tell(mutant: Mutant, findings: list[Finding] | DoesNotApply) -> float | None:
+    """Print a row. Returns the seconds until a detector killed the mutant that may kill its class; None if it lives."""
     if isinstance(findings, DoesNotApply):
         print(f"| {mutant.bug_class} | {mutant.name} | DOES NOT APPLY: {findings} | |", flush=True)
-        return False
-    killers = [one for one in findings if one.killed]
-    dead = any(one.detector in GENERAL or mutant.bug_class not in SIMULATED for one in killers)
-    by = ", ".join(f"{one.detector} ({one.seconds:.0f} s)" for one in killers)
-    unsure = ", ".join(f"{one.detector} cannot tell" for one in findings if one.killed is None)
-    row = "; ".join(part for part in (by if dead else f"**SURVIVED** {by}".strip(), unsure) if part)
-    seconds = sum(one.seconds for one in findings)
-    print(f"| {mutant.bug_class} | {mutant.name} | {row} | {seconds:.0f} |", flush=True)
-    return dead
+        return None
+    spent = zip(findings, accumulate(one.seconds for one in findings), strict=True)
+    any_may = mutant.bug_class not in SIMULATED
+    seconds = next((upto for one, upto in spent if one.killed and (any_may or one.detector in GENERAL)), None)
+    parts = [
+        ", ".join(f"{one.detector} ({one.seconds:.0f} s)" for one in findings if one.killed),
+        *(f"not by {one.detector} in {one.seconds:.0f} s" for one in findings if one.killed is False),
+        *(f"{one.detector} cannot tell" for one in findings if one.killed is None),
+    ]
+    took = "**SURVIVED**" if seconds is None else f"{seconds:.0f}"
+    print(f"| {mutant.bug_class} | {mutant.name} | {'; '.join(filter(None, parts))} | {took} |", flush=True)
+    return seconds
 
 
 if __name__ == "__main__":
