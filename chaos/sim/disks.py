@@ -98,12 +98,9 @@ def sync_error(field: Field, rng: random.Random) -> bool:
     if rng.random() < 0.5:
         field.tell(f"the next sync of the database of node {node.node_id} fails")
         node.storage.fail_next_sync = StorageFailed("input/output error: made to fail")
-        return True
-    if rng.random() < 0.5:  # a start syncs files that nothing else does
-        node.crash()
-        field.world.start_later(node, rng.uniform(0.1, 3.0))
-    field.tell(f"the next sync of a file of node {node.node_id} fails")
-    node.files.fail_next_sync = True
+    else:
+        field.tell(f"the next sync of the votes or the watermark of node {node.node_id} fails")
+        node.files.fail_next_sync = True
     return True
 
 

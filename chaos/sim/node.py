@@ -325,8 +325,9 @@ class SimNode(WatchedNode):
 
         def end() -> None:
             assert self.opened is not None
-            self.opened.mark_as_older_copy(votes_forgotten=refusal.votes_forgotten)
+            # First: the mark may stay although its sync fails.
             self.robbed = self._unnoticed or (refusal.votes_forgotten and self.incarnation in self._robbed_of_votes)
+            self.opened.mark_as_older_copy(votes_forgotten=refusal.votes_forgotten)
             self.world.count("older_copies_refused")
             self.exit(refusal.message)
 

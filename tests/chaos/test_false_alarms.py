@@ -34,9 +34,9 @@ TERM_BYTE = 26
 """Of a stored entry."""
 
 
-def watched() -> tuple[World, SimNode]:
+def watched(seed: int = 1) -> tuple[World, SimNode]:
     """A cluster under all invariants, and a node that follows in its topic."""
-    world = World(1, pace=FAST)
+    world = World(seed, pace=FAST)
     Invariants(world)
     world.found()
     create_topic(world, "t", 1)
@@ -79,6 +79,25 @@ def test_an_older_copy_may_be_turned_away_twice_where_only_the_second_peer_knows
         world.run(1.0)
         assert node.opened is not None
         assert node.opened.state is state
+
+
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_an_older_copy_may_fail_to_sync_the_mark_that_says_so(seed: int) -> None:
+    """The mark is there afterwards or not, as the seed has it."""
+    world, node = watched(seed)
+    copy = node.copy_disk()
+    acked(world, produce(leader(world), batch([b"a"])))
+    world.run(0.5)
+    node.crash()
+    node.restore_disk(copy)
+    world.cut = {link for other in world.nodes for link in ((node.node_id, other), (other, node.node_id))}
+    node.start()
+    world.run(1.0)
+    node.files.fail_next_sync = True
+    world.cut.clear()
+    world.run(5.0)
+    assert not node.files.fail_next_sync
+    assert values_on(world, node) == [b"a"]
 
 
 def test_but_nobody_is_wiped_for_votes_that_it_has_not_forgotten() -> None:
