@@ -28,15 +28,20 @@ class Mandates:
         self._world = world
         self._upto = upto
         self._voters: dict[tuple[int, int, int], set[int]] = defaultdict(set)  # by group, term and candidate
-        self._answers: dict[tuple[int, int], int] = defaultdict(int)  # by group and leader
+        self._answers: dict[tuple[int, int, int], dict[int, int]] = defaultdict(dict)
+        """By group, term and leader: the number of the last answer of each node."""
+        self._answered = 0
         self._first_indexes: dict[tuple[int, int], int] = {}  # by group and term
 
     def on_said(self, node_id: int, group_id: int, message: Message) -> None:
         """Note a vote, or an answer to a leader."""
+        if not message.counting:
+            return
         kind = message.type
         if kind is MessageType.APPEND_RESPONSE or kind is MessageType.HEARTBEAT_RESPONSE:
-            self._answers[group_id, message.to] += 1
-        elif kind is MessageType.VOTE_RESPONSE and message.counting and not message.reject:
+            self._answered += 1
+            self._answers[group_id, message.term, message.to][node_id] = self._answered
+        elif kind is MessageType.VOTE_RESPONSE and not message.reject:
             self._voters[group_id, message.term, message.to].add(node_id)
 
     def on_elected(self, replica: Replica) -> None:
@@ -56,7 +61,7 @@ class Mandates:
 
     def on_change(self, replica: Replica, index: int) -> None:
         """A leader changes its group once it has committed something, in such a way that the majorities before and
-        after meet, and makes voters only of those that hold what it has committed (Ongaro's thesis, 4.2.1 and 4.3).
+        after meet, and makes voters only of those that have caught up into its term (Ongaro's thesis, 4.2.1, 4.3).
         """
         raft, group_id = replica.raft, replica.group_id
         first = self._first_indexes.get((group_id, raft.term), 0)
@@ -70,17 +75,19 @@ class Mandates:
                 self._fail(replica, f"makes a voter of node {voter}, which never held entry {first}")
 
     def _read(self, replica: Replica, reply: Callable[[bool], None]) -> None:
-        """A read sees all that was committed when it was asked for, and somebody has answered since (thesis, 6.4)."""
-        key = replica.group_id, replica.node_id
-        committed, answers = self._upto.get(replica.group_id, 0), self._answers[key]
-        alone = are_majorities(replica.raft.configuration, {replica.node_id})
+        """A read sees all that was committed when it was asked for, and a majority has answered since (thesis, 6.4).
+
+        Of those who voted then: whatever changes the group afterwards needs a majority of them as well.
+        """
+        answers, asked = self._answers[replica.group_id, replica.raft.term, replica.node_id], self._answered
+        committed, voters = self._upto.get(replica.group_id, 0), replica.raft.configuration.voters
 
         def checked(confirmed: bool) -> None:
             if confirmed and replica.applied < committed:
                 self._fail(replica, f"reads at {replica.applied}, and {committed} was committed before")
-            unanswered = confirmed and not alone and self._answers[key] == answers
-            if unanswered and not are_majorities(replica.raft.configuration, {replica.node_id}):
-                self._fail(replica, "reads, and nobody has answered it since that was asked for")
+            since = [voter for voter in voters if voter == replica.node_id or answers.get(voter, 0) > asked]
+            if confirmed and 2 * len(since) <= len(voters):
+                self._fail(replica, f"reads on the word of {since} alone, of the voters {voters}")
             reply(confirmed)
 
         Replica.read_index(replica, checked)

@@ -129,7 +129,7 @@ class SimMember(Fetcher):
         self.handler_seconds = handler_seconds
         self.stuck = False
         self.mute = False
-        """It answers no pings any more and works on, until it is thrown out: that is its end."""
+        """It answers no pings any more and works on, until it is thrown out or its stream breaks: that is its end."""
         self.committed: dict[tuple[bytes, int], int] = {}
         self.errors: list[QuorumlogError] = []
         self._stream: GroupStream | None = None

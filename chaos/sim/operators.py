@@ -180,7 +180,7 @@ def _ignore(answer: object) -> None:
 
 
 def replace_member(field: Field, rng: random.Random) -> bool:
-    """A member of a group dies or leaves, and another one joins."""
+    """A member of a group dies, leaves or falls mute, and another one joins."""
     field.tell("a member is replaced")
     field.replace_member(rng)
     return True
