@@ -1,7 +1,7 @@
 """By what right a leader does what it does: looked at by the invariants of a run.
 
-A leader that skips one of these rules loses a record only if several more things go wrong at once, which may take
-thousands of seeds. The rule itself is broken within a few.
+A leader that skips one of these rules loses a record only if several more things go wrong at once, which few seeds
+bring about. The rule itself is broken far sooner.
 """
 
 from __future__ import annotations
