@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NoReturn
 
 from quorumlog.chaos.sim.failures import Violation
@@ -16,15 +17,26 @@ class Folders:
 
     def __init__(self) -> None:
         self._known: dict[int, tuple[Identity, bytes]] = {}
+        self._lives: set[tuple[bytes, bytes]] = set()  # incarnation and repair id
+        self.spoken: set[tuple[int, int]] = set()
+        """Node and group: it may have promised something there. Kept up to date by the caller."""
 
-    def remember(self, node: WatchedNode, opened: Opened) -> None:
-        """The node is this now."""
+    def on_started(self, node: WatchedNode, opened: Opened, replicas: Mapping[int, Replica]) -> None:
+        """The node is this now. If it has just found that it has forgotten, its word counts nowhere that it gave it."""
         self._known[node.node_id] = opened.identity, opened.repair_id
+        life = opened.identity.incarnation, opened.repair_id
+        if life in self._lives:
+            return
+        self._lives.add(life)
+        for group_id, replica in replicas.items():
+            # An older copy may know of no term at all in a group. That only its peers can tell.
+            if replica.counting and replica.raft.term and (node.node_id, group_id) in self.spoken:
+                _fail(node, group_id, "may have forgotten what it has promised, and counts as if it had not")
 
     def check(self, node: WatchedNode, opened: Opened) -> None:
         """A disk from which nothing was taken gives back who the node is, and that it has forgotten nothing."""
         identity, repair_id = self._known.get(node.node_id, (opened.identity, opened.repair_id))
-        self.remember(node, opened)
+        self._known[node.node_id] = opened.identity, opened.repair_id
         if node.robbed:
             return
         if opened.identity != identity:

@@ -8,6 +8,8 @@ state machine safety    the entry applied at an index is the same on every repli
                         never cut off behind, and is durable on a majority when it is applied first
 mandates                a leader was elected by a majority, counts only entries of its term, asks before it reads,
                         and hands over to voters that have caught up
+answers                 what is of an earlier term changes nothing and is told the present one; no vote is refused
+                        without a reason
 promises                whatever leaves a node - a vote, an acknowledgement that counts, a term - would survive its
                         power going
 monotone                terms and commit indexes within a process, matches within a session of a peer
@@ -17,9 +19,9 @@ deduplication           a partition keeps of its producers what a dumb replay of
 fencing                 a member commits offsets only of partitions that it owns
 up to date              who says that it may decide has applied everything that was committed before its term
 matches                 what a replica takes for durable stands on its disk, and what a leader takes for matched on
-                        that of the peer whose session it counts
+                        that of the peer whose session it counts, which has said so in that session and term
 whole logs              the entries on a disk are those from the log's first to its last, and no others
-repair                  who leaves REPAIR has everything that was committed when it came back
+repair                  who has forgotten comes back in REPAIR, and leaves it with everything that was committed then
 power                   what a node is in its cluster, and that it has forgotten nothing, outlives its power going
 membership              no member is told that it is none, however far behind the node is that it meets
 """
@@ -31,6 +33,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
+from quorumlog.chaos.sim.answers import watch_answers
 from quorumlog.chaos.sim.disk_checks import Folders, check_log, check_match, check_stable
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.fencing import trespass
@@ -219,7 +222,8 @@ class Invariants(Watcher):
         self._committed_at_start[node.node_id] = dict(self.upto)
         assert node.broker is not None
         assert node.opened is not None
-        self._folders.remember(node, node.opened)
+        self._folders.on_started(node, node.opened, node.broker.multi.replicas)
+        watch_answers(node, node.broker.multi)
         for group_id in node.storage.shadow.visible:
             check_log(node, group_id)
         for group_id, replica in node.broker.multi.replicas.items():
@@ -324,6 +328,7 @@ class Invariants(Watcher):
         if message.type in _OF_THE_NEXT_TERM:
             return
         self._mandates.on_said(node.node_id, group_id, message)
+        self._folders.spoken.add((node.node_id, group_id))
         kept = node.votes_durable.get(group_id)
         term, vote = (kept.term, kept.vote) if kept is not None else (0, 0)
         shadow = node.storage.shadow
@@ -430,6 +435,7 @@ class Invariants(Watcher):
                 what = f"the match of node {peer} falls from {before[1]} to {progress.match_index} within a session"
                 self._fail(replica.group_id, f"node {node.node_id}: {what}")
             self._matches[key] = epoch, progress.match_index
+            self._mandates.on_matched(replica, peer, progress.match_index)
             if progress.counting:
                 check_match(node, replica, self.world.nodes[peer], progress.match_index)
 

@@ -31,13 +31,17 @@ class Mandates:
         self._answers: dict[tuple[int, int, int], dict[int, int]] = defaultdict(dict)
         """By group, term and leader: the number of the last answer of each node."""
         self._answered = 0
+        self._acknowledged: dict[tuple[int, int, int], int] = {}  # the last index, by group, term and session
         self._first_indexes: dict[tuple[int, int], int] = {}  # by group and term
 
     def on_said(self, node_id: int, group_id: int, message: Message) -> None:
         """Note a vote, or an answer to a leader."""
+        kind = message.type
+        if kind is MessageType.APPEND_RESPONSE and not message.reject:
+            key = group_id, message.term, self._world.nodes[node_id].session_id
+            self._acknowledged[key] = max(self._acknowledged.get(key, 0), message.index)
         if not message.counting:
             return
-        kind = message.type
         if kind is MessageType.APPEND_RESPONSE or kind is MessageType.HEARTBEAT_RESPONSE:
             self._answered += 1
             self._answers[group_id, message.term, message.to][node_id] = self._answered
@@ -52,6 +56,14 @@ class Mandates:
             self._fail(replica, f"leads in term {raft.term} by {sorted(voters)} alone, under {raft.configuration}")
         self._first_indexes.setdefault((replica.group_id, raft.term), raft.last_index)
         replica.read_index = partial(self._read, replica)  # type: ignore[method-assign]  # to hear of it
+
+    def on_matched(self, replica: Replica, peer: int, index: int) -> None:
+        """What a leader takes for matched, the peer's present process has acknowledged in this term."""
+        session_id = self._world.nodes[replica.node_id].heard.get(peer)
+        term = replica.raft.term
+        if session_id is not None and index > self._acknowledged.get((replica.group_id, term, session_id), 0):
+            what = f"takes entry {index} for matched on node {peer}"
+            self._fail(replica, f"{what}, which has not said so in term {term} and in the session that it is in")
 
     def on_committed(self, replica: Replica) -> None:
         """A leader's commit index has risen: to an entry of its own term, for it counts no others (Raft 5.4.2)."""

@@ -24,6 +24,7 @@ from quorumlog.node.broker.members import MembersPath
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import log_key
 from quorumlog.node.storage.opened import NodeState
+from quorumlog.node.storage.watermark import WATERMARK_NAME
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from tests.simulation.scenes import FAST, acked, batch, find_replica, leader, others, produce, replica_of, values_on
@@ -98,6 +99,25 @@ def test_an_older_copy_may_fail_to_sync_the_mark_that_says_so(seed: int) -> None
     world.run(5.0)
     assert not node.files.fail_next_sync
     assert values_on(world, node) == [b"a"]
+
+
+def test_an_older_copy_in_repair_may_count_where_it_does_not_know_that_it_ever_spoke() -> None:
+    """Only its peers can tell, and they turn it away."""
+    world, node = watched()
+    create_topic(world, "u", 1)
+    born, copy = replica_of(node, topic="u"), node.copy_disk()
+    assert born.raft.term == 0
+    world.run(1.0)
+    node.crash()
+    node.restore_disk(copy)
+    node.files.remove(WATERMARK_NAME)
+    world.cut = {link for other in world.nodes for link in ((node.node_id, other), (other, node.node_id))}
+    node.start()
+    assert world.brokers()[node.node_id].multi.replicas[born.group_id].counting
+    world.cut.clear()
+    world.run(1.0)
+    assert node.opened is not None
+    assert node.opened.state is NodeState.WIPED
 
 
 def test_but_nobody_is_wiped_for_votes_that_it_has_not_forgotten() -> None:
