@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from quorumlog.chaos.sim.atlas import Flip
 from quorumlog.chaos.sim.field import Field
+from quorumlog.chaos.sim.networks import around
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.node.broker.outbox import Lane
 from quorumlog.node.broker.witness import Witness
@@ -26,16 +27,19 @@ from quorumlog.proto import peer_pb2
 
 def slow_syncs(field: Field, rng: random.Random) -> bool:
     """A disk takes its time."""
-    node = field.any_node(rng)
-    factor = rng.choice([5.0, 20.0, 100.0])
+    slow_down(field, field.any_node(rng), rng.choice([5.0, 20.0, 100.0]), rng.uniform(0.5, 8.0))
+    return True
+
+
+def slow_down(field: Field, node: SimNode, factor: float, seconds: float) -> None:
+    """The syncs of this disk take so many times as long, for a while."""
     field.tell(f"syncs of node {node.node_id} take {factor:.0f} times as long")
     node.sync_slowness = factor
 
     def mend() -> None:
         node.sync_slowness = 1.0
 
-    field.later(rng.uniform(0.5, 8.0), mend)
-    return True
+    field.later(seconds, mend)
 
 
 def hung_syncs(field: Field, rng: random.Random) -> bool:
@@ -215,8 +219,7 @@ def old_copy(field: Field, rng: random.Random) -> bool:
 
 def _run_alone(field: Field, node: SimNode) -> None:
     """Start a node that reaches nobody, and stop it cleanly."""
-    links = {link for other in field.nodes() for link in ((node.node_id, other.node_id), (other.node_id, node.node_id))}
-    links -= field.world.cut
+    links = around(field, node.node_id) - field.world.cut
     field.world.cut |= links
     node.start()
     if node.running:

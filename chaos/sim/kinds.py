@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim import disks, networks, operators, processes
 from quorumlog.chaos.sim.field import Field
+from quorumlog.chaos.sim.outrun import outrun
 
 Strike = Callable[[Field, random.Random], bool]
 """Does it, and tells whether it bit. One that bites later says no, and counts itself then."""
@@ -22,6 +23,7 @@ class Kind(NamedTuple):
 
 KINDS: Final[dict[str, Kind]] = {
     "alone": Kind(3, networks.alone),
+    "outrun": Kind(4, outrun),
     "halves": Kind(3, networks.halves),
     "ring": Kind(2, networks.ring),
     "bridge": Kind(2, networks.bridge),

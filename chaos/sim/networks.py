@@ -14,9 +14,8 @@ Link = tuple[int, int]
 
 def alone(field: Field, rng: random.Random) -> bool:
     """One node is cut off from all others."""
-    ids = _ids(field)
-    one = rng.choice(ids)
-    return _cut(field, rng, f"node {one} is alone", _between([one], [other for other in ids if other != one]))
+    one = rng.choice(_ids(field))
+    return _cut(field, rng, f"node {one} is alone", around(field, one))
 
 
 def halves(field: Field, rng: random.Random) -> bool:
@@ -89,6 +88,11 @@ def clients_cut(field: Field, rng: random.Random) -> bool:
     node_id = rng.choice(_ids(field))
     up, down = (CLIENTS, node_id), (node_id, CLIENTS)
     return _cut(field, rng, f"clients are cut off from node {node_id}", rng.choice([[up], [down], [up, down]]))
+
+
+def around(field: Field, node_id: int) -> set[Link]:
+    """The links between one node and all others."""
+    return set(_between([node_id], [other for other in _ids(field) if other != node_id]))
 
 
 def _ids(field: Field) -> list[int]:

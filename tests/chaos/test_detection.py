@@ -19,6 +19,7 @@ from quorumlog.chaos.sim.losses import Losses
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.sim.seeds import Job, perform
+from quorumlog.chaos.sim.swarm import BRIEF
 from quorumlog.chaos.sim.tally import Outcome
 from quorumlog.chaos.sim.world import World
 from quorumlog.errors import QuorumlogError
@@ -32,12 +33,14 @@ from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.producers import ProducedBatch, Producer, fold
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.interface import Family
+from quorumlog.node.storage.keys import log_key
 from quorumlog.partition_sender import Attempt
 from quorumlog.pending import PendingBatch
 from quorumlog.producer_core import ProducerCore
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
-from quorumlog.raft import Ready
+from quorumlog.raft import LogIndex, Ready
+from tests.simulation.scenes import replica_of
 from tests.simulation.test_forgotten_moves import moved_back
 from tests.simulation.test_moving import world_of
 from tests.simulation.test_recovering import admitted, go_on_from
@@ -157,10 +160,10 @@ def test_a_scrubber_that_keeps_to_itself_what_it_finds(monkeypatch: pytest.Monke
     heal = Run.heal
 
     def heal_and_flip(run: Run) -> None:
-        """Damage the oldest entry of a log once clients are done with it: only a scrubber comes there again."""
+        """Damage the oldest entry of a log that is never trimmed: only a scrubber comes there again."""
         heal(run)
         node = next(node for node in run.world.nodes.values() if not node.dead)
-        key = node.storage.keys(Family.LOG)[0]
+        key = log_key(replica_of(node, topic=BRIEF).group_id, LogIndex(1))
         node.storage.damage(Family.LOG, key, b"flipped")
 
     monkeypatch.setattr(Run, "heal", heal_and_flip)
