@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from tests.mutants.catalogue import GENERAL, SIMULATED, Mutant, all_mutants
+from tests.mutants.catalogue import CLUSTERS, SIMULATED, Mutant, all_mutants
 from tests.mutants.detecting import ROOT, SEARCH_SECONDS, Finding, copy_tree, detect, tree_hash
 from tests.mutants.patch import DoesNotApply, apply
 
@@ -121,7 +121,7 @@ def _tell(mutant: Mutant, findings: list[Finding] | DoesNotApply) -> float | Non
         return None
     spent = zip(findings, accumulate(one.seconds for one in findings), strict=True)
     any_may = mutant.bug_class not in SIMULATED
-    seconds = next((upto for one, upto in spent if one.killed and (any_may or one.detector in GENERAL)), None)
+    seconds = next((upto for one, upto in spent if one.killed and (any_may or one.detector in CLUSTERS)), None)
     parts = [
         ", ".join(f"{one.detector} ({one.seconds:.0f} s)" for one in findings if one.killed),
         *(f"not by {one.detector} in {one.seconds:.0f} s" for one in findings if one.killed is False),

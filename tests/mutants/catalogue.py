@@ -3,7 +3,7 @@
     Class: R4
     Breaks: a leader commits entries of older terms by counting
     Seen: PySyncObj #169
-    Detectors: tests/raft/test_scripts.py random
+    Detectors: sim random tests/raft/test_scripts.py
 
 A detector is a file or folder of tests, or one of four programs that draw their seeds when they run: `random` (the
 core alone), `groups` (consumer groups alone), `sim` (whole clusters) and `outages` (with the servers around them).
@@ -18,14 +18,17 @@ from typing import Final
 
 PATCHES: Final = Path(__file__).parent / "patches"
 
-GENERAL: Final = frozenset(("random", "groups", "sim", "outages"))
+CLUSTERS: Final = frozenset(("sim", "outages"))
+"""Simulators of whole clusters."""
+
+GENERAL: Final = CLUSTERS | {"random", "groups"}
 """Detectors under seeds drawn at run time."""
 
 SIMULATED: Final = (
     *("R1", "R2", "R3", "R4", "R5", "R6", "R9", "R10", "R11", "R12", "R13", "R15", "R16", "R17", "R18", "R21", "R23"),
     *("D1", "D3", "D5", "L1", "L10", "L12", "L15"),
 )
-"""Classes whose mutants the general invariants have to kill, each one of them, whatever else kills it."""
+"""Classes whose mutants one of `CLUSTERS` has to kill, each one of them, whatever else kills it."""
 
 OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D8", "D9", "L4", "X5")
 """Classes that any test may kill."""

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog.chaos import schedule
-from tests.mutants.catalogue import GENERAL, OTHERS, SIMULATED, Mutant, all_mutants
+from tests.mutants.catalogue import CLUSTERS, GENERAL, OTHERS, SIMULATED, Mutant, all_mutants
 from tests.mutants.convicting import CHARGES
 from tests.mutants.detecting import ROOT
 from tests.mutants.patch import DoesNotApply, apply, hunks_of
@@ -35,7 +35,7 @@ def test_a_mutant_names_its_class_and_detectors_that_exist(mutant: Mutant) -> No
     for detector in mutant.detectors:
         assert detector in GENERAL or (ROOT / detector).exists()
     if mutant.bug_class in SIMULATED:
-        assert mutant.detectors[0] in GENERAL, "it is not enough that a test written for it kills it"
+        assert mutant.detectors[0] in CLUSTERS, "it is not enough that a test, or a harness of one part, kills it"
 
 
 def test_every_class_has_a_mutant() -> None:
