@@ -21,7 +21,8 @@ up to date              who says that it may decide has applied everything that 
 matches                 what a replica takes for durable stands on its disk, and what a leader takes for matched on
                         that of the peer whose session it counts, which has said so in that session and term
 whole logs              the entries on a disk are those from the log's first to its last, and no others
-repair                  who has forgotten comes back in REPAIR, and leaves it with everything that was committed then
+repair                  who has forgotten, or comes after its group, begins in REPAIR; and leaves it with everything
+                        that was committed when it came back
 power                   what a node is in its cluster, and that it has forgotten nothing, outlives its power going
 membership              no member is told that it is none, however far behind the node is that it meets
 """
@@ -83,6 +84,7 @@ class Invariants(Watcher):
         self._matches: dict[tuple[int, int, int], tuple[object, int]] = {}
         self._committed_at_start: dict[int, dict[int, int]] = {}
         self._in_repair: set[tuple[int, int]] = set()
+        self._ever_repaired: set[tuple[int, int]] = set()
         self._to_apply: dict[tuple[int, int], int] = {}
         self._members: set[bytes] = set()  # incarnations, by the latest catalogue that anybody has applied
         self._folders = Folders()
@@ -237,6 +239,7 @@ class Invariants(Watcher):
         if (node_id, group_id) not in self._in_repair:
             self.world.count("repair_entered")  # it was born that way
         self._in_repair.discard((node_id, group_id))
+        self._ever_repaired.add((node_id, group_id))
         self.world.count("repair_exits")
         self.world.tell(f"node {node_id} leaves REPAIR", group_id)
         index = self._committed_at_start.get(node_id, {}).get(group_id, 0)
@@ -417,6 +420,9 @@ class Invariants(Watcher):
         raft = replica.raft
         raft.check_invariants()
         check_stable(node, replica)
+        born_later = not replica.descriptor.voters
+        if born_later and replica.counting and (node.node_id, replica.group_id) not in self._ever_repaired:
+            self._fail(replica.group_id, f"node {node.node_id} came after its group, and counts without a repair")
         if len(replica._waiting) > WAITING_MAX:
             self._fail(replica.group_id, f"node {node.node_id}: {len(replica._waiting)} proposers wait")
         if not raft.is_leader:
