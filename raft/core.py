@@ -61,6 +61,7 @@ class Core:
         "leaderless_terms",
         "leadership",
         "log",
+        "needed",
         "node_id",
         "nonce",
         "outbox",
@@ -122,6 +123,7 @@ class Core:
         self.election_elapsed = 0  # ticks since the leader was heard, a vote granted or a campaign begun
         self.election_timeout = 0
         self.leaderless_terms = 0  # entered since a leader was known, as far as PATIENCE goes
+        self.needed = False  # as a learner it has refused a pre-vote for its better log, since it last became follower
         self.quiesced = False
         self.verified_index = LogIndex(0)  # the log is that of this term's leader through here, by its own APPENDs
         self.repair_target = LogIndex(0)  # in repair: holding all through here of this term's leader ends it
@@ -157,10 +159,13 @@ class Core:
 
         One that the latest configuration leaves out may still campaign while it does not know that to be committed: it
         may be the only one that holds it, and be needed for a majority of the configuration before, where nobody else
-        can win against its longer log (thesis 4.2.2).
+        can win against its longer log (thesis 4.2.2). So may a learner that is `needed`: somebody takes it for a voter
+        by a configuration that was never committed, and cannot win without it. Either hands over once it has committed.
         """
         if self.withheld or not self.counting:
             return False
+        if self.needed:
+            return True
         for row in reversed(self.configurations.rows):
             if self.node_id in row.configuration.voters or self.node_id in row.configuration.outgoing:
                 return True
@@ -245,6 +250,7 @@ class Core:
     def become_follower(self, term: Term, leader_id: NodeId) -> None:
         """Follows `leader_id` in `term`, or waits for a leader when it is `NO_NODE`."""
         self.leave_leadership()
+        self.needed = False
         self._become(Role.FOLLOWER, term, leader_id)
         self.leader_heard = leader_id != NO_NODE
 

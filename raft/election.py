@@ -67,6 +67,8 @@ def handle_pre_vote(core: Core, message: Message) -> None:
         and (core.vote == message.sender or (core.vote == NO_NODE and core.leader_id == NO_NODE))
     )
     up_to_date = core.log.is_up_to_date(message.index, message.log_term)
+    if not up_to_date and core.leader_id == NO_NODE and core.node_id in core.configuration.learners:
+        core.needed = True
     answer_pre_vote(core, message, grant=core.counting and free and up_to_date and not core.sticky)
 
 

@@ -27,7 +27,7 @@ def check_invariants(core: Core) -> None:
     _require(log.last_term <= core.term, "no entry is of a later term")
     _require((core.role is Role.LEADER) == (core.leadership is not None), "leadership belongs to the leader")
     if core.role is not Role.FOLLOWER:
-        _require(core.promotable, "only a counting voter campaigns or leads, or one that is not known to have left")
+        _require(core.promotable, "only a counting voter campaigns or leads, or a replica that may be needed")
     if core.role is Role.CANDIDATE:
         _require(core.vote == core.node_id, "a candidate votes for itself")
     if core.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):

@@ -143,7 +143,7 @@ class Checks:
             disk = self.shells[node_id].disk
             known = [row.configuration for row in self.shells[node_id].disk_rows if row.index <= disk.last_index()]
             voters = {one for one, its_last in lasts.items() if its_last <= last}
-            if not disk.holds(index, term) and node_id in (*known[-1].voters, *known[-1].outgoing):
+            if not disk.holds(index, term) and node_id in known[-1].replicas:
                 assert not has_quorum(known[-1], voters), f"{voters} may elect {node_id}, which lacks entry {index}"
 
     def check_changes_are_serial(self, shell: Shell) -> None:
