@@ -160,7 +160,7 @@ class Core:
         One that the latest configuration leaves out may still campaign while it does not know that to be committed: it
         may be the only one that holds it, and be needed for a majority of the configuration before, where nobody else
         can win against its longer log (thesis 4.2.2). So may a learner that is `needed`: somebody takes it for a voter
-        by a configuration that was never committed, and cannot win without it. Either hands over once it has committed.
+        by another configuration, and may be unable to win without it. Either hands over once it has committed.
         """
         if self.withheld or not self.counting:
             return False
