@@ -40,7 +40,7 @@ def test_a_learner_gets_the_log_and_learns_what_is_committed() -> None:
     assert (learner.role, learner.leader_id, learner.last_index, learner.commit_index) == (Role.FOLLOWER, 1, 2, 2)
 
 
-def test_a_learner_never_campaigns() -> None:
+def test_a_learner_that_nobody_asks_does_not_campaign() -> None:
     pair = Pair()
     for _ in range(100):
         pair.shells[9].node.tick()
