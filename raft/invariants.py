@@ -27,7 +27,10 @@ def check_invariants(core: Core) -> None:
     _require(log.last_term <= core.term, "no entry is of a later term")
     _require((core.role is Role.LEADER) == (core.leadership is not None), "leadership belongs to the leader")
     if core.role is not Role.FOLLOWER:
-        _require(core.promotable, "only a counting voter campaigns or leads, or a replica that may be needed")
+        _require(core.counting and not core.withheld, "whoever campaigns or leads is fit to")
+        # A leader finishes the change that it found, also when it learns on the way that it has long had no vote.
+        finishing = core.role is Role.LEADER and core.configurations.latest_index > core.commit_index
+        _require(core.promotable or finishing, "only a voter campaigns or leads, or a replica that may be needed")
     if core.role is Role.CANDIDATE:
         _require(core.vote == core.node_id, "a candidate votes for itself")
     if core.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):

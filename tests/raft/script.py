@@ -12,6 +12,7 @@ from quorumlog.raft import (
     Config,
     Configuration,
     HardState,
+    InvariantViolation,
     LogIndex,
     Message,
     MessageType,
@@ -47,10 +48,11 @@ class Interpreter:
         self.lines = []
         try:
             getattr(self, "do_" + name.replace("-", "_"))(*numbers, **options)
-        except RaftError as error:
+        except InvariantViolation:
+            raise  # no outcome that a transcript may come to expect
+        except (RaftError, ValueError) as error:
+            self.quiet = False
             self.print(f"{type(error).__name__}: {error}")
-        except ValueError as error:
-            self.print(f"ValueError: {error}")
         return self.lines or ["ok"]
 
     def print(self, line: str) -> None:
