@@ -10,12 +10,11 @@ from typing import Final
 
 from quorumlog.raft import LogIndex, Message, NotLeader, ProposalRefused
 from tests.mutants.searching import search
+from tests.raft.interrupted_cluster import InterruptedCluster
 from tests.raft.memory_shell import Shell
 from tests.raft.random_cluster import Frame, RandomCluster
 
 Action = tuple[Callable[[Shell], None], float]
-
-STEPS: Final = 3000
 
 REPLAYED: Final = 0.05
 """Of what arrives where the network is not in order: messages of any age, of the sessions that still last."""
@@ -161,12 +160,20 @@ class InstallingCluster(LivelyCluster):
                     self.send_snapshot(leader, peer, LogIndex(self.rng.randint(first, last)))
 
 
-CLUSTERS: Final = (LivelyCluster, RandomCluster, ChangingCluster, InstallingCluster)
+CLUSTERS: Final = (
+    (LivelyCluster, 3000),
+    (RandomCluster, 3000),
+    (ChangingCluster, 3000),
+    (InstallingCluster, 3000),
+    (InterruptedCluster, 60),
+)
+"""Each with its steps, which take them about as long."""
 
 
 def live_through(seed: int) -> None:
-    cluster = CLUSTERS[seed % len(CLUSTERS)](seed)
-    cluster.run(STEPS)
+    kind, steps = CLUSTERS[seed % len(CLUSTERS)]
+    cluster = kind(seed)
+    cluster.run(steps)
     cluster.recover()
 
 

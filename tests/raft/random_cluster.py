@@ -413,9 +413,12 @@ class RandomCluster:
     # In the end
 
     def recover(self) -> int:
-        """Heals everything and returns the rounds until the group is whole, on its replicas and on a node that had
-        none, and has a new entry everywhere; raises if that never is.
+        """Heals everything, or a bare quorum while the others are lost for good. Returns the rounds until the group is
+        whole, on its replicas and on a node that had none, and has a new entry everywhere; raises if that never is.
         """
+        if self.rng.random() < 0.5:
+            for shell in self.rng.sample(list(self.shells.values()), len(self.shells)):
+                self.wipe(shell)
         self.healed = True
         self.cut.clear()
         marker: int | None = None

@@ -4,11 +4,15 @@ import os
 
 import pytest
 
+from quorumlog.raft.core import Core
+from tests.raft.interrupted_cluster import InterruptedCluster
 from tests.raft.random_cluster import RandomCluster
 
 SEEDS = 200
 SEEDS_PER_TEST = 20
 STEPS = 3000
+INTERRUPTED_SEEDS = 30
+TERMS = 60
 ONLY = os.environ.get("QUORUMLOG_RAFT_SEED")
 RANGES = [range(int(ONLY), int(ONLY) + 1)] if ONLY else [
     range(first, first + SEEDS_PER_TEST) for first in range(0, SEEDS, SEEDS_PER_TEST)
@@ -22,6 +26,21 @@ def test_a_cluster_keeps_its_promises_and_recovers(seeds: range) -> None:
         cluster = RandomCluster(seed)
         cluster.run(STEPS)
         cluster.recover()
+
+
+def test_a_quorum_finds_a_leader_whatever_earlier_leaders_have_left() -> None:
+    for seed in [int(ONLY)] if ONLY else range(INTERRUPTED_SEEDS):
+        print(f"QUORUMLOG_RAFT_SEED={seed}")
+        cluster = InterruptedCluster(seed)
+        cluster.run(TERMS)
+        cluster.recover()
+
+
+def test_interrupted_leaders_leave_logs_with_which_only_a_learner_can_win(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Core, "needed", property(lambda core: False, lambda core, needed: None))
+    with pytest.raises(AssertionError, match="are a quorum, and elect nobody"):  # noqa: PT012 # any of the seeds
+        for seed in range(10 * INTERRUPTED_SEEDS):
+            InterruptedCluster(seed).run(TERMS)
 
 
 def test_a_seed_replays_exactly() -> None:
