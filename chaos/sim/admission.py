@@ -9,6 +9,7 @@ from typing import Final
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.errors import StorageFailed
 from quorumlog.node.storage.identity import Founder, Founding, FoundingRefused, save_identity
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import NodeId
@@ -61,7 +62,11 @@ def take(waiting: SimNode, record: internal_pb2.Founding, admitted: internal_pb2
             member = identity.admitted(founding, founder, admitted.admitted_at_version)
     except FoundingRefused:
         return False
-    save_identity(waiting.files, member)
+    try:
+        save_identity(waiting.files, member)
+    except StorageFailed as error:
+        waiting.exit(str(error))
+        return True
     waiting.world.tell(f"node {waiting.node_id} is taken in")
     waiting.join(replace(waiting.opened, identity=member))
     return True

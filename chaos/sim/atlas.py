@@ -131,7 +131,7 @@ class Atlas:
             for group_id, replica in other.multi.replicas.items():
                 if node.node_id in replica.raft.configuration.replicas and group_id not in replicas:
                     return False
-        if any(flip.node is node and flip.is_there for flip in self.flips):
+        if node.storage.spoilt or any(flip.node is node and flip.is_there for flip in self.flips):
             return False
         return not any(replica.log.damaged for replica in replicas.values())
 

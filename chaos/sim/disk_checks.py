@@ -8,7 +8,7 @@ from typing import NoReturn
 from quorumlog.chaos.sim.failures import Violation
 from quorumlog.chaos.sim.stage import WatchedNode
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.identity import Identity
+from quorumlog.node.storage.identity import Identity, IdentityState
 from quorumlog.node.storage.opened import Opened
 
 
@@ -39,7 +39,9 @@ class Folders:
         self._known[node.node_id] = opened.identity, opened.repair_id
         if node.robbed:
             return
-        if opened.identity != identity:
+        # One that waited may have been taken in, and have failed before it ran as a member.
+        taken_in = identity.state is IdentityState.WAITING and opened.identity.incarnation == identity.incarnation
+        if opened.identity != identity and not taken_in:
             _fail(node, 0, f"was {identity}, and comes back as {opened.identity}")
         if opened.repair_id != repair_id:
             _fail(node, 0, f"has forgotten something, and its disk lost nothing: {opened.findings}")
@@ -66,7 +68,7 @@ def check_stable(node: WatchedNode, replica: Replica) -> None:
     shadow, group_id, index = node.storage.shadow, replica.group_id, replica.raft.stable_index
     visible, durable = shadow.visible.get(group_id), shadow.durable.get(group_id)
     term = visible.terms.get(index) if visible is not None else None
-    if term is not None and (durable is None or not durable.holds(index, term)):
+    if term is not None and (durable is None or not durable.answers_for(index, term)):
         _fail(node, group_id, f"takes entry {index} of term {term} for durable, which is not on its disk")
 
 
@@ -80,7 +82,7 @@ def check_match(leader: WatchedNode, replica: Replica, other: WatchedNode, match
         return
     own, durable = leader.storage.shadow.visible.get(group_id), other.storage.shadow.durable.get(group_id)
     term = own.terms.get(match) if own is not None else None
-    if term is not None and (durable is None or not durable.holds(match, term)):
+    if term is not None and (durable is None or not durable.answers_for(match, term)):
         what = f"takes entry {match} of term {term} for matched on node {other.node_id}, whose disk does not hold it"
         _fail(leader, group_id, what)
 

@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable
 
 from quorumlog.chaos.sim.atlas import Flip
+from quorumlog.chaos.sim.device import Call
 from quorumlog.chaos.sim.field import Field
 from quorumlog.chaos.sim.networks import around
 from quorumlog.chaos.sim.node import SimNode
@@ -108,7 +109,85 @@ def sync_error(field: Field, rng: random.Random) -> bool:
     return True
 
 
+def read_error(field: Field, rng: random.Random) -> bool:
+    """One of the next reads of a database fails: the process exits, and must not take that for damage."""
+    node = field.running(rng)
+    if node is None:
+        return False
+    count = rng.randrange(100)
+    field.tell(f"after {count} more reads of the database of node {node.node_id}, one fails")
+    node.device.fail_after(Call.READ, count)
+    return True
+
+
 # ---------------------------------------------------------------------------------------------------- what is lost
+
+
+def failing_start(field: Field, rng: random.Random) -> bool:
+    """A node is down, perhaps with something lost, and a read, a write or a sync of its next start fails."""
+    up = [node for node in field.nodes() if node.opened is not None]
+    rng.choice([torn_log, lost_database, lost_watermark, lost_votes, wiped, _damaged_table])(field, rng)
+    node = next((node for node in up if node.opened is None), None)
+    if node is None:
+        return False
+    call, count = rng.choice([(Call.CHANGE, rng.randrange(40)), (Call.READ, int(2 ** rng.uniform(0, 10)))])
+    field.tell(f"when node {node.node_id} starts, {call.value} {count + 1} fails")
+    node.device.fail_after(call, count)
+    return True
+
+
+def _damaged_table(field: Field, rng: random.Random) -> bool:
+    def lose(node: SimNode) -> None:
+        node.database.damaged = "a table"
+
+    return _lose(field, rng, "a table that held nothing any more", lose)
+
+
+def bad_block(field: Field, rng: random.Random) -> bool:
+    """A bit flips in a table, of any family: some neighbouring rows cannot be read. Sooner or later compaction meets
+    them; then the database takes no more writes, and the next start copies the rest.
+    """
+    node = _victim(field, rng)
+    if node is None:
+        return False
+    storage, family = node.storage, rng.choice(list(Family))
+    keys = storage.keys(family)
+    first = rng.randrange(len(keys) + 1)
+    block = keys[first : first + rng.choice([1, 5, 50])]
+    if not block:
+        return False
+    groups = sorted({group_of_key(key) for key in block})
+    field.tell(f"a block of {family.name} goes bad on node {node.node_id}, with {len(block)} rows of groups {groups}")
+    field.atlas.hurt_now(node)
+    node.robbed = True
+    storage.spoil(family, block)
+
+    def compact() -> None:
+        if node.database.storage is not storage:
+            return
+        if not node.running:
+            field.later(1.0, compact)
+            return
+        field.tell(f"compaction meets the bad block of node {node.node_id}")
+        node.database.damaged = "a table"
+        storage.fail_next_write = StorageFailed("a block does not check: made to fail")
+
+    field.later(rng.uniform(0.0, 20.0), compact)
+    return True
+
+
+def flipped_file(field: Field, rng: random.Random) -> bool:
+    """A bit flips in the identity, the votes file or the watermark of a node that is down."""
+    name = rng.choice([IDENTITY_NAME, VOTES_NAME, VOTES_NAME, WATERMARK_NAME, WATERMARK_NAME])
+
+    def flip(node: SimNode) -> None:
+        data = bytearray(node.files.read(name) or b"")
+        used = [place for place, byte in enumerate(data) if byte]  # not the padding
+        place = rng.choice([rng.choice(used), rng.choice(used[-8:])])
+        data[place] ^= 1 << rng.randrange(8)
+        node.files.replace(name, bytes(data))
+
+    return _lose(field, rng, f"a bit of the file {name}", flip)
 
 
 def flipped_bit(field: Field, rng: random.Random) -> bool:
@@ -121,7 +200,7 @@ def flipped_bit(field: Field, rng: random.Random) -> bool:
     if not keys:
         return False
     key = again.key if again is not None and again.key in keys else rng.choice(keys)
-    value = bytearray(node.storage.get(Family.LOG, key) or b"")
+    value = bytearray(node.storage.peek(Family.LOG, key) or b"")
     place = rng.randrange(len(value))
     value[place] ^= 1 << rng.randrange(8)
     group_id, index = int.from_bytes(key[1:9], "big"), index_of_log_key(key)
@@ -190,7 +269,7 @@ def old_copy(field: Field, rng: random.Random) -> bool:
     that has become a new incarnation meanwhile is let be: they know its former one for a stranger.
     """
     node = _victim(field, rng)
-    if node is None or node.opened is None or node.broker is None:
+    if node is None or node.opened is None or node.broker is None or not node.storage.readable:
         return False
     copy, opened = node.copy_disk(), node.opened
     lineage = continue_lineage(node.storage, WriteBatch(), opened.repair_id, opened.votes.promised)
@@ -229,7 +308,7 @@ def _run_alone(field: Field, node: SimNode) -> None:
 
 def _would_refuse(node: SimNode, hello: peer_pb2.Hello) -> bool:
     """Whether a node turns a peer away that says this, even if the power goes before."""
-    if not node.running or node.storage.unsynced_batches():
+    if not node.running or node.storage.unsynced_batches() or not node.storage.readable:
         return False
     return Witness(node.storage).refuse(hello) is not None
 

@@ -374,7 +374,7 @@ class Invariants(Watcher):
             return
         shadow = self.world.nodes[leader].storage.shadow.visible.get(group_id)
         wanted = shadow.terms.get(message.index) if shadow is not None else None
-        if wanted is not None and (durable is None or not durable.holds(message.index, wanted)):
+        if wanted is not None and (durable is None or not durable.answers_for(message.index, wanted)):
             self._fail(
                 group_id,
                 f"node {node.node_id} acknowledges entry {message.index} of term {wanted} in term {message.term}, "

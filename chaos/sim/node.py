@@ -16,10 +16,10 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.mending import ENTRY_COST_BYTES
 from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.config import NodeConfig
-from quorumlog.node.errors import StorageFailed
+from quorumlog.node.errors import StorageCorrupt, StorageError, StorageFailed
 from quorumlog.node.greeting import Acquaintances, Greeting
 from quorumlog.node.storage.identity import Founder, Founding, Identity, IdentityState, save_identity
-from quorumlog.node.storage.interface import Storage
+from quorumlog.node.storage.interface import Family, Storage
 from quorumlog.node.storage.memory import SyncToken
 from quorumlog.node.storage.memory_files import SimulatedCrash
 from quorumlog.node.storage.memory_files import SyncToken as FileSyncToken
@@ -312,6 +312,11 @@ class SimNode(WatchedNode):
         self.world.count("exits")
         self.world.on_exit(self)
 
+    def _fatal(self) -> tuple[type[StorageError], ...]:
+        """What may end the process. Damage must not, unless it is in META, without which a node cannot go on."""
+        meta_spoilt = any(family is Family.META for family, _ in self.storage.spoilt)
+        return (StorageFailed, StorageCorrupt) if meta_spoilt else (StorageFailed,)
+
     def _end(self, what: str) -> None:
         self._leave()
         self.opened = None
@@ -341,7 +346,7 @@ class SimNode(WatchedNode):
             self.broker.fold_all()
             self.broker.pump()
             self.opened.close()
-        except StorageFailed as error:
+        except self._fatal() as error:
             self.exit(str(error))
             return
         self._leave()
@@ -354,6 +359,7 @@ class SimNode(WatchedNode):
             replicas = self.broker.multi.replicas
             self.configurations = {group_id: replica.raft.configuration for group_id, replica in replicas.items()}
         self.broker = None
+        self.device.mend()
 
     def _say_gone(self) -> None:
         for calls in (self.calls, self.streams):
@@ -399,7 +405,7 @@ class SimNode(WatchedNode):
             return
         try:
             action()
-        except StorageFailed as error:
+        except self._fatal() as error:
             self.exit(str(error))
             return
         world = self.world
@@ -460,7 +466,7 @@ class SimNode(WatchedNode):
         try:
             again = broker.pump()
             self._publish_watermark()
-        except StorageFailed as error:
+        except self._fatal() as error:
             self.exit(str(error))
             return
         for watcher in self.world.watchers:

@@ -19,6 +19,7 @@ from quorumlog.node.storage.votes import decode_hard_state
 _LOG_KEY: Final = Struct(">BQQ")
 _LOG_KEY_BYTES: Final = 17
 _ENTRY_KIND_AND_TERM: Final = Struct(">xBxxxxxxxxxxxxxxxxxxQ")
+_MISSING_RANGE: Final = Struct(">QQ")
 _PREFIX_INDEX: Final = Struct(">xxxxxxxxQ")
 """Of a PREFIX row: the term of the entry before the first retained one, and the index of that one."""
 
@@ -30,11 +31,12 @@ class Did(Enum):
     CUT = 1
     BEGIN = 2
     HARD = 3
+    MISS = 4
 
 
 class Step(NamedTuple):
     """One change of one group: an entry put (index, term), a range cut (from, to), with the whole log from 0, a new
-    beginning of the log (first index), a hard state (term, vote).
+    beginning of the log (first index), a hard state (term, vote), which entries are missing (their row as `data`).
     """
 
     what: Did
@@ -47,7 +49,7 @@ class Step(NamedTuple):
 class GroupShadow:
     """One group's log and hard state. `first` is the first index retained."""
 
-    __slots__ = ("first", "last", "term", "terms", "vote")
+    __slots__ = ("first", "last", "missing", "term", "terms", "vote")
 
     def __init__(self) -> None:
         self.terms: dict[int, int] = {}
@@ -55,10 +57,16 @@ class GroupShadow:
         self.last = 0
         self.term = 0
         self.vote = 0
+        self.missing: tuple[tuple[int, int], ...] = ()
+        """Ranges of entries that a copy of a damaged database lacks, both ends inclusive."""
 
     def holds(self, index: int, term: int) -> bool:
         """Whether the entry is here, or was and is part of what the log begins behind."""
         return index < self.first or self.terms.get(index) == term
+
+    def answers_for(self, index: int, term: int) -> bool:
+        """Whether the entry is here, or noted as missing: that is acknowledged like a damaged one, and mended."""
+        return self.holds(index, term) or any(first <= index <= last for first, last in self.missing)
 
     @property
     def gapless(self) -> bool:
@@ -74,6 +82,8 @@ class GroupShadow:
             self.terms[step.one] = step.two
             self.last = max(self.last, step.one)
         elif step.what is Did.CUT:
+            if step.one == 0:
+                self.missing = ()
             if step.two > self.last + 1:
                 self.terms = {index: term for index, term in self.terms.items() if index < step.one}
             else:
@@ -86,6 +96,8 @@ class GroupShadow:
             self.last = max(self.last, step.one - 1)
         elif step.what is Did.HARD:
             self.term, self.vote = step.one, step.two
+        elif step.what is Did.MISS:
+            self.missing = tuple(_MISSING_RANGE.iter_unpack(step.data))
 
 
 class Shadow:
@@ -152,10 +164,14 @@ def steps_of(changes: Sequence[Change]) -> list[Step]:
                     steps.append(Step(Did.HARD, group_id, state.term, state.vote))
                 elif row == MetaRow.PREFIX:
                     steps.append(Step(Did.BEGIN, group_id, *_PREFIX_INDEX.unpack_from(value)))
+                elif row == MetaRow.MISSING:
+                    steps.append(Step(Did.MISS, group_id, data=value))
             elif kind is ChangeKind.DELETE:
                 group_id, row = group_and_row_of_meta_key(key)
                 if row == MetaRow.PREFIX:
                     steps.append(Step(Did.BEGIN, group_id, 1))
+                elif row == MetaRow.MISSING:
+                    steps.append(Step(Did.MISS, group_id))
     return steps
 
 
@@ -178,6 +194,6 @@ def _take(groups: dict[int, GroupShadow], steps: Sequence[Step]) -> None:
 
 def _copy(group: GroupShadow) -> GroupShadow:
     copy = GroupShadow()
-    copy.terms = dict(group.terms)
+    copy.terms, copy.missing = dict(group.terms), group.missing
     copy.first, copy.last, copy.term, copy.vote = group.first, group.last, group.term, group.vote
     return copy

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, cast
 
 from quorumlog.chaos.sim.clocks import NodeClock
+from quorumlog.chaos.sim.device import Device, SimFiles
 from quorumlog.chaos.sim.shadow import Shadow, Step
 from quorumlog.chaos.sim.storage import SimStorage
 from quorumlog.chaos.sim.timeline import Timeline
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.storage.database import MemoryDatabase
-from quorumlog.node.storage.memory_files import MemoryFileSystem
 from quorumlog.node.storage.opened import Opened
 from quorumlog.raft import HardState
 
@@ -56,13 +56,14 @@ class WatchedNode:
         self.past_shadows: list[Shadow] = []
         """Of the databases that this machine has lost."""
         self._shadow: Shadow | None = None
+        self.device = Device()
         self.lose_disk()
 
     def lose_disk(self) -> None:
         """Begin with an empty disk."""
         assert self.broker is None, "a disk is lost under a process that is gone"
         self.robbed = True
-        self.files = MemoryFileSystem()
+        self.files = SimFiles(self.device)
         self.database = MemoryDatabase(self.files, self.world.rng.randbytes, self._make_storage)
 
     def lose_unsynced(self) -> int:
@@ -75,6 +76,7 @@ class WatchedNode:
 
     def _make_storage(self, database_id: bytes) -> SimStorage:
         storage = self._new_storage(database_id)
+        storage.device = self.device
         if self._shadow is not None:
             self.past_shadows.append(self._shadow)
         self._shadow = storage.shadow

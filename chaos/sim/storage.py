@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from quorumlog.chaos.sim.device import Call, Device
 from quorumlog.chaos.sim.shadow import Did, Shadow, Step, steps_of
-from quorumlog.node.errors import StorageBusy
+from quorumlog.node.errors import StorageBusy, StorageCorrupt
 from quorumlog.node.storage.database import MemoryDatabase
 from quorumlog.node.storage.interface import Family, WriteBatch
 from quorumlog.node.storage.memory import MemoryStorage, SyncToken
@@ -28,12 +29,15 @@ class Past(NamedTuple):
 class SimStorage(MemoryStorage):
     """A `MemoryStorage` whose every batch is told to `on_write` just before it is there.
 
-    While `refusing`, it pushes every write back.
+    While `refusing`, it pushes every write back. Its reads, writes and syncs are calls of `device`.
     """
 
     def __init__(self, database_id: bytes, on_write: OnWrite) -> None:
         self.shadow = Shadow()
         self.refusing = False
+        self.device = Device()
+        self.spoilt: dict[tuple[Family, bytes], bytes | None] = {}
+        """What stood in blocks that do not check."""
         self._on_write = on_write
         super().__init__(database_id)
 
@@ -41,6 +45,7 @@ class SimStorage(MemoryStorage):
         """See Storage."""
         if self.refusing:
             raise StorageBusy("made to push back")
+        self.device.serve(Call.CHANGE)
         steps = steps_of(batch.changes)
         before = self.unsynced_batches()
         try:
@@ -53,8 +58,45 @@ class SimStorage(MemoryStorage):
 
     def finish_sync(self, token: SyncToken) -> None:
         """See MemoryStorage."""
+        self.device.serve(Call.CHANGE)
         super().finish_sync(token)
         self.shadow.synced(self.unsynced_batches())
+
+    def spoil(self, family: Family, keys: Sequence[bytes]) -> None:
+        """A bit flips in the block of a table that holds these keys. As in RocksDB, a key can be read again once it is
+        written again, and a scan across the block fails for good.
+        """
+        self.spoilt |= {(family, key): self.peek(family, key) for key in keys}
+
+    @property
+    def readable(self) -> bool:
+        """Whether no read is going to fail, so that the simulator may look with the node's own means."""
+        return not self.spoilt and self.device.failing is not Call.READ
+
+    def get(self, family: Family, key: bytes) -> bytes | None:
+        """See Storage."""
+        return self.get_many(family, [key])[0]
+
+    def get_many(self, family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
+        """See Storage."""
+        self.device.serve(Call.READ)
+        values = super().get_many(family, keys)
+        for key, value in zip(keys, values, strict=True) if self.spoilt else ():
+            if value is not None and value is self.spoilt.get((family, key)):
+                raise StorageCorrupt(f"the block of {family.name} with {key.hex()} does not check")
+        return values
+
+    def scan(
+        self, family: Family, start: bytes, end_exclusive: bytes, *, reverse: bool = False, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """See Storage."""
+        self.device.serve(Call.READ)
+        rows = super().scan(family, start, end_exclusive, reverse=reverse, limit=limit)
+        if rows and len(rows) == limit:
+            start, end_exclusive = (rows[-1][0], end_exclusive) if reverse else (start, rows[-1][0] + b"\0")
+        if any(one is family and start <= key < end_exclusive for one, key in self.spoilt):
+            raise StorageCorrupt(f"a block of {family.name} behind {start.hex()} does not check")
+        return rows
 
     def present(self) -> Past:
         """What it holds now, for `fill`."""

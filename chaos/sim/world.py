@@ -272,6 +272,7 @@ class World(Stage):
             broker.gate.disk_full = None
         for node in self.nodes.values():
             node.sync_slowness = 1.0
+            node.device.mend()
             node.files.fail_next_sync = False  # an idle node may sync no file for long
             node.release_syncs()
             if node.paused:

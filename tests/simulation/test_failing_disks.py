@@ -1,0 +1,103 @@
+"""Reads that fail, blocks that do not check and starts that meet an error cost time, and no record."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorumlog.chaos.sim.admission import Admission
+from quorumlog.chaos.sim.device import Call
+from quorumlog.chaos.sim.invariants import Invariants
+from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.settled import laggard
+from quorumlog.chaos.sim.topics import create_topic
+from quorumlog.chaos.sim.world import World
+from quorumlog.node.storage.interface import Family, RecoveryMode
+from quorumlog.node.storage.opened import NodeState
+from quorumlog.node.storage.votes import get_hard_state
+from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, values_on
+
+VALUES = [b"a", b"b", b"c"]
+
+
+def watched() -> tuple[World, SimNode]:
+    """A cluster under all invariants, and a node that follows in its topic and has folded its records."""
+    world = World(1, pace=FAST, groups_partitions=1)
+    Invariants(world)
+    Admission(world)
+    world.found()
+    create_topic(world, "t", 1)
+    for value in VALUES:
+        acked(world, produce(leader(world), batch([value])))
+    world.run(0.5)
+    node = others(world, leader(world))[0]
+    node.stop()
+    node.start()
+    return world, node
+
+
+def heals(world: World, node: SimNode) -> None:
+    def whole() -> bool:
+        replicas = node.broker.multi.replicas.values() if node.broker is not None else ()
+        return len(replicas) == 3 and not any(one.log.has_damage for one in replicas) and not laggard(world)
+
+    world.run_until(whole, 30.0, f"node {node.node_id} does not heal")
+    assert values_on(world, node) == VALUES
+
+
+@pytest.mark.parametrize("call", Call)
+@pytest.mark.parametrize("loss", ["nothing", "a table", "the database"])
+def test_a_start_may_fail_at_any_call(call: Call, loss: str) -> None:
+    world, node = watched()
+    for count in range(1000):
+        node.crash()
+        node.database.damaged = loss if loss == "a table" else None
+        if loss == "the database":
+            node.database.refusing, node.robbed = frozenset(RecoveryMode), True
+        node.device.fail_after(call, count)
+        node.start()
+        if node.running:
+            break
+        node.start()
+        assert node.opened is not None
+        assert node.opened.state is (NodeState.REPAIR if loss == "the database" else NodeState.WHOLE)
+        heals(world, node)
+    assert node.running
+    assert count or (call, loss) == (Call.CHANGE, "nothing")
+
+
+@pytest.mark.parametrize("family", Family)
+def test_a_database_of_which_a_whole_family_cannot_be_read_is_replaced(family: Family) -> None:
+    world, node = watched()
+    spoilt, node.robbed = node.storage, True
+    spoilt.spoil(family, spoilt.keys(family))
+    assert spoilt.spoilt
+    world.run(1.0)
+    node.crash()
+    node.database.damaged = "a table"
+    node.start()
+    assert node.storage is not spoilt
+    heals(world, node)
+
+
+def test_a_node_that_meets_an_unreadable_row_of_meta_while_it_runs_comes_back_in_repair() -> None:
+    world, node = watched()
+    node.robbed = True
+    node.storage.spoil(Family.META, node.storage.keys(Family.META))
+    node.enter(lambda: get_hard_state(node.storage, replica_of(node).group_id))  # as when a replica is placed anew
+    assert not node.running
+    node.start()
+    assert node.opened is not None
+    assert node.opened.state is NodeState.REPAIR
+    heals(world, node)
+
+
+def test_a_node_may_fail_in_the_moment_in_which_it_is_taken_in() -> None:
+    world, node = watched()
+    node.crash()
+    node.lose_disk()
+    node.start()
+    node.device.fail_after(Call.READ, 0)
+    world.run_until(lambda: node.device.failing is None, 30.0, "nothing is read")
+    assert node.opened is None
+    world.run(5.0)
+    heals(world, node)
