@@ -295,6 +295,7 @@ class ClusterAdmin:
     ) -> dict[TopicPartition, Recovery | QuorumlogError]:
         """`recover` every partition of whose voters no majority answers and remembers, `__cluster` first, each from the
         replica that reaches furthest. One of which these nodes have nothing does not go on empty: that takes `recover`.
+        Nor is a shorter replica chosen where a damaged one keeps all others from being elected. Both get an error.
 
         Args:
             accept_loss: do it.
@@ -342,7 +343,7 @@ class ClusterAdmin:
             found = _by_partition(nodes)
             # The node that has named the topics may be behind.
             places = named | {place for place, held in found.items() if any(one.replica.wanted for one in held)}
-            lost = {place: held for place in sorted(places) if not _has_majority(held := found.get(place, []))}
+            lost = {place: held for place in sorted(places) if not _can_elect(held := found.get(place, []))}
             undecided = _starting(nodes) or _heard_but_missing(nodes)
             if not lost or undecided is None:
                 return lost
@@ -448,13 +449,24 @@ def _without_replica(place: TopicPartition) -> str:
     )
 
 
-def _has_majority(held: Sequence[_Held]) -> bool:
+def _can_elect(held: Sequence[_Held]) -> bool:
     """Whether these replicas can elect a leader, by the configuration of the one that reaches furthest."""
-    if not held:
+    if not held or not _is_majority(held, max(held, key=_reach)):
         return False
-    latest = max(held, key=_reach).replica
+    whole = [one for one in held if one.replica.counting]
+    sound = [one for one in whole if not one.replica.damaged_entries]
+    if sound == whole or any(one.replica.role == "leader" for one in sound):
+        return True
+    if not sound:
+        return True  # they may yet mend each other
+    # A damaged replica does not campaign, and votes for nobody that has less: its entry may be the only copy left.
+    best = max(sound, key=_reach)
+    return _is_majority([one for one in whole if _reach(one) <= _reach(best)], best)
+
+
+def _is_majority(held: Sequence[_Held], by: _Held) -> bool:
     whole = {node.node_id for node, replica in held if replica.counting}
-    halves = (latest.voters, latest.outgoing) if latest.outgoing else (latest.voters,)
+    halves = (by.replica.voters, by.replica.outgoing) if by.replica.outgoing else (by.replica.voters,)
     return all(2 * len(whole.intersection(voters)) > len(voters) for voters in halves)
 
 

@@ -293,8 +293,8 @@ class Findings:
                 self._me,
                 f"{len(electing)} {total}, although a majority of the voters is heard of: {some(_names(electing))}",
                 "look again in a moment; if it stays so, see the logs of the nodes: "
-                "where a majority of replicas is in repair nothing heals by itself, and quorumlog cluster recover says "
-                "what can be saved",
+                "where a majority of replicas is in repair, or an entry is damaged that only silent nodes have as "
+                "well, nothing heals by itself, and quorumlog cluster recover says what can be saved",
             )
 
     def _never_led(self, silent: set[int], guilty: set[int]) -> Iterator[client_pb2.Finding]:

@@ -121,6 +121,10 @@ def test_the_replica_whose_log_reaches_furthest_is_chosen(
         pytest.param({"wanted": ()}, {"wanted": (), "counting": False}, None, id="of a forgotten topic"),
         pytest.param({"role": "leader"}, {"counting": False}, InvalidRequest, id="led with nodes out of reach"),
         pytest.param({"last_index": 0}, {"last_index": 0, "counting": False}, InvalidRequest, id="empty"),
+        pytest.param({"damaged_entries": 1}, {}, None, id="a damaged one votes for one that has as much"),
+        pytest.param({"damaged_entries": 1}, {"damaged_entries": 1}, None, id="damaged ones may mend each other"),
+        pytest.param({"damaged_entries": 1}, {"last_index": 4}, InvalidRequest, id="a damaged one keeps all out"),
+        pytest.param({"damaged_entries": 1}, {"last_index": 4, "role": "leader"}, None, id="its leader answered first"),
     ],
 )
 def test_of_all_partitions_those_are_recovered_that_cannot_elect_and_have_something(
