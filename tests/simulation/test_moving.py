@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
@@ -13,6 +13,7 @@ from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.movements import Movements
+from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.broker.placing import LEADERLESS_SECONDS
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, HostedGroup
 from quorumlog.node.replica.replica import Replica
@@ -20,7 +21,7 @@ from quorumlog.node.storage.group_log import GroupLog
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import group_of_key
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.raft import NodeId
+from quorumlog.raft import Message, MessageType, NodeId
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, leaders, produce, replica_of, values_on
 
 GROUPS_MAX = 8
@@ -120,6 +121,42 @@ def test_a_replica_moves_to_a_node_that_had_none() -> None:
     # It votes: with one of the others away everything goes on.
     world.nodes[before[0]].crash()
     written(world, 10)
+
+
+def test_a_learner_that_alone_has_the_last_entry_of_a_dead_leader_leads_until_it_is_committed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = world_of(4)
+    settled(world)
+    values = written(world, 0)
+    group, first = group_of(world), leader(world)
+    second, third = (node_id for node_id in group.replicas if node_id != first.node_id)
+    (learner,) = (node for node in world.nodes.values() if node.node_id not in group.replicas)
+    send = world.send
+
+    def lose(lost: Callable[[Message], bool]) -> None:
+        def send_the_rest(sender: SimNode, peer: int, lane: Lane, packet: Packet) -> None:
+            packet.raft[:] = [
+                (one, message) for one, message in packet.raft if one != group.group_id or not lost(message)
+            ]
+            send(sender, peer, lane, packet)
+
+        monkeypatch.setattr(world, "send", send_the_rest)
+
+    lose(lambda _: replica_of(first).configuration.joint)
+    reassign(world, [first.node_id, second, learner.node_id])
+    world.run_until(lambda: replica_of(first).configuration.joint, 10.0, "the voters are not changed")
+    before = replica_of(learner).raft.last_index
+    with_third = {(MessageType.PRE_VOTE, second), (MessageType.APPEND, third)}
+    lose(lambda message: first.node_id in (message.sender, message.to) or (message.type, message.to) in with_third)
+    world.run_until(lambda: replica_of(learner).raft.last_index > before, 10.0, "the second is not elected")
+    world.nodes[second].crash()
+    lose(lambda _: False)
+    world.run_until(lambda: replica_of(learner).leads, 20.0, "nobody can lead but the learner, and it does not")
+    assert learner.node_id not in replica_of(learner).voters
+    world.run(3.0)
+    values += written(world, 5)
+    assert values_on(world, leader(world)) == values
 
 
 def test_all_replicas_move_at_once_while_their_leader_goes_with_them() -> None:
