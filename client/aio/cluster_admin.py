@@ -295,7 +295,7 @@ class ClusterAdmin:
     ) -> dict[TopicPartition, Recovery | QuorumlogError]:
         """`recover` every partition of whose voters no majority answers and remembers, `__cluster` first, each from the
         replica that reaches furthest. One of which these nodes have nothing does not go on empty: that takes `recover`.
-        Nor is a shorter replica chosen where a damaged one keeps all others from being elected. Both get an error.
+        So does one that has its majority, damaged entries and no leader, for it may yet mend. Both get an error.
 
         Args:
             accept_loss: do it.
@@ -309,7 +309,7 @@ class ClusterAdmin:
                 answered nor been silent to the others for longer than a restart takes. Nothing was done.
         """
         seconds = limit("timeout", timeout)
-        lost = await self._without_majority(Deadline(seconds))
+        lost = await self._stalled(Deadline(seconds))
         room = asyncio.Semaphore(RECOVERED_AT_ONCE)
 
         async def recover(place: TopicPartition) -> Recovery | QuorumlogError:
@@ -325,8 +325,8 @@ class ClusterAdmin:
         rest = [place for place in lost if place != CLUSTER]
         return first | dict(zip(rest, await asyncio.gather(*map(recover, rest)), strict=True))
 
-    async def _without_majority(self, deadline: Deadline) -> dict[TopicPartition, list[_Held]]:
-        """Return what is left of each partition that cannot elect, once every node has answered or is gone."""
+    async def _stalled(self, deadline: Deadline) -> dict[TopicPartition, list[_Held]]:
+        """Return what is left of each partition that may not elect, once every node has answered or is gone."""
 
         async def metadata(connection: Connection, seconds: float) -> pb.MetadataResponse:
             answer = await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
@@ -343,7 +343,7 @@ class ClusterAdmin:
             found = _by_partition(nodes)
             # The node that has named the topics may be behind.
             places = named | {place for place, held in found.items() if any(one.replica.wanted for one in held)}
-            lost = {place: held for place in sorted(places) if not _can_elect(held := found.get(place, []))}
+            lost = {place: held for place in sorted(places) if _is_stalled(held := found.get(place, []))}
             undecided = _starting(nodes) or _heard_but_missing(nodes)
             if not lost or undecided is None:
                 return lost
@@ -449,25 +449,22 @@ def _without_replica(place: TopicPartition) -> str:
     )
 
 
-def _can_elect(held: Sequence[_Held]) -> bool:
-    """Whether these replicas can elect a leader, by the configuration of the one that reaches furthest."""
-    if not held or not _is_majority(held, max(held, key=_reach)):
+def _has_majority(held: Sequence[_Held]) -> bool:
+    """Whether a majority of voters is here and counts, by the configuration of the replica that reaches furthest."""
+    if not held:
         return False
-    whole = [one for one in held if one.replica.counting]
-    sound = [one for one in whole if not one.replica.damaged_entries]
-    if sound == whole or any(one.replica.role == "leader" for one in sound):
-        return True
-    if not sound:
-        return True  # they may yet mend each other
-    # A damaged replica does not campaign, and votes for nobody that has less: its entry may be the only copy left.
-    best = max(sound, key=_reach)
-    return _is_majority([one for one in whole if _reach(one) <= _reach(best)], best)
-
-
-def _is_majority(held: Sequence[_Held], by: _Held) -> bool:
+    latest = max(held, key=_reach).replica
     whole = {node.node_id for node, replica in held if replica.counting}
-    halves = (by.replica.voters, by.replica.outgoing) if by.replica.outgoing else (by.replica.voters,)
+    halves = (latest.voters, latest.outgoing) if latest.outgoing else (latest.voters,)
     return all(2 * len(whole.intersection(voters)) > len(voters) for voters in halves)
+
+
+def _is_stalled(held: Sequence[_Held]) -> bool:
+    """Whether the majority is gone, or nobody leads and damage may be why: a damaged replica does not campaign, and
+    votes for nobody that has less.
+    """
+    led = any(replica.role == "leader" for _, replica in held)
+    return not _has_majority(held) or (not led and any(replica.damaged_entries for _, replica in held))
 
 
 def _source(place: TopicPartition, held: Sequence[_Held]) -> NodeStatus:
@@ -475,6 +472,14 @@ def _source(place: TopicPartition, held: Sequence[_Held]) -> NodeStatus:
     _refuse_led(place, held)
     if not held:
         raise InvalidRequest(f"no node that answers has a replica of {place}", hint=_without_replica(place))
+    if _has_majority(held):
+        # Nothing here tells whether the replicas are about to mend each other; if so, recovering loses records.
+        damaged = ", ".join(f"node {node.node_id}" for node, replica in held if replica.damaged_entries)
+        raise NotYetAvailable(
+            f"{place} has its majority but no leader, and entries are damaged on {damaged}",
+            hint="look again in a moment: what another replica has is mended; if it stays so, quorumlog cluster "
+            f"recover {place.topic} {place.partition} --from NODE_ID says what each one would keep",
+        )
     node, replica = _furthest(held)
     if not replica.last_index:
         # A copy may be in a quarantine, from which nothing is taken for a partition that is led.

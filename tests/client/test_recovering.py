@@ -121,13 +121,13 @@ def test_the_replica_whose_log_reaches_furthest_is_chosen(
         pytest.param({"wanted": ()}, {"wanted": (), "counting": False}, None, id="of a forgotten topic"),
         pytest.param({"role": "leader"}, {"counting": False}, InvalidRequest, id="led with nodes out of reach"),
         pytest.param({"last_index": 0}, {"last_index": 0, "counting": False}, InvalidRequest, id="empty"),
-        pytest.param({"damaged_entries": 1}, {}, None, id="a damaged one votes for one that has as much"),
-        pytest.param({"damaged_entries": 1}, {"damaged_entries": 1}, None, id="damaged ones may mend each other"),
-        pytest.param({"damaged_entries": 1}, {"last_index": 4}, InvalidRequest, id="a damaged one keeps all out"),
-        pytest.param({"damaged_entries": 1}, {"last_index": 4, "role": "leader"}, None, id="its leader answered first"),
+        pytest.param({"damaged_entries": 1}, {"last_index": 4}, NotYetAvailable, id="a damaged one keeps all out"),
+        pytest.param({"damaged_entries": 1}, {"damaged_entries": 1}, NotYetAvailable, id="both are damaged"),
+        pytest.param({"damaged_entries": 1}, {"last_index": 4, "role": "leader"}, None, id="damaged, and led"),
+        pytest.param({"damaged_entries": 1, "role": "leader", "voters": (1,)}, {"last_index": 4}, None, id="leading"),
     ],
 )
-def test_of_all_partitions_those_are_recovered_that_cannot_elect_and_have_something(
+def test_of_all_partitions_those_are_recovered_that_lack_a_majority_and_have_something(
     monkeypatch: pytest.MonkeyPatch, first: dict[str, Any], second: dict[str, Any], outcome: type | None
 ) -> None:
     cluster, orders = Replica("follower", topic="__cluster"), Replica("follower")
@@ -136,6 +136,24 @@ def test_of_all_partitions_those_are_recovered_that_cannot_elect_and_have_someth
     )
     outcomes = {place: type(one) for place, one in asyncio.run(admin.recover_all(accept_loss=True)).items()}
     assert outcomes == ({TopicPartition("orders", 0): outcome} if outcome else {})
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        pytest.param([{"damaged_entries": 1}, {"last_index": 0}], id="one damaged elsewhere, one empty"),
+        pytest.param([{"last_index": 4}, {"counting": False}], id="one behind, one in repair"),
+    ],
+)
+def test_a_majority_that_may_still_mend_its_damage_is_not_recovered_with_the_rest(
+    monkeypatch: pytest.MonkeyPatch, others: list[dict[str, Any]]
+) -> None:
+    cluster = Replica("follower", topic="__cluster")
+    replicas = [Replica("follower", damaged_entries=1), *(Replica("follower", **fields) for fields in others)]
+    admin = admin_of(monkeypatch, *(Node(node_id, (cluster, one)) for node_id, one in enumerate(replicas, 1)))
+    (outcome,) = asyncio.run(admin.recover_all(accept_loss=True)).values()
+    assert isinstance(outcome, NotYetAvailable)
+    assert "quorumlog cluster recover orders 0 --from NODE_ID" in str(outcome)
 
 
 @pytest.mark.parametrize("counting", [False, True])
