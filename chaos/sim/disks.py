@@ -160,7 +160,7 @@ def bad_block(field: Field, rng: random.Random) -> bool:
     field.tell(f"a block of {family.name} goes bad on node {node.node_id}, with {len(block)} rows of groups {groups}")
     field.atlas.hurt_now(node)
     node.robbed = True
-    storage.spoil(family, block)
+    storage.spoil(family, block, outermost=rng.random() < 0.3)
 
     def compact() -> None:
         if node.database.storage is not storage:

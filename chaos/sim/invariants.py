@@ -267,9 +267,17 @@ class Invariants(Watcher):
             elif step.what is Did.CUT:
                 self._on_cut(node, step, begins.get(step.group_id, 0))
             elif step.what is Did.HARD:
-                shadow = node.storage.shadow.visible.get(step.group_id)
-                if shadow is not None and step.one < shadow.term:
-                    self._fail(step.group_id, f"node {node.node_id}: its term falls from {shadow.term} to {step.one}")
+                self._on_hard_state(node, step.group_id, step.one)
+
+    def _on_hard_state(self, node: WatchedNode, group_id: int, term: int) -> None:
+        shadow = node.storage.shadow.visible.get(group_id)
+        before = shadow.term if shadow is not None else 0
+        if node.robbed and node.opened is None:
+            # A copy may lack the row. A term is promised only once the votes file has it as well.
+            promised = node.votes_durable.get(group_id)
+            before = min(before, promised.term if promised is not None else 0)
+        if term < before:
+            self._fail(group_id, f"node {node.node_id}: its term falls from {before} to {term}")
 
     def _on_put(self, node: WatchedNode, step: Step, before: int | None) -> None:
         group_id, index, term = step.group_id, step.one, step.two

@@ -57,8 +57,8 @@ class GroupShadow:
         self.last = 0
         self.term = 0
         self.vote = 0
-        self.missing: tuple[tuple[int, int], ...] = ()
-        """Ranges of entries that a copy of a damaged database lacks, both ends inclusive."""
+        self.missing: set[int] = set()
+        """Entries that a copy of a damaged database lacks, until they are put or cut, whatever the node notes."""
 
     def holds(self, index: int, term: int) -> bool:
         """Whether the entry is here, or was and is part of what the log begins behind."""
@@ -66,7 +66,7 @@ class GroupShadow:
 
     def answers_for(self, index: int, term: int) -> bool:
         """Whether the entry is here, or noted as missing: that is acknowledged like a damaged one, and mended."""
-        return self.holds(index, term) or any(first <= index <= last for first, last in self.missing)
+        return self.holds(index, term) or index in self.missing
 
     @property
     def gapless(self) -> bool:
@@ -80,10 +80,10 @@ class GroupShadow:
         """Carry a step out."""
         if step.what is Did.PUT:
             self.terms[step.one] = step.two
+            self.missing.discard(step.one)
             self.last = max(self.last, step.one)
         elif step.what is Did.CUT:
-            if step.one == 0:
-                self.missing = ()
+            self.missing = {index for index in self.missing if not step.one <= index < step.two}
             if step.two > self.last + 1:
                 self.terms = {index: term for index, term in self.terms.items() if index < step.one}
             else:
@@ -97,7 +97,8 @@ class GroupShadow:
         elif step.what is Did.HARD:
             self.term, self.vote = step.one, step.two
         elif step.what is Did.MISS:
-            self.missing = tuple(_MISSING_RANGE.iter_unpack(step.data))
+            noted = _MISSING_RANGE.iter_unpack(step.data)
+            self.missing = {index for first, last in noted for index in range(first, last + 1)} - self.terms.keys()
 
 
 class Shadow:
@@ -194,6 +195,6 @@ def _take(groups: dict[int, GroupShadow], steps: Sequence[Step]) -> None:
 
 def _copy(group: GroupShadow) -> GroupShadow:
     copy = GroupShadow()
-    copy.terms, copy.missing = dict(group.terms), group.missing
+    copy.terms, copy.missing = dict(group.terms), set(group.missing)
     copy.first, copy.last, copy.term, copy.vote = group.first, group.last, group.term, group.vote
     return copy

@@ -38,6 +38,7 @@ class SimStorage(MemoryStorage):
         self.device = Device()
         self.spoilt: dict[tuple[Family, bytes], bytes | None] = {}
         """What stood in blocks that do not check."""
+        self._unscannable: set[Family] = set()
         self._on_write = on_write
         super().__init__(database_id)
 
@@ -62,11 +63,14 @@ class SimStorage(MemoryStorage):
         super().finish_sync(token)
         self.shadow.synced(self.unsynced_batches())
 
-    def spoil(self, family: Family, keys: Sequence[bytes]) -> None:
+    def spoil(self, family: Family, keys: Sequence[bytes], *, outermost: bool = False) -> None:
         """A bit flips in the block of a table that holds these keys. As in RocksDB, a key can be read again once it is
-        written again, and a scan across the block fails for good.
+        written again, and a scan across the block fails for good. A scan begins with a block of every table: if it is
+        the `outermost` of its table, all scans of the family fail.
         """
         self.spoilt |= {(family, key): self.peek(family, key) for key in keys}
+        if outermost:
+            self._unscannable.add(family)
 
     @property
     def readable(self) -> bool:
@@ -94,7 +98,8 @@ class SimStorage(MemoryStorage):
         rows = super().scan(family, start, end_exclusive, reverse=reverse, limit=limit)
         if rows and len(rows) == limit:
             start, end_exclusive = (rows[-1][0], end_exclusive) if reverse else (start, rows[-1][0] + b"\0")
-        if any(one is family and start <= key < end_exclusive for one, key in self.spoilt):
+        across = any(one is family and start <= key < end_exclusive for one, key in self.spoilt)
+        if across or family in self._unscannable:
             raise StorageCorrupt(f"a block of {family.name} behind {start.hex()} does not check")
         return rows
 

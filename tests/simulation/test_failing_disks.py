@@ -12,8 +12,10 @@ from quorumlog.chaos.sim.settled import laggard
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.storage.interface import Family, RecoveryMode
+from quorumlog.node.storage.keys import MetaRow, meta_key
 from quorumlog.node.storage.opened import NodeState
-from quorumlog.node.storage.votes import get_hard_state
+from quorumlog.node.storage.votes import get_hard_state, put_hard_state
+from quorumlog.raft import NO_NODE, HardState, Term
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, values_on
 
 VALUES = [b"a", b"b", b"c"]
@@ -100,4 +102,28 @@ def test_a_node_may_fail_in_the_moment_in_which_it_is_taken_in() -> None:
     world.run_until(lambda: node.device.failing is None, 30.0, "nothing is read")
     assert node.opened is None
     world.run(5.0)
+    heals(world, node)
+
+
+def test_a_term_that_never_reached_the_votes_file_may_go_with_its_block() -> None:
+    world, node = watched()
+    group_id, term = replica_of(node).group_id, replica_of(node).raft.term
+    node.crash()
+    late = node.storage.new_batch()
+    put_hard_state(late, group_id, HardState(Term(term + 1), NO_NODE))
+    node.storage.write(late)
+    node.robbed = True
+    node.storage.spoil(Family.META, [meta_key(group_id, MetaRow.HARD_STATE)])
+    node.start()
+    heals(world, node)
+
+
+@pytest.mark.parametrize("family", Family)
+def test_a_node_does_without_scans_where_the_first_block_of_a_table_is_bad(family: Family) -> None:
+    world, node = watched()
+    node.crash()
+    node.robbed = True
+    node.storage.spoil(family, node.storage.keys(family)[:1], outermost=True)
+    node.database.damaged = "a table"
+    node.start()
     heals(world, node)
