@@ -246,7 +246,11 @@ def lost_rows(field: Field, rng: random.Random) -> bool:
 
 
 def cut_log(field: Field, rng: random.Random) -> bool:
-    """The write-ahead log loses its end, synced as it was: the database opens, as it was a while ago."""
+    """The write-ahead log loses its end, synced as it was: the database opens, as it was a while ago.
+
+    The watermark keeps what was noted in it. Where the power takes that as well, only a peer can tell, and if none is
+    heard a record may be lost (`tests/simulation/test_last_writes.py`).
+    """
     node = _victim(field, rng)
     if node is None:
         return False
@@ -254,7 +258,13 @@ def cut_log(field: Field, rng: random.Random) -> bool:
 
     def lose() -> None:
         if node.running and node.storage is storage and field.atlas.may_hurt(node):
-            _rob(field, rng, node, "the end of the write-ahead log", lambda node: node.go_back(past))
+            marks = node.files.read(WATERMARK_NAME) or b""
+
+            def cut(node: SimNode) -> None:
+                node.go_back(past)
+                node.files.replace(WATERMARK_NAME, marks)
+
+            _rob(field, rng, node, "the end of the write-ahead log", cut)
             field.world.count("fault cut_log")
 
     field.later(rng.choice([0.01, 0.1, 2.0]), lose)
