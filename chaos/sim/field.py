@@ -37,6 +37,8 @@ class Field:
         self.over = False
         self.making = False
         """The brief topic may yet be made, on nodes that no catalogue names so far."""
+        self.coming: set[int] = set()
+        """Nodes that an operator still asks to have added."""
         self.leaving: set[int] = set()
         """Nodes that are being taken out for good."""
 

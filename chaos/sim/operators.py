@@ -101,9 +101,11 @@ def add_node(field: Field, rng: random.Random) -> bool:
         return False
     node = field.world.add_node()
     field.tell(f"node {node.node_id} comes and waits")
+    field.coming.add(node.node_id)
 
     def ask() -> None:
         if node.running or node.dead:
+            field.coming.discard(node.node_id)
             return
         if node.opened is not None:
             found = node.descriptor()
@@ -121,7 +123,8 @@ def remove_node(field: Field, rng: random.Random) -> bool:
     if len(staying) <= NODES_MIN:
         return False
     node = rng.choice(staying)
-    if node.node_id == field.atlas.spared:
+    # One that is not in the catalogue yet would be switched off as if it were out, and be added all the same.
+    if node.node_id == field.atlas.spared or node.node_id in field.coming:
         return False
     node_id, who, world = node.node_id, f"node {node.node_id}", field.world
     drained = pb.DrainNodeRequest(node_id=node_id)

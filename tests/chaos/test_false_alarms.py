@@ -270,3 +270,15 @@ def test_a_client_finds_the_one_node_that_knows_a_leader_whatever_it_draws(monke
 
     ask()
     world.run_until(lambda: metadata.cache.leader("t", 0) is not None, CATCH_UP_SECONDS, "it finds no leader")
+
+
+def test_a_node_that_is_still_to_be_added_is_not_taken_for_one_that_has_been_removed() -> None:
+    run = Run(Swarm(1, nodes=3), strokes=())
+    run.prepare()
+    assert operators.add_node(run.field, random.Random(1))
+    for seed in range(20):
+        operators.remove_node(run.field, random.Random(seed))
+        assert 4 not in run.field.leaving
+        run.field.leaving.clear()
+    run.world.run(10.0)
+    assert not run.field.coming
