@@ -155,9 +155,17 @@ class Rescue:
                 if known.isdisjoint(holders):
                     replicas = holders or sorted(brokers.keys() - known)[:1]
                     request.placements.add(topic=topic.name, partition=partition.partition, replicas=replicas)
+        named = {node_id for placement in request.placements for node_id in placement.replicas}
+        for node_id in sorted(named & decider.catalogue.draining):
+            self._use_again(node_id)  # as the refusal would advise
         if request.placements:
             what = "what has lost all its nodes is to be elsewhere"
             decide(self.field, what, lambda broker, reply: broker.members.reassign(request, reply))
+
+    def _use_again(self, node_id: int) -> None:
+        request, what = pb.DrainNodeRequest(node_id=node_id, end=True), f"node {node_id} is used again"
+        decide(self.field, what, lambda broker, reply: broker.members.drain_node(request, reply))
+        self.world.run(1.0)
 
     def _delete(self, name: str) -> None:
         request, what = pb.DeleteTopicRequest(name=name), f"{name} is lost, and deleted"

@@ -16,6 +16,14 @@ def test_a_cluster_gets_out_of_it(seed: int) -> None:
     assert story.world.counts["recoveries"] >= 3, "another seed is of more use here"
 
 
+def test_the_operator_ends_the_drain_of_the_only_node_that_can_take_a_lost_partition() -> None:
+    story, error = play(62059)
+    assert error is None
+    told = [one.text for one in story.world.told]
+    lost = told.index("what has lost all its nodes is to be elsewhere")
+    assert "node 3 is used again" in told[told.index("everything is started, and nothing goes wrong any more") : lost]
+
+
 def test_a_reader_that_is_not_told_where_the_logs_part_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorumlog.node.broker.reading._divergence", lambda *_, **__: None)
     assert any("passed over" in str(play(seed)[1]) for seed in range(19, 40))
