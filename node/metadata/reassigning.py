@@ -141,24 +141,27 @@ def _refuse_nodes(
 
 
 def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: int | None = None) -> Plan:
-    """Decide how to even everything out, with as few moves as possible. Partitions that move already are left alone.
+    """Decide how to even everything out, with as few moves as possible. Partitions that move already are left alone,
+    and so are those that lack a replica: these need a copy more, not one in the place of another.
 
     `steps_max`: only the beginning of that, in which no more replicas are copied; None: all of it.
     """
     partitions = list(_partitions(catalogue))
     layout = Layout(_nodes(catalogue, unfit, catalogue.draining), [one.replicas for _, one in partitions])
-    layout.even(
-        [
-            number
-            for number, (_, partition) in enumerate(partitions)
-            if partition.settled and not _earlier(catalogue, partition)
-        ],
-        steps_max,
-    )
+    members = len(catalogue.nodes.keys() - catalogue.draining)
+    movable = []
+    for number, (topic, partition) in enumerate(partitions):
+        lacking = _wanted(topic, partition, members) - len(partition.replicas)
+        for _ in range(lacking):
+            layout.add(number)  # `heal` will, and that is part of a node's share
+        if lacking <= 0 and partition.settled and not _earlier(catalogue, partition):
+            movable.append(number)
+    layout.even(movable, steps_max)
     plan = Plan()
-    for (topic, partition), replicas in zip(partitions, layout.sets, strict=True):
-        if tuple(replicas) != partition.replicas:
-            plan.add(topic, partition, replicas)
+    for number in movable:
+        topic, partition = partitions[number]
+        if tuple(layout.sets[number]) != partition.replicas:
+            plan.add(topic, partition, layout.sets[number])
     return plan
 
 

@@ -158,9 +158,11 @@ class TestBalance:
         cluster = cluster_of(nodes, ("orders", partitions, min(replicas, nodes)))
         for node_id in range(nodes + 1, nodes + 1 + joining):
             join(cluster, node_id)
+        heal(cluster)  # the internal topics grow to three replicas
         total, before = sum(loads(cluster).values()), loads(cluster)
         plan = reassigning.balance(cluster.catalogue)
-        carry_out(cluster, plan)
+        if plan.groups:
+            carry_out(cluster, plan)
         after = [loads(cluster)[node_id] for node_id in cluster.catalogue.nodes]
         assert sum(after) == total
         assert max(after) - min(after) <= 1
@@ -180,6 +182,20 @@ class TestBalance:
         again = reassigning.balance(cluster.catalogue)
         moving = {(change.topic, change.partition) for change in first.changes}
         assert not moving & {(change.topic, change.partition) for change in again.changes}
+
+    def test_a_partition_that_lacks_a_replica_gives_up_none_of_those_it_has(self) -> None:
+        cluster = cluster_of(4, ("orders", 12, 3))
+        wipe(cluster, [2])
+        settle(cluster)
+        changes = reassigning.balance(cluster.catalogue).changes
+        assert all(len(change.before) == 3 for change in changes)
+
+    def test_what_a_new_node_is_about_to_get_by_itself_is_part_of_its_share(self) -> None:
+        cluster = cluster_of(2, ("orders", 12, 1))
+        join(cluster, 3)
+        carry_out(cluster, reassigning.balance(cluster.catalogue))
+        heal(cluster)
+        assert loads(cluster) == {1: 20, 2: 20, 3: 20}
 
     def test_nodes_that_are_drained_or_down_neither_give_nor_take(self) -> None:
         cluster = cluster_of(3, ("orders", 6, 1))
