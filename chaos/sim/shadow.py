@@ -58,7 +58,7 @@ class GroupShadow:
         self.term = 0
         self.vote = 0
         self.missing: set[int] = set()
-        """Entries that a copy of a damaged database lacks, until they are put or cut, whatever the node notes."""
+        """Entries that a copy of a damaged database lacks, as the node noted them last, less those put or cut since."""
 
     def holds(self, index: int, term: int) -> bool:
         """Whether the entry is here, or was and is part of what the log begins behind."""

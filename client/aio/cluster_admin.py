@@ -295,7 +295,7 @@ class ClusterAdmin:
     ) -> dict[TopicPartition, Recovery | QuorumlogError]:
         """`recover` every partition of whose voters no majority answers and remembers, `__cluster` first, each from the
         replica that reaches furthest. One of which these nodes have nothing does not go on empty: that takes `recover`.
-        So does one that has its majority, damaged entries and no leader, for it may yet mend. Both get an error.
+        One that has its majority, damaged entries and no leader is left too, for it may yet mend. Both get an error.
 
         Args:
             accept_loss: do it.

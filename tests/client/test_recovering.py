@@ -153,6 +153,7 @@ def test_a_majority_that_may_still_mend_its_damage_is_not_recovered_with_the_res
     admin = admin_of(monkeypatch, *(Node(node_id, (cluster, one)) for node_id, one in enumerate(replicas, 1)))
     (outcome,) = asyncio.run(admin.recover_all(accept_loss=True)).values()
     assert isinstance(outcome, NotYetAvailable)
+    assert "orders[0] has its majority but no leader, and entries are damaged on node 1" in str(outcome)
     assert "quorumlog cluster recover orders 0 --from NODE_ID" in str(outcome)
 
 
