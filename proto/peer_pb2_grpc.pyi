@@ -5,7 +5,7 @@ The peer contract: what the nodes of one cluster say to each other.
 
 Every ordered pair of nodes has two streams, both opened by the sender: CONTROL (votes, heartbeats, answers, liveness,
 coordination) and BULK (appends that carry entries), so that a heartbeat never waits behind a megabyte. A stream's first frame
-is `Hello`; its receiver answers with one `Welcome` or `Refusal` and sends nothing else.
+is `Hello`; its receiver answers with one `Welcome` or `Refusal`, and after a `Welcome` sends nothing but `Receipt`s.
 """
 
 from collections import abc as _abc

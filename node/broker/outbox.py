@@ -22,11 +22,12 @@ class Lane(Enum):
 @dataclass(slots=True)
 class Packet:
     """Everything for one peer and lane in one turn. `raft` holds (group id, message), `size_bytes` counts entries and
-    pieces of snapshots, `sequence` and `promised` say what is durable here (see `Witness`), `wall_ms` is the clock of
-    this machine (see `ClusterClock`), `disk_full` whether less than `disk_free_bytes_min` is free here,
-    `stopping` whether this node is about to end, `awake_groups` how many groups do not sleep here (see `Ticker`),
-    `catalogue_version` how far this node's catalogue has come (see `LeaderBalance`), `unheard` whether it does not hear
-    the peer, `out_of_touch` the nodes that it does not hear, or they not it (see `Liveness`).
+    pieces of snapshots, `entries` is the number of those in `raft`, `sequence` and `promised` say what is durable here
+    (see `Witness`), `wall_ms` is the clock of this machine (see `ClusterClock`), `disk_full` whether less than
+    `disk_free_bytes_min` is free here, `stopping` whether this node is about to end, `awake_groups` how many groups do
+    not sleep here (see `Ticker`), `catalogue_version` how far this node's catalogue has come (see `LeaderBalance`),
+    `unheard` whether it does not hear the peer, `out_of_touch` the nodes that it does not hear, or they not it (see
+    `Liveness`).
     """
 
     raft: list[tuple[int, Message]] = field(default_factory=list)
@@ -38,6 +39,7 @@ class Packet:
     entries_requests: list[peer_pb2.EntriesRequest] = field(default_factory=list)
     entries_answers: list[peer_pb2.EntriesAnswer] = field(default_factory=list)
     size_bytes: int = 0
+    entries: int = 0
     sequence: int = 0
     promised: bytes = b""
     wall_ms: int = 0
@@ -66,7 +68,6 @@ class Outbox:
         self._send = send
         self._control: defaultdict[int, Packet] = defaultdict(Packet)
         self._bulk: defaultdict[int, Packet] = defaultdict(Packet)
-        self._entries: defaultdict[int, int] = defaultdict(int)  # in the packets of `_bulk`
 
     def raft(self, group_id: int, message: Message) -> None:
         """Add a message of a group. Appends take the bulk lane, the empty ones as well: one that overtook entries would
@@ -77,7 +78,7 @@ class Outbox:
             return
         packet = self._bulk[message.to]
         packet.raft.append((group_id, message))
-        self._entries[message.to] += len(message.entries)
+        packet.entries += len(message.entries)
         self._filled(message.to, packet, sum(len(entry.data) for entry in message.entries))
 
     def snapshot_chunk(self, peer: int, chunk: peer_pb2.SnapshotChunk) -> None:
@@ -94,7 +95,7 @@ class Outbox:
 
     def _filled(self, peer: int, packet: Packet, size_bytes: int) -> None:
         packet.size_bytes += size_bytes
-        if packet.size_bytes >= PACKET_SIZE_BYTES_MAX or self._entries[peer] >= PACKET_ENTRIES_MAX:
+        if packet.size_bytes >= PACKET_SIZE_BYTES_MAX or packet.entries >= PACKET_ENTRIES_MAX:
             self._flush_bulk(peer)
 
     def control(self, peer: int) -> Packet:
@@ -111,5 +112,4 @@ class Outbox:
             self._flush_bulk(peer)
 
     def _flush_bulk(self, peer: int) -> None:
-        self._entries[peer] = 0
         self._send(peer, Lane.BULK, self._bulk.pop(peer))

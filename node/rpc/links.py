@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final
+from typing import Final, TypeAlias
 
 import grpc
 
-from quorumlog.node.broker.outbox import Lane, Packet
+from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.rpc.convert import frame_of
 from quorumlog.node.rpc.options import CHANNEL_OPTIONS, HELLO_SECONDS
+from quorumlog.node.rpc.window import Window
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
 
@@ -29,6 +31,8 @@ FRAME_PACKETS_MAX: Final = 64
 RECONNECT_SECONDS_MIN: Final = 0.05
 RECONNECT_SECONDS_MAX: Final = 1.0
 
+_Call: TypeAlias = "grpc.aio.StreamStreamCall[peer_pb2.Frame, peer_pb2.HelloAnswer]"
+
 
 class _Lane:
     """One stream to one peer."""
@@ -38,7 +42,7 @@ class _Lane:
         self._lane = lane
         self._queue: deque[Packet] = deque()
         self._queue_bytes = 0
-        self._filled = asyncio.Event()
+        self._news = asyncio.Event()  # a packet, a receipt, or the end of the stream
         self._connected = False
 
     def send(self, packet: Packet) -> None:
@@ -48,7 +52,7 @@ class _Lane:
             return
         self._queue.append(packet)
         self._queue_bytes += packet.size_bytes
-        self._filled.set()
+        self._news.set()
 
     async def run(self) -> None:
         """Keep the stream open until cancelled."""
@@ -86,32 +90,49 @@ class _Lane:
             if not self._link.on_welcome(answer.welcome):
                 return
             self._connected = True
-            watch = asyncio.ensure_future(call.read())  # ends when the peer closes
+            window = Window()
+            receipts = asyncio.create_task(self._read_receipts(call, window))
             try:
-                await self._feed(call, watch)
+                await self._feed(call, window, receipts)
             finally:
-                watch.cancel()
+                receipts.cancel()
         finally:
             call.cancel()
 
-    async def _feed(
-        self,
-        call: grpc.aio.StreamStreamCall[peer_pb2.Frame, peer_pb2.HelloAnswer],
-        watch: asyncio.Future[object],
-    ) -> None:
-        watch.add_done_callback(lambda _: self._filled.set())
-        while not watch.done():
-            if not self._queue:
-                self._filled.clear()
-                await self._filled.wait()
-                continue
-            packets = [self._queue.popleft() for _ in range(min(len(self._queue), self._frame_packets()))]
-            self._queue_bytes -= sum(packet.size_bytes for packet in packets)
-            await call.write(frame_of(packets, self._link.incarnation))
+    async def _read_receipts(self, call: _Call, window: Window) -> None:
+        """Ends when the peer closes."""
+        while isinstance(answer := await call.read(), peer_pb2.HelloAnswer):
+            window.on_receipt(answer.receipt.frames)
+            if self._queue:
+                self._news.set()
 
-    def _frame_packets(self) -> int:
-        # Bulk packets are large already, and one frame must stay below the limit of a message.
-        return FRAME_PACKETS_MAX if self._lane is Lane.CONTROL else 1
+    async def _feed(self, call: _Call, window: Window, receipts: asyncio.Task[None]) -> None:
+        now = asyncio.get_running_loop().time
+        receipts.add_done_callback(lambda _: self._news.set())
+        while not receipts.done():
+            self._news.clear()
+            if not self._queue:
+                await self._news.wait()
+            elif seconds := window.pause_seconds(now()):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(seconds):
+                        await self._news.wait()
+            else:
+                window.on_sent(now())
+                await call.write(frame_of(self._take_packets(), self._link.incarnation))
+
+    def _take_packets(self) -> list[Packet]:
+        """For one frame: the first that waits, and the next ones as long as all are no more than one packet may be."""
+        packets = [self._queue.popleft()]
+        size_bytes, entries = packets[0].size_bytes, packets[0].entries
+        while self._queue and len(packets) < FRAME_PACKETS_MAX:
+            size_bytes += self._queue[0].size_bytes
+            entries += self._queue[0].entries
+            if size_bytes > PACKET_SIZE_BYTES_MAX or entries > PACKET_ENTRIES_MAX:
+                break
+            packets.append(self._queue.popleft())
+        self._queue_bytes -= sum(packet.size_bytes for packet in packets)
+        return packets
 
 
 class PeerLink:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import AsyncIterator, Mapping
 from typing import Final, Protocol
@@ -12,12 +13,13 @@ from google.protobuf.message import DecodeError
 from quorumlog.node.broker.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.rpc.convert import packet_of
+from quorumlog.node.rpc.window import RECEIPT_FRAMES
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerServicer
 
 log = logging.getLogger(__name__)
 
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 
 
 class PeerHost(Protocol):
@@ -98,7 +100,7 @@ class PeerService(PeerServicer):
         hello: peer_pb2.Hello,
     ) -> None:
         peer, session_id = hello.node_id, hello.session_id
-        while True:
+        for frames in itertools.count(1):
             frame: object = await context.read()
             if not isinstance(frame, peer_pb2.Frame) or self._sessions.get(peer) != session_id:
                 return
@@ -111,6 +113,11 @@ class PeerService(PeerServicer):
                 log.warning("dropping the stream of node %d: %s", peer, error)
                 return
             self._host.on_packet(peer, session_id, packet)
+            if frames % RECEIPT_FRAMES == 0:
+                try:
+                    await context.write(peer_pb2.HelloAnswer(receipt=peer_pb2.Receipt(frames=RECEIPT_FRAMES)))
+                except grpc.aio.InternalError:  # the peer has gone since it wrote that frame
+                    return
 
     async def Identify(  # noqa: N802 # the name in the contract
         self,

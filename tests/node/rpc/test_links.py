@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import dataclasses
 import random
+from collections.abc import AsyncIterator
+from typing import Any
 
 import grpc
 import pytest
 
 from quorumlog.chaos.faults.proxy import Proxy
-from quorumlog.node.broker.outbox import Lane, Packet
+from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.rpc.links import PeerLinks
 from quorumlog.node.rpc.peer_service import PeerService
+from quorumlog.node.rpc.window import RECEIPT_FRAMES
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 from tests.node.rpc.test_peer_service import FORMER, Host
@@ -125,3 +130,102 @@ def test_a_stream_that_breaks_while_it_is_written_is_opened_again_at_once(monkey
             await server.stop(None)
 
     asyncio.run(scene())
+
+
+class Busy(Host):
+    """Node 1, which reads no frame behind a hello before it has `time`, and keeps the packets that it is given."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.time = asyncio.Event()
+        self.packets: asyncio.Queue[Packet] = asyncio.Queue(maxsize=1000)
+
+    def on_packet(self, peer: int, session_id: int, packet: Packet) -> None:
+        self.packets.put_nowait(packet)
+
+    async def until(self, correlation_id: int) -> list[list[int]]:
+        """What `numbered` packets came, frame by frame, up to this one."""
+        frames: list[list[int]] = []
+        while not frames or correlation_id not in frames[-1]:
+            frames.append([one.correlation_id for one in (await self.packets.get()).forwarded])
+        return frames
+
+
+def numbered(number: int) -> Packet:
+    return Packet(forwarded=[peer_pb2.Forwarded(correlation_id=number)])
+
+
+@contextlib.asynccontextmanager
+async def linked_to(host: Busy, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[PeerLinks]:
+    receive = PeerService._receive
+
+    async def receive_when_there_is_time(*arguments: Any) -> None:
+        await host.time.wait()
+        await receive(*arguments)
+
+    monkeypatch.setattr(PeerService, "_receive", receive_when_there_is_time)
+    server, port = await serve(host)
+    reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+    links = links_of_node_2(reached)
+    links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=f"127.0.0.1:{port}")])
+    try:
+        async with asyncio.timeout(30):
+            for _ in Lane:
+                await reached.get()
+            yield links
+    finally:
+        await links.stop()
+        await server.stop(None)
+
+
+@pytest.mark.parametrize("lane", Lane)
+def test_what_is_said_to_a_busy_peer_reaches_it_in_few_frames(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It reads one frame in two turns of its loop, however small: one that gets more falls behind without end."""
+
+    async def scene() -> list[list[int]]:
+        host = Busy()
+        async with linked_to(host, monkeypatch) as links:
+            for number in range(500):
+                links.send(1, lane, numbered(number))
+                await asyncio.sleep(0.002)  # time enough to write it
+            host.time.set()
+            return await host.until(499)
+
+    frames = asyncio.run(scene())
+    assert [number for frame in frames for number in frame] == list(range(500))
+    assert len(frames) < 250
+
+
+@pytest.mark.parametrize("half", [{"size_bytes": PACKET_SIZE_BYTES_MAX // 2}, {"entries": PACKET_ENTRIES_MAX // 2}])
+def test_packets_that_have_waited_make_no_frame_larger_than_a_packet_may_be(
+    half: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene() -> list[list[int]]:
+        host = Busy()
+        host.time.set()
+        async with linked_to(host, monkeypatch) as links:
+            for number in range(5):
+                links.send(1, Lane.BULK, dataclasses.replace(numbered(number), **half))
+            return await host.until(4)
+
+    assert asyncio.run(scene()) == [[0, 1], [2, 3], [4]]
+
+
+@pytest.mark.parametrize(
+    ("receipt_frames", "pause_seconds"),
+    [pytest.param(RECEIPT_FRAMES, 1e6, id="by receipts alone"), pytest.param(10**6, 0.02, id="without receipts")],
+)
+def test_frames_keep_going(receipt_frames: int, pause_seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.node.rpc.peer_service.RECEIPT_FRAMES", receipt_frames)
+    monkeypatch.setattr("quorumlog.node.rpc.window.PAUSE_SECONDS_MAX", pause_seconds)
+
+    async def scene() -> list[list[int]]:
+        host = Busy()
+        async with linked_to(host, monkeypatch) as links:
+            for number in range(100):
+                links.send(1, Lane.CONTROL, numbered(number))
+                await asyncio.sleep(0.002)
+            host.time.set()
+            return await host.until(99)
+
+    assert [number for frame in asyncio.run(scene()) for number in frame] == list(range(100))
