@@ -40,6 +40,7 @@ _OPTIONS = [
     ("grpc.max_reconnect_backoff_ms", 1000),
     # A connection whose packets are swallowed, as by a firewall that forgot it, looks like a node that takes its time.
     ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.http2.max_pings_without_data", 0),  # no limit: after two, an idle stream would be pinged once a minute
     ("grpc.http2.ping_timeout_ms", 10_000),
     # Retries are decided here, where it is known what an attempt may have done.
     ("grpc.enable_retries", 0),

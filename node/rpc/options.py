@@ -24,6 +24,7 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", HELLO_SECONDS * 1000),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.http2.max_pings_without_data", 0),  # no limit: after two, an idle stream would be pinged once a minute
     ("grpc.http2.ping_timeout_ms", 5_000),  # `keepalive_timeout_ms` changes nothing here: a minute it would be
     ("grpc.use_local_subchannel_pool", 1),
 )
@@ -33,6 +34,7 @@ SERVER_OPTIONS: Final = (
     # Two nodes on one port would share its connections in silence.
     ("grpc.so_reuseport", 0),
     ("grpc.max_concurrent_streams", 1000),
-    ("grpc.http2.min_recv_ping_interval_without_data_ms", 5_000),
+    # Who pings more often is hung up on. The name lacks the "recv" that gRPC's constant for it has.
+    ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
 )
