@@ -74,6 +74,17 @@ def stuttering(site: Site, victim: Machine, rng: random.Random) -> Iterator[None
 
 
 @_fault
+def overworked(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
+    """Each turn of the event loop takes long, as with many clients or on a core that others want as well."""
+    process = victim.process
+    assert process is not None
+    process.turn_seconds = rng.choice([0.01, 0.03, 0.06, 0.1])
+    site.tell(f"a turn of its loop takes {process.turn_seconds} s")
+    yield
+    process.turn_seconds = 0.0
+
+
+@_fault
 def crashing(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]:
     """The process dies again and again, as for want of memory."""
     with _by_turns(site, lambda: dead(site, victim, rng), rng):

@@ -44,6 +44,8 @@ class Process(asyncio.BaseEventLoop):
         """As by SIGSTOP: nothing of it runs."""
         self.blocked = False
         """The loop is in a call that does not return. Other threads run, and gRPC's answer pings."""
+        self.turn_seconds = 0.0
+        """How long other work keeps the loop in each turn. What a turn calls soon then has to wait for the next."""
         self._due: deque[asyncio.Handle] = deque()
         self._awake = False
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -102,20 +104,20 @@ class Process(asyncio.BaseEventLoop):
     def wake(self) -> None:
         """Go on with what is due, unless it is held up."""
         self._awake = True
-        self.timeline.after(LATE_SECONDS, self._turn)
+        self.timeline.after(LATE_SECONDS + self.turn_seconds, self._turn)
 
     def _turn(self) -> None:
         self._awake = True  # and stays so while it is held up: whoever ends that wakes it
         if self.alive and not (self.stopped or self.blocked):
             self._run_due()
             self._awake = False
-            if self._due:
+            if self._due or self.turn_seconds:
                 self.wake()
 
     def _run_due(self) -> None:
         asyncio._set_running_loop(self)
         try:
-            for _ in range(CALLBACKS_PER_TURN_MAX):
+            for _ in range(len(self._due) if self.turn_seconds else CALLBACKS_PER_TURN_MAX):
                 if not self._due:
                     break
                 handle = self._due.popleft()

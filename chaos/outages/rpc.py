@@ -59,6 +59,14 @@ class Rpc:
         return server if server is not None and server.process.alive else None
 
 
+async def _completion() -> None:
+    """A read or a write ends in the second turn after it began at the earliest, though it waits for nothing: a thread
+    of gRPC tells the loop, and that wakes the task. Where turns take no time this is left out."""
+    if this_process().turn_seconds:
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+
+
 class _Inbox:
     """Messages of one call, until it ends."""
 
@@ -77,6 +85,7 @@ class _Inbox:
         self._news.set()
 
     async def take(self) -> bytes | None:
+        await _completion()
         while not self._messages and not self.ended:
             self._news.clear()
             await self._news.wait()
@@ -237,6 +246,7 @@ class Call:
         if self.inbox.ended:
             raise asyncio.InvalidStateError("RPC already finished.")
         self.send(request)
+        await _completion()
 
     async def read(self) -> Any:
         """See grpc.aio. Whoever is cancelled here takes the call along."""
@@ -393,6 +403,7 @@ class _Context:
 
     async def write(self, response: object) -> None:
         self._send(self._handler.response_serializer(response))
+        await _completion()
 
     async def abort(self, code: StatusCode, details: str, trailing_metadata: Trailers = ()) -> NoReturn:
         raise _Aborted(code, details, trailing_metadata)
