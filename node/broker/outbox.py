@@ -22,7 +22,7 @@ class Lane(Enum):
 @dataclass(slots=True)
 class Packet:
     """Everything for one peer and lane in one turn. `raft` holds (group id, message), `size_bytes` counts entries and
-    pieces of snapshots, `entries` is the number of those in `raft`, `sequence` and `promised` say what is durable here
+    pieces of snapshots, `entries` is the number of the former, `sequence` and `promised` say what is durable here
     (see `Witness`), `wall_ms` is the clock of this machine (see `ClusterClock`), `disk_full` whether less than
     `disk_free_bytes_min` is free here, `stopping` whether this node is about to end, `awake_groups` how many groups do
     not sleep here (see `Ticker`), `catalogue_version` how far this node's catalogue has come (see `LeaderBalance`),
@@ -91,6 +91,7 @@ class Outbox:
         """Add entries that a peer has lost, on the bulk lane."""
         packet = self._bulk[peer]
         packet.entries_answers.append(answer)
+        packet.entries += len(answer.entries)
         self._filled(peer, packet, sum(map(len, answer.entries)) + len(answer.snapshot.data))
 
     def _filled(self, peer: int, packet: Packet, size_bytes: int) -> None:

@@ -39,4 +39,4 @@ class Window:
 
     def on_receipt(self, frames: int) -> None:
         """The peer has read so many more."""
-        self._unread_frames -= frames
+        self._unread_frames = max(0, self._unread_frames - frames)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Outbox, Packet
+from quorumlog.proto import peer_pb2
 from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, NodeId, Term
 
 
@@ -80,3 +81,12 @@ def test_many_small_entries_are_several_packets() -> None:
         outbox.raft(group_id, Message(MessageType.APPEND, NodeId(1), NodeId(2), Term(1), entries=entries))
     outbox.flush()
     assert [len(packet.raft) for packet in sent.of(2, Lane.BULK)] == [2, 2, 1]
+
+
+def test_entries_for_a_peer_that_mends_count_as_well() -> None:
+    """Packets that have waited share a frame as far as this number allows."""
+    sent = Sent()
+    outbox = Outbox(sent)
+    outbox.entries_answer(2, peer_pb2.EntriesAnswer(entries=[b"x"] * 7))
+    outbox.flush()
+    assert [packet.entries for packet in sent.of(2, Lane.BULK)] == [7]

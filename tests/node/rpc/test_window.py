@@ -51,3 +51,11 @@ def test_for_a_peer_far_away_nothing_waits_longer_than_a_round_trip(way_ms: int)
 
 def test_a_peer_whose_receipts_take_seconds_goes_on_hearing_this_node() -> None:
     assert longest_pause_ms([read_at for _, read_at in frames_sent(way_ms=2000, read_ms=1)]) < SILENT_SECONDS * 1000 / 2
+
+
+def test_a_receipt_for_more_than_was_sent_does_not_widen_the_window() -> None:
+    window = Window()
+    window.on_receipt(2**32 - 1)
+    for _ in range(UNREAD_FRAMES_MAX):
+        window.on_sent(1.0)
+    assert window.pause_seconds(1.0) > 0
