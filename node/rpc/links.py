@@ -102,7 +102,7 @@ class _Lane:
     async def _read_receipts(self, call: _Call, window: Window) -> None:
         """Ends when the peer closes."""
         while isinstance(answer := await call.read(), peer_pb2.HelloAnswer):
-            window.on_receipt(answer.receipt.frames)
+            window.on_receipt(answer.receipt)
             if self._queue:
                 self._news.set()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
+import asyncio
 import logging
 from collections.abc import AsyncIterator, Mapping
 from typing import Final, Protocol
@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from quorumlog.node.broker.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.rpc.convert import packet_of
-from quorumlog.node.rpc.window import RECEIPT_FRAMES
+from quorumlog.node.rpc.window import Receipts
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerServicer
 
@@ -100,7 +100,8 @@ class PeerService(PeerServicer):
         hello: peer_pb2.Hello,
     ) -> None:
         peer, session_id = hello.node_id, hello.session_id
-        for frames in itertools.count(1):
+        receipts, now = Receipts(), asyncio.get_running_loop().time
+        while True:
             frame: object = await context.read()
             if not isinstance(frame, peer_pb2.Frame) or self._sessions.get(peer) != session_id:
                 return
@@ -113,11 +114,13 @@ class PeerService(PeerServicer):
                 log.warning("dropping the stream of node %d: %s", peer, error)
                 return
             self._host.on_packet(peer, session_id, packet)
-            if frames % RECEIPT_FRAMES == 0:
+            if (receipt := receipts.on_read()) is not None:
+                began = now()
                 try:
-                    await context.write(peer_pb2.HelloAnswer(receipt=peer_pb2.Receipt(frames=RECEIPT_FRAMES)))
+                    await context.write(peer_pb2.HelloAnswer(receipt=receipt))
                 except grpc.aio.InternalError:  # the peer has gone since it wrote that frame
                     return
+                receipts.on_written(now() - began)
 
     async def Identify(  # noqa: N802 # the name in the contract
         self,

@@ -16,7 +16,6 @@ from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.rpc.links import PeerLinks
 from quorumlog.node.rpc.peer_service import PeerService
-from quorumlog.node.rpc.window import RECEIPT_FRAMES
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 from tests.node.rpc.test_peer_service import FORMER, Host
@@ -211,13 +210,11 @@ def test_packets_that_have_waited_make_no_frame_larger_than_a_packet_may_be(
     assert asyncio.run(scene()) == [[0, 1], [2, 3], [4]]
 
 
-@pytest.mark.parametrize(
-    ("receipt_frames", "pause_seconds"),
-    [pytest.param(RECEIPT_FRAMES, 1e6, id="by receipts alone"), pytest.param(10**6, 0.02, id="without receipts")],
-)
-def test_frames_keep_going(receipt_frames: int, pause_seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog.node.rpc.peer_service.RECEIPT_FRAMES", receipt_frames)
-    monkeypatch.setattr("quorumlog.node.rpc.window.PAUSE_SECONDS_MAX", pause_seconds)
+@pytest.mark.parametrize("receipts", [True, False], ids=["by receipts alone", "without receipts"])
+def test_frames_keep_going(receipts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.node.rpc.window.PAUSE_SECONDS_MAX", 1e6 if receipts else 0.02)
+    if not receipts:
+        monkeypatch.setattr("quorumlog.node.rpc.window.Receipts.on_read", lambda _: None)
 
     async def scene() -> list[list[int]]:
         host = Busy()
