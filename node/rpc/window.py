@@ -22,8 +22,11 @@ GROWTH_FRAMES: Final = 2
 BEHIND_SECONDS: Final = 0.2
 """How long it should take to read a whole window."""
 
-PAUSE_SECONDS_MAX: Final = 0.25
-"""Between two frames, receipt or not: a node whose receipts are late or lost must not take this one for silent."""
+PAUSE_SECONDS: Final = 0.25
+"""Between two frames, for each whole window that is unread: a peer that reads no faster than this must catch up too."""
+
+PAUSE_SECONDS_MAX: Final = 0.75
+"""A node whose receipts are late or lost must not take this one for silent."""
 
 
 class Window:
@@ -38,7 +41,8 @@ class Window:
         """How long the next frame has to wait, unless a receipt comes; 0 when it may go."""
         if self._unread_frames < self._window_frames:
             return 0.0
-        return max(0.0, self._sent_at + PAUSE_SECONDS_MAX - now)
+        seconds = min(PAUSE_SECONDS * self._unread_frames / self._window_frames, PAUSE_SECONDS_MAX)
+        return max(0.0, self._sent_at + seconds - now)
 
     def on_sent(self, now: float) -> None:
         """A frame goes."""
@@ -48,7 +52,7 @@ class Window:
     def on_receipt(self, receipt: peer_pb2.Receipt) -> None:
         """The peer has read more."""
         self._unread_frames = max(0, self._unread_frames - receipt.frames)
-        self._window_frames = receipt.window_frames
+        self._window_frames = max(receipt.window_frames, WINDOW_FRAMES_MIN)
 
 
 class Receipts:

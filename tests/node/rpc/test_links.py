@@ -212,7 +212,8 @@ def test_packets_that_have_waited_make_no_frame_larger_than_a_packet_may_be(
 
 @pytest.mark.parametrize("receipts", [True, False], ids=["by receipts alone", "without receipts"])
 def test_frames_keep_going(receipts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog.node.rpc.window.PAUSE_SECONDS_MAX", 1e6 if receipts else 0.02)
+    for name in ("PAUSE_SECONDS", "PAUSE_SECONDS_MAX"):
+        monkeypatch.setattr(f"quorumlog.node.rpc.window.{name}", 1e6 if receipts else 0.02)
     if not receipts:
         monkeypatch.setattr("quorumlog.node.rpc.window.Receipts.on_read", lambda _: None)
 
