@@ -278,7 +278,14 @@ def test_stale_producer_epoch(shared: LocalCluster, own_topic: str) -> None:
 
 def test_stale_member_epoch(shared: LocalCluster, own_topic: str) -> None:
     group = own_topic
-    coordinator = shared.coordinator(group)
+
+    def preferred() -> NodeProcess | None:
+        """Another coordinator would hand the group over, perhaps in the middle of this test."""
+        node = shared.coordinator(group)
+        found = node.groups.FindCoordinator(pb.FindCoordinatorRequest(group=group), timeout=5.0)
+        return node if found.coordinator.address == found.replicas[0] == node.client_address else None
+
+    coordinator = eventually("the preferred replica coordinates", preferred)
     outgoing: queue.Queue[pb.GroupRequest | None] = queue.Queue()
     outgoing.put(pb.GroupRequest(join=pb.GroupJoin(group=group, topics=[own_topic])))
     answers = coordinator.groups.GroupSession(iter(outgoing.get, None), timeout=30.0)
