@@ -93,6 +93,12 @@ class Directory:
         state = topic.partitions[partition]
         return Found(topic, state, self._multi.replicas.get(state.group_id))
 
+    def who_does(self, leader: client_pb2.Leader) -> str:
+        """In words, behind "this node does not". It is the leader itself while it takes over or hands over."""
+        if leader.node_id == self.node_id:
+            return "that is changing hands just now"
+        return f"node {leader.node_id} at {leader.address} does"
+
     def not_leader(
         self,
         found: Found,
@@ -102,7 +108,7 @@ class Directory:
         """NOT_LEADER with the leader, where anyone here has heard of one."""
         leader = self.leader_of(found.partition.group_id)
         name = f"partition {found.partition.partition} of topic {found.topic.name!r}"
-        where = f"node {leader.node_id} at {leader.address} does" if leader else "no leader is known here"
+        where = self.who_does(leader) if leader else "no leader is known here"
         # The table's hint is to go to the leader named; where there is none, it is being elected, or cannot be.
         hint = (
             None if leader else "an election may be under way: try again in a moment; quorumlog doctor if it stays so"

@@ -305,7 +305,7 @@ class GroupsPath:
         if found.HasField("error"):
             return found.error
         leader = found.coordinator if found.HasField("coordinator") else None
-        where = f"node {leader.node_id} at {leader.address} does" if leader else "no coordinator is known here"
+        where = self._directory.who_does(leader) if leader else "no coordinator is known here"
         return make_error(
             client_pb2.NOT_COORDINATOR,
             f"node {self._directory.node_id} does not coordinate group {group!r}; {where}",
