@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
 import grpc
@@ -23,13 +23,41 @@ from tests.node.rpc.test_peer_service import FORMER, Host
 LARGE = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(2 << 20))])
 
 
-async def serve(host: Host) -> tuple[grpc.aio.Server, int]:
+async def serve(host: Host, options: Sequence[tuple[str, int]] = ()) -> tuple[grpc.aio.Server, int]:
     """Node 1, and its port."""
-    server = grpc.aio.server()
+    server = grpc.aio.server(options=options)
     add_PeerServicer_to_server(PeerService(host, 1), server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     return server, port
+
+
+@contextlib.asynccontextmanager
+async def relayed(port: int, passes: Callable[[bytes, int], bool]) -> AsyncIterator[str]:
+    """An address in front of a port. `passes` sees each chunk, and how many bytes have come that way on its connection;
+    once it says no, nothing more goes there."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        size_bytes = 0
+        while chunk := await reader.read(1 << 16):
+            size_bytes += len(chunk)
+            if not passes(chunk, size_bytes):
+                return
+            writer.write(chunk)
+
+    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
+        await asyncio.gather(pass_on(reader, far_writer), pass_on(far_reader, writer))
+
+    network = await asyncio.start_server(connect, "127.0.0.1", 0)
+    try:
+        yield f"127.0.0.1:{network.sockets[0].getsockname()[1]}"
+    finally:
+        network.close()
+        for writer in writers:
+            writer.close()
 
 
 def links_of_node_2(reached: asyncio.Queue[int]) -> PeerLinks:
@@ -67,29 +95,17 @@ def test_a_sign_of_life_does_not_wait_behind_entries_that_are_stuck_in_the_netwo
         host = Host()
         server, port = await serve(host)
         stuck = asyncio.Event()
-        writers: list[asyncio.StreamWriter] = []
 
-        async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            writers.append(writer)
-            size_bytes = 0
-            while chunk := await reader.read(1 << 16):
-                size_bytes += len(chunk)
-                if size_bytes > 1 << 20:
-                    stuck.set()
-                    return
-                writer.write(chunk)
-
-        async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
-            await asyncio.gather(pass_on(reader, far_writer), pass_on(far_reader, writer))
+        def passes(chunk: bytes, size_bytes: int) -> bool:
+            if size_bytes > 1 << 20:
+                stuck.set()
+            return size_bytes <= 1 << 20
 
         reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
         links = links_of_node_2(reached)
-        network = await asyncio.start_server(connect, "127.0.0.1", 0)
-        address = f"127.0.0.1:{network.sockets[0].getsockname()[1]}"
-        links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=address)])
         try:
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(20), relayed(port, passes) as address:
+                links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=address)])
                 for _ in Lane:
                     await reached.get()
                     await host.heard.get()
@@ -99,9 +115,6 @@ def test_a_sign_of_life_does_not_wait_behind_entries_that_are_stuck_in_the_netwo
                 assert await host.heard.get() == "packet of 2"
         finally:
             await links.stop()
-            network.close()
-            for writer in writers:
-                writer.close()
             await server.stop(None)
 
     asyncio.run(scene())
