@@ -237,6 +237,7 @@ class Frame(_message.Message):
     CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
     UNHEARD_FIELD_NUMBER: _builtins.int
     OUT_OF_TOUCH_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.bytes
     """of the sender: in every other frame"""
     ping: _builtins.bool
@@ -257,6 +258,8 @@ class Frame(_message.Message):
     """of the sender: a node that stays behind the others hands its leaderships over"""
     unheard: _builtins.bool
     """the sender does not hear the receiver"""
+    lag_ms: _builtins.int
+    """how late the sender's loop is: quicker nodes lead, and all groups tick more slowly"""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """first, alone"""
@@ -306,10 +309,11 @@ class Frame(_message.Message):
         catalogue_version: _builtins.int = ...,
         unheard: _builtins.bool = ...,
         out_of_touch: _abc.Iterable[_builtins.int] | None = ...,
+        lag_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "out_of_touch", b"out_of_touch", "ping", b"ping", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "lag_ms", b"lag_ms", "out_of_touch", b"out_of_touch", "ping", b"ping", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

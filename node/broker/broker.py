@@ -21,6 +21,7 @@ from quorumlog.node.broker.fetch import FetchPath
 from quorumlog.node.broker.findings import Findings
 from quorumlog.node.broker.groups import GroupsPath
 from quorumlog.node.broker.hosting import Hosting
+from quorumlog.node.broker.lag import Lag
 from quorumlog.node.broker.leadership import LeaderBalance
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.members import MembersPath
@@ -142,7 +143,8 @@ class Broker(ReplicaHooks):
             on_synced=self._on_synced,
         )
         self.liveness = Liveness(self.multi, clock.now())
-        self.ticker = Ticker(self.multi, self.liveness)
+        self.lag = Lag(clock, timers)
+        self.ticker = Ticker(self.multi, self.liveness, self.lag)
         self.witness = Witness(storage)
         self._statement = Statement(storage, opened.lineage, session_id)
         self.directory = Directory(
@@ -256,7 +258,7 @@ class Broker(ReplicaHooks):
             check_seconds=config.retention_check_seconds,
         )
         self.balance = LeaderBalance(
-            node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness
+            node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness, lag=self.lag
         )
         self.mending = Mending(multi=self.multi, storage=opened.storage, outbox=self.outbox, liveness=self.liveness)
         self.scrubbing = Scrubbing(
@@ -305,6 +307,7 @@ class Broker(ReplicaHooks):
             full=self.admin.full,
             stalled=self.cluster.stalled,
             reads=clients_reads,
+            lag=self.lag,
             mending=self.mending,
             clock=clock,
         )
@@ -328,6 +331,7 @@ class Broker(ReplicaHooks):
         self.hosting.open_stored()
         self.hosting.found(self.founding)
         self._tick_after(self.clock.now())
+        self.lag.start()
 
     # -------------------------------------------------------------------------------------------------------- inputs
 
@@ -348,6 +352,7 @@ class Broker(ReplicaHooks):
             catalogue_version=packet.catalogue_version,
             unheard=packet.unheard,
             out_of_touch=packet.out_of_touch,
+            lag_ms=packet.lag_ms,
         ):
             return
         self.witness.hear(sender, session_id, packet.sequence, packet.promised)
@@ -417,6 +422,7 @@ class Broker(ReplicaHooks):
             packet.disk_full, packet.stopping = self.gate.disk_full is not None, self.gate.stopping
             packet.awake_groups, packet.catalogue_version = self.ticker.awake_groups, self.catalogue.catalogue_version
             packet.unheard, packet.out_of_touch = not self.liveness.is_alive(peer), self._out_of_touch
+            packet.lag_ms = self.lag.ms
             self._send(peer, lane, packet)
 
     def _on_synced(self, sequence: int, promised: int) -> None:

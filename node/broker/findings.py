@@ -12,6 +12,7 @@ from typing import Final
 
 from quorumlog.node.broker.cold_reads import HANGING_SECONDS, TimedReads
 from quorumlog.node.broker.hosting import Hosting, era_of
+from quorumlog.node.broker.lag import LAGGING_MS, Lag
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.mending import Mending
 from quorumlog.node.broker.placement_findings import nodes_named, placement_findings, some
@@ -30,6 +31,9 @@ LEADERLESS_SECONDS: Final = 3.0
 
 CLOCK_DIFFERENCE_SECONDS_MAX: Final = 5.0
 """Between a node's clock and those of the others; any time service keeps it far smaller."""
+
+HEARD_LATE_SECONDS_PER_LAG_MS: Final = 0.1
+"""At most. A node that lags hears what the others' clocks say long after they have said it."""
 
 LOG_AHEAD_MS_MAX: Final = 3_600_000
 """Between the time that a log ends with and that of the cluster."""
@@ -79,6 +83,7 @@ class Findings:
         full: Callable[[], Collection[int]],
         stalled: Callable[[], Collection[int]],
         reads: TimedReads,
+        lag: Lag,
         mending: Mending,
         clock: ClusterClock,
     ) -> None:
@@ -92,6 +97,7 @@ class Findings:
         self._full = full
         self._stalled = stalled
         self._reads = reads
+        self._lag = lag
         self._mending = mending
         self._clock = clock
         self._node_id = hosting.node_id
@@ -130,6 +136,14 @@ class Findings:
         if (seconds := self._reads.waited_seconds()) >= HANGING_SECONDS:
             message = f"a read of old records has not returned for {seconds:.0f} s: consumers that are behind wait here"
             yield _problem(self._me, message, f"{CHECK_DISK}; stop the node, and others lead its partitions")
+        if self._lag.ms > LAGGING_MS:
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=self._me,
+                message=f"gets round to its work {self._lag.ms} ms late; nodes that are much quicker lead in its place",
+                fix="see that it has a core to itself (limits of its container, other processes) and does not swap; "
+                "if it uses a whole one, add nodes",
+            )
         yield from self._forgotten()
         yield from self._stopped()
         yield from self._damaged()
@@ -238,7 +252,7 @@ class Findings:
         machine_ms = self._clock.machine_wall_ms()
         # Of two clocks that differ both are told of: nobody knows which is right.
         seconds = (machine_ms - (earlier_ms if machine_ms > earlier_ms else now_ms)) / 1000
-        if abs(seconds) > CLOCK_DIFFERENCE_SECONDS_MAX:
+        if abs(seconds) > CLOCK_DIFFERENCE_SECONDS_MAX + HEARD_LATE_SECONDS_PER_LAG_MS * self._lag.ms:
             yield client_pb2.Finding(
                 severity=client_pb2.WARNING,
                 subject=self._me,

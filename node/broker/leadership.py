@@ -1,12 +1,14 @@
 """Which of its groups a node leads: preferred leaders get their groups back, a stopping node hands all of its own
 over, and so, a few at a time, does one whose catalogue stays behind. A group is not led from where fewer of its
-replicas are reached than from elsewhere.
+replicas are reached than from elsewhere, nor by a node that lags where another would do as well.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Final
 
+from quorumlog.node.broker.lag import LAGGING_MS, Lag
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
@@ -24,15 +26,26 @@ UNANSWERED_SECONDS: Final = 30.0
 TRANSFERS_PER_ROUND_MAX: Final = 8
 """Each transfer stops a group's writes for a moment; not all groups at once."""
 
+LAG_REMEMBERED_ROUNDS: Final = 24
+"""A node that lags only while it leads must not get its groups back as soon as it has given them away."""
+
+LAG_RATIO_MIN: Final = 4
+
+
+def _lags_behind(lag_ms: int, other_lag_ms: int) -> bool:
+    """Whether a node is so much slower than another that this one should lead. Where all are busy, none is."""
+    return lag_ms > max(LAGGING_MS, LAG_RATIO_MIN * other_lag_ms)
+
 
 class LeaderBalance:
     """Moves leadership of the groups led here."""
 
-    def __init__(self, *, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness) -> None:
+    def __init__(self, *, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness, lag: Lag) -> None:
         self._node_id = node_id
         self._multi = multi
         self._catalogue = catalogue
         self._liveness = liveness
+        self._lag = lag
         self._next_round = 0.0
         self._version_due = 0
         """The highest version of the catalogue that any node had a round ago. Who lacks it may be cut off from the
@@ -45,6 +58,10 @@ class LeaderBalance:
         self._unreached_before: dict[int, frozenset[int]] = {}
         self._unanswered_since: dict[int, float] = {}
         """By group that this node is to leave: since when a new replica has taken nothing."""
+        self._own_lags_ms = deque([0], maxlen=2)
+        """Of this round and the last, and the lower one counts: where all turn slow, one notices it first."""
+        self._peer_lags_ms = deque[dict[int, int]](maxlen=LAG_REMEMBERED_ROUNDS)
+        """Of each round, by node, and the highest counts."""
 
     def tick(self, now: float) -> None:
         """Give groups to those that should lead them, where they are alive, whole and hold everything."""
@@ -60,6 +77,8 @@ class LeaderBalance:
         behind = self._catalogue.catalogue_version < self._version_due
         self._version_due = max([self._catalogue.catalogue_version, *versions.values()])
         self._look_who_reaches_whom()
+        self._own_lags_ms.append(self._lag.ms)
+        self._peer_lags_ms.append(self._liveness.lags_ms())
         if first:
             return
         moved = 0
@@ -108,12 +127,21 @@ class LeaderBalance:
         missed_long = missed.intersection(before.get(self._node_id, ()))
 
         def is_better(one: int) -> bool:
-            if anyone or (one == preferred and len(members & now[one]) <= len(missed)):
+            if anyone or (self._is_due(one, preferred) and len(members & now[one]) <= len(missed)):
                 return True
             return one in before and len(members & (now[one] | before[one])) < len(missed_long)
 
         in_touch = (one for one in voters if one != self._node_id and one in now)
-        return sorted(filter(is_better, in_touch), key=lambda one: len(members & now[one]))
+        better = filter(is_better, in_touch)
+        return sorted(better, key=lambda one: (len(members & now[one]), self._lag_ms(one) > LAGGING_MS))
+
+    def _is_due(self, node_id: int, preferred: int | None) -> bool:
+        """Whether a node should lead rather than this one, where it reaches as many."""
+        own_ms, its_ms = min(self._own_lags_ms), self._lag_ms(node_id)
+        return not _lags_behind(its_ms, own_ms) if node_id == preferred else _lags_behind(own_ms, its_ms)
+
+    def _lag_ms(self, node_id: int) -> int:
+        return max(lags_ms.get(node_id, 0) for lags_ms in self._peer_lags_ms)
 
     def _may_lead(self, replica: Replica, node_id: int) -> bool:
         progress = replica.raft.progress(NodeId(node_id))

@@ -32,6 +32,7 @@ class Peer:
         "disk_full",
         "heard_at",
         "hears_me",
+        "lag_ms",
         "out_of_touch",
         "session_id",
         "stopping",
@@ -47,6 +48,7 @@ class Peer:
         self.catalogue_version = 0
         self.hears_me = True
         self.out_of_touch: frozenset[int] = frozenset()
+        self.lag_ms = 0
 
 
 class Liveness:
@@ -82,6 +84,10 @@ class Liveness:
     def awake_groups_max(self) -> int:
         """The most groups that are awake on any peer that is alive."""
         return max((peer.awake_groups for peer in self.peers.values() if peer.alive), default=0)
+
+    def lags_ms(self) -> dict[int, int]:
+        """How late the loop of each peer is that is alive."""
+        return {node_id: peer.lag_ms for node_id, peer in self.peers.items() if peer.alive}
 
     def catalogue_versions(self) -> dict[int, int]:
         """How far the catalogue of each peer has come that is alive."""
@@ -120,6 +126,7 @@ class Liveness:
         catalogue_version: int = 0,
         unheard: bool = False,
         out_of_touch: frozenset[int] = frozenset(),
+        lag_ms: int = 0,
     ) -> bool:
         """Something came from a peer. False: from a process that is not there any more, so it must be dropped."""
         peer = self.peers.get(node_id)
@@ -132,6 +139,7 @@ class Liveness:
         peer.catalogue_version = catalogue_version
         peer.hears_me = not unheard
         peer.out_of_touch = out_of_touch
+        peer.lag_ms = lag_ms
         peer.stopping = peer.stopping or stopping  # what was said before may come later, on the other lane
         return True
 

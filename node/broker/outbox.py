@@ -27,7 +27,7 @@ class Packet:
     `disk_free_bytes_min` is free here, `stopping` whether this node is about to end, `awake_groups` how many groups do
     not sleep here (see `Ticker`), `catalogue_version` how far this node's catalogue has come (see `LeaderBalance`),
     `unheard` whether it does not hear the peer, `out_of_touch` the nodes that it does not hear, or they not it (see
-    `Liveness`).
+    `Liveness`), `lag_ms` how late its loop is (see `Lag`).
     """
 
     raft: list[tuple[int, Message]] = field(default_factory=list)
@@ -49,6 +49,7 @@ class Packet:
     catalogue_version: int = 0
     unheard: bool = False
     out_of_touch: frozenset[int] = frozenset()
+    lag_ms: int = 0
 
 
 PACKET_SIZE_BYTES_MAX: Final = 4 << 20

@@ -1,28 +1,37 @@
-"""The time of the groups: it passes the more slowly the more of them are awake.
+"""The time of the groups: it passes the more slowly the more of them are awake, and the more a node lags.
 
 Each tick of a group that is awake costs heartbeats, or a campaign, and their answers. Where thousands are, as after a
 restart or beside a dead peer, that is more than a node can take in: answers come after their timeouts, every timeout
 makes more messages, and no group is ever led again. So the work of a tick is bounded, and timeouts grow instead. A lost
 peer is not found by these, but by its streams and its silence.
+
+To a node that lags, an answer comes some twenty times as late as its timers (see `rpc/window.py`). A leader that did
+not wait for it could hand no group over. Where a majority lags it would step down, and so would each one after it.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from quorumlog.node.broker.lag import Lag
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.replica.multi_raft import MultiRaft
 
 GROUPS_PER_TICK_MAX: Final = 500
 """On average. At ten ticks a second they take a fifth of a core."""
 
+LAG_PER_TICK_MS: Final = 25
+LAG_MS_MAX: Final = 200
+"""Beyond this a node is hardly heard any more, and not worth waiting for."""
+
 
 class Ticker:
     """Passes the ticks of a node on to its groups: every one, or with many groups awake every second, third, ..."""
 
-    def __init__(self, multi: MultiRaft, liveness: Liveness) -> None:
+    def __init__(self, multi: MultiRaft, liveness: Liveness, lag: Lag) -> None:
         self._multi = multi
         self._liveness = liveness
+        self._lag = lag
         self._waited_ticks = 0
         self.groups_per_tick_max = GROUPS_PER_TICK_MAX
         self.awake_groups = 0
@@ -31,10 +40,14 @@ class Ticker:
     def stretch(self) -> int:
         """Ticks of the node that make one of its groups now.
 
-        The busiest node that is alive decides for all: a follower must not time out between two of its heartbeats.
+        The node with the most groups awake decides for all: a follower must not time out between two of its heartbeats.
+        Lag counts for all only from the second node on. One alone is not needed, and had better lose its groups.
         """
         self.awake_groups = sum(not replica.raft.quiesced for replica in self._multi.replicas.values())
-        return 1 + max(self.awake_groups, self._liveness.awake_groups_max()) // self.groups_per_tick_max
+        awake_groups = max(self.awake_groups, self._liveness.awake_groups_max())
+        _, second_lag_ms, *_ = sorted([self._lag.ms, *self._liveness.lags_ms().values(), 0], reverse=True)
+        lag_ms = min(max(self._lag.ms, second_lag_ms), LAG_MS_MAX)
+        return 1 + max(awake_groups // self.groups_per_tick_max, lag_ms // LAG_PER_TICK_MS)
 
     def tick(self) -> None:
         """A tick of the node has passed."""

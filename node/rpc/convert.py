@@ -23,6 +23,7 @@ def frame_of(packets: Iterable[Packet], incarnation: bytes) -> peer_pb2.Frame:
         frame.disk_full, frame.stopping = packet.disk_full, packet.stopping
         frame.awake_groups, frame.catalogue_version = packet.awake_groups, packet.catalogue_version
         frame.unheard, frame.out_of_touch[:] = packet.unheard, packet.out_of_touch
+        frame.lag_ms = packet.lag_ms
         for group_id, message in packet.raft:
             frame.raft.append(_to_wire(group_id, message))
         frame.forwarded.extend(packet.forwarded)
@@ -58,6 +59,7 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
         catalogue_version=frame.catalogue_version,
         unheard=frame.unheard,
         out_of_touch=frozenset(frame.out_of_touch),
+        lag_ms=frame.lag_ms,
     )
 
 

@@ -1,4 +1,4 @@
-"""A node whose loop takes long for each turn is slow, and does not get slower and slower."""
+"""A node whose loop takes long for each turn is slow, does not get slower and slower, and lets others lead."""
 
 from __future__ import annotations
 
@@ -7,16 +7,41 @@ from unittest.mock import patch
 
 import pytest
 
+from quorumlog.chaos.outages.machine import Machine
+from quorumlog.node.broker.leadership import BALANCE_SECONDS, LAG_REMEMBERED_ROUNDS
 from quorumlog.node.broker.outbox import Packet
 from tests.outages.scenes import Scene, broker_of, play
+
+HANDED_OVER_SECONDS = 30.0
+LATELY_SECONDS = LAG_REMEMBERED_ROUNDS * BALANCE_SECONDS
+
+
+def set_turn(machine: Machine, seconds: float) -> None:
+    assert machine.process is not None
+    machine.process.turn_seconds = seconds
+
+
+def led_by(machine: Machine) -> set[int]:
+    return {group_id for group_id, replica in broker_of(machine).multi.replicas.items() if replica.leads}
+
+
+def terms(scene: Scene) -> dict[int, int]:
+    return {group_id: one.raft.term for group_id, one in broker_of(scene.site.machines[0]).multi.replicas.items()}
+
+
+async def keep_sending(scene: Scene, seconds: float) -> None:
+    until = scene.site.clock.now() + seconds
+    async with scene.client.producer() as producer:
+        while scene.site.clock.now() < until:
+            await asyncio.gather(*[await producer.send("t", b"keeps it awake", partition=one) for one in (0, 1)])
+            await asyncio.sleep(0.2)
 
 
 @pytest.mark.parametrize(("turn_seconds", "late_ms_max"), [(0.03, 1000), (0.06, 2000)])
 def test_it_does_not_fall_behind_peers_that_say_more_than_it_can_read(turn_seconds: float, late_ms_max: int) -> None:
     async def act(scene: Scene) -> None:
         busy = scene.leader()
-        assert busy.process is not None
-        busy.process.turn_seconds = turn_seconds
+        set_turn(busy, turn_seconds)
         on_packet = broker_of(busy).on_packet
         late_ms = []
 
@@ -31,5 +56,88 @@ def test_it_does_not_fall_behind_peers_that_say_more_than_it_can_read(turn_secon
                     await asyncio.sleep(0.05)
         # At first a wide window is on its way, from the time when it kept up.
         assert 0 < max(late_ms[-len(late_ms) // 4 :]) < late_ms_max
+
+    play(act)
+
+
+@pytest.mark.parametrize("turn_seconds", [0.1, 0.4])
+def test_others_lead_in_its_place_and_records_are_acknowledged_as_soon_as_ever(turn_seconds: float) -> None:
+    async def act(scene: Scene) -> None:
+        busy = scene.leader()
+        set_turn(busy, turn_seconds)
+        await keep_sending(scene, HANDED_OVER_SECONDS)
+        assert not led_by(busy)
+        async with scene.client.producer() as producer:
+            await (await producer.send("t", b"finds the leader", partition=0))
+            async with asyncio.timeout(turn_seconds / 2):
+                await (await producer.send("t", b"does not wait for the busy node", partition=0))
+
+    play(act)
+
+
+def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long() -> None:
+    async def act(scene: Scene) -> None:
+        busy = scene.leader()
+        set_turn(busy, 0.2)
+        await asyncio.sleep(HANDED_OVER_SECONDS)
+        (trouble,) = await scene.operator.diagnoses()  # and not its clock, although it hears the others late
+        assert f"node {busy.node_id}: gets round to its work" in trouble
+        set_turn(busy, 0.0)
+        await asyncio.sleep(LATELY_SECONDS / 2)
+        assert not led_by(busy)
+        assert not await scene.operator.diagnoses()
+        await asyncio.sleep(LATELY_SECONDS * 0.7)
+        assert scene.leader() is busy
+
+    play(act)
+
+
+@pytest.mark.parametrize("turn_seconds", [0.11, 0.15])
+def test_where_all_are_busy_leaders_wait_for_their_followers_and_lead_on(turn_seconds: float) -> None:
+    async def act(scene: Scene) -> None:
+        before = terms(scene)
+        for number, machine in enumerate(scene.site.machines):
+            set_turn(machine, turn_seconds + 0.01 * number)
+        await keep_sending(scene, 60.0)
+        assert terms(scene) == before
+
+    play(act)
+
+
+def test_it_hands_over_a_partition_whose_last_records_it_always_hears_acknowledged_late() -> None:
+    async def act(scene: Scene) -> None:
+        busy = scene.leader()
+        async with scene.client.producer() as producer:
+            for number in range(int(HANDED_OVER_SECONDS / 0.2)):
+                if number == 5:  # by now it is awake, and hears its followers all the time
+                    set_turn(busy, 0.13)
+                await producer.send("t", b"is not waited for", partition=0)
+                await asyncio.sleep(0.2)
+            assert not led_by(busy)
+
+    play(act)
+
+
+def test_a_majority_that_is_busy_comes_to_keep_its_leaders() -> None:
+    async def act(scene: Scene) -> None:
+        for machine, seconds in zip(scene.site.machines, (0.0, 0.1, 0.11), strict=True):
+            set_turn(machine, seconds)
+        await keep_sending(scene, HANDED_OVER_SECONDS)
+        before = terms(scene)
+        await keep_sending(scene, 30.0)
+        assert terms(scene) == before
+
+    play(act)
+
+
+def test_a_partition_that_makes_whoever_leads_it_slow_is_not_passed_round_and_round() -> None:
+    async def act(scene: Scene) -> None:
+        group_id = broker_of(scene.leader()).catalogue.topics["t"].partitions[0].group_id
+        before = terms(scene)[group_id]
+        for _ in range(int(LATELY_SECONDS)):
+            for machine in scene.site.machines:
+                set_turn(machine, 0.2 * (group_id in led_by(machine)))
+            await asyncio.sleep(1.0)
+        assert 0 < terms(scene)[group_id] - before <= 3, "each of the others tries once"
 
     play(act)

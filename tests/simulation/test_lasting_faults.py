@@ -155,6 +155,26 @@ def test_a_partition_is_led_from_where_all_its_replicas_are_reached_until_the_pr
     world.run_until(lambda: leaders(world) == [world.nodes[preferred]], 2 * BALANCE_SECONDS, "it does not lead again")
 
 
+def test_a_node_that_lags_keeps_a_partition_whose_other_replicas_do_not_reach_each_other() -> None:
+    world, _, (preferred, second, third, _) = led_by_another_than_the_decider()
+    cut(world, second, third, "both")
+    term, lagging = replica_of(leader(world)).raft.term, world.nodes[preferred]
+    stutter(world, lagging, 6 * BALANCE_SECONDS)
+    assert (leader(world), replica_of(lagging).raft.term) == (lagging, term)
+    world.cut.clear()
+    stutter(world, lagging, 3 * BALANCE_SECONDS)
+    assert leader(world).node_id == second
+
+
+def stutter(world: World, node: SimNode, seconds: float) -> None:
+    """Let a node stand still most of the time, and never for so long that it is taken for dead."""
+    for _ in range(int(seconds / 0.5)):
+        node.pause()
+        world.run(0.45)
+        node.resume()
+        world.run(0.05)
+
+
 @pytest.mark.parametrize("ways", WAYS)
 def test_the_metadata_is_led_from_where_all_nodes_are_reached(ways: str) -> None:
     world, deciding, rest = led_by_another_than_the_decider()

@@ -142,5 +142,5 @@ def test_what_a_node_says_of_itself_arrives() -> None:
     said = Packet(
         sequence=5, promised=b"p", wall_ms=7, disk_full=True, stopping=True, awake_groups=9, catalogue_version=11
     )
-    said.unheard, said.out_of_touch = True, frozenset((3, 5))
+    said.unheard, said.out_of_touch, said.lag_ms = True, frozenset((3, 5)), 13
     assert packet_of(frame_of([Packet(out_of_touch=frozenset((4,))), said], INCARNATION), 2, 1) == said
