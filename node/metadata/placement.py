@@ -129,10 +129,12 @@ def _spread_leaders(nodes: Mapping[int, PlacementNode], sets: Sequence[Sequence[
     """
     leaders: list[int] = []
     sets = [[one for one in chosen if nodes[one].fit] or chosen for chosen in sets]
+    led: Counter[int] = Counter()  # of these partitions, which may be the only ones that are busy
     for chosen in sets:
-        leader = min(chosen, key=lambda node_id: (load.leaders[node_id], chosen.index(node_id)))
+        leader = min(chosen, key=lambda node_id: (load.leaders[node_id], led[node_id]))
         leaders.append(leader)
         load.leaders[leader] += 1
+        led[leader] += 1
     while (chain := leader_chain(sets, leaders, load.leaders)) is not None:
         for partition, target in chain:
             load.leaders[leaders[partition]] -= 1

@@ -49,9 +49,13 @@ def group_of(world: World) -> HostedGroup:
 
 
 def decider(world: World) -> SimNode:
-    """The node that leads the metadata group."""
-    deciders = [node for node in world.nodes.values() if node.broker is not None and node.broker.cluster.takes_requests]
-    return deciders[0]
+    """The node that leads the metadata group, once there is one."""
+
+    def deciders() -> list[int]:
+        return [node_id for node_id, broker in world.brokers().items() if broker.cluster.takes_requests]
+
+    world.run_until(lambda: bool(deciders()), 5.0, "nobody decides")
+    return world.nodes[deciders()[0]]
 
 
 def reassign(world: World, *replicas: Iterable[int]) -> None:

@@ -52,8 +52,9 @@ def test_an_older_copy_elects_nobody_either_after_it_was_started_and_stopped_alo
     node = leader(world)
     lossy, away = others(world, node)
     copy = lossy.copy_disk()
-    acked(world, produce(node, batch([b"b"])))
-    world.run(0.2)
+    for value in (b"b", b"syncs what each has heard of the others"):
+        acked(world, produce(node, batch([value])))
+        world.run(0.2)
     away.crash()
     acked(world, produce(node, batch([b"c"])))
     held = lossy.storage.sequence_number()

@@ -33,6 +33,7 @@ from tests.simulation.scenes import (
 
 def delete_topic(world: World, name: str = "t") -> None:
     """Delete a topic, and wait until every running node has heard."""
+    world.run_until(lambda: decider(world.nodes.values()) is not None, 5.0, "nobody decides")
     for node in world.nodes.values():
         if node.broker is not None and node.broker.cluster.decides:
             answers: list[pb.DeleteTopicResponse] = []

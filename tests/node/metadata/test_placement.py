@@ -59,6 +59,15 @@ def test_what_nodes_have_already_counts(load: list[tuple[int, int]], seed: int) 
     assert spread(replicas, nodes) <= 1
 
 
+@given(st.lists(st.integers(5, 6), min_size=2, max_size=5), st.integers(1, 12), st.integers(0, 1000))
+def test_one_topic_is_led_evenly_too_for_it_may_be_the_only_one_that_is_busy(
+    leaders: list[int], partitions: int, seed: int
+) -> None:
+    nodes = [PlacementNode(number + 1, replicas=16, leaders=count) for number, count in enumerate(leaders)]
+    placed = place(nodes, partitions, len(nodes), random.Random(seed))
+    assert spread(Counter(replicas[0] for replicas in placed), nodes) <= 1
+
+
 def squares(placements: list[tuple[int, ...]]) -> int:
     return sum(count * count for count in Counter(itertools.chain.from_iterable(placements)).values())
 
