@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import grpc
 
 from quorumlog.node.broker.outbox import Packet
 from quorumlog.node.rpc.peer_service import PeerService
+from quorumlog.node.rpc.window import WINDOW_FRAMES_MIN
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub, add_PeerServicer_to_server
 
@@ -42,6 +44,17 @@ class Host:
         self, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
     ) -> peer_pb2.FoundResponse:
         return peer_pb2.FoundResponse(accepted=admitted is not None, message="")
+
+
+def test_a_peer_that_is_gone_before_its_receipt_is_written_has_only_disconnected() -> None:
+    host, frames = Host(), WINDOW_FRAMES_MIN // 2
+    hello = peer_pb2.Frame(hello=peer_pb2.Hello(node_id=2, incarnation=FORMER))
+    context = AsyncMock()  # a real stream cannot be made to end just between that read and that write
+    context.read.side_effect = [hello, *[peer_pb2.Frame(incarnation=FORMER)] * frames]
+    context.write.side_effect = [None, grpc.aio.InternalError()]
+    asyncio.run(PeerService(host, 1).Stream(AsyncMock(), context))
+    heard = [host.heard.get_nowait() for _ in range(host.heard.qsize())]
+    assert heard == ["connected 2", *["packet of 2"] * frames, "disconnected 2"]
 
 
 def test_a_stream_ends_when_its_node_is_no_member_any_more_under_the_incarnation_it_came_with() -> None:
