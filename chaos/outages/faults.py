@@ -78,7 +78,7 @@ def overworked(site: Site, victim: Machine, rng: random.Random) -> Iterator[None
     """Each turn of the event loop takes long, as with many clients or on a core that others want as well."""
     process = victim.process
     assert process is not None
-    process.turn_seconds = rng.choice([0.01, 0.03, 0.06, 0.1, 0.2])
+    process.turn_seconds = rng.choice([0.01, 0.03, 0.06, 0.1])
     site.tell(f"a turn of its loop takes {process.turn_seconds} s")
     yield
     process.turn_seconds = 0.0

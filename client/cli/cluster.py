@@ -33,7 +33,8 @@ def cluster(parser: argparse.ArgumentParser) -> None:
         "transfer",
         help="let another replica lead a partition, and wait until it does",
         description="Let another replica lead a partition, and wait until it does. It is not for good: the preferred "
-        "leader (the first of the partition's replicas) is given the leadership back within seconds while it is up.",
+        "leader (the first of the partition's replicas) is given the leadership back within seconds while it is up "
+        "and not overloaded.",
     )
     transfer.add_argument("topic")
     transfer.add_argument("partition", type=whole_32)

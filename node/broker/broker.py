@@ -144,7 +144,7 @@ class Broker(ReplicaHooks):
         )
         self.liveness = Liveness(self.multi, clock.now())
         self.lag = Lag(clock, timers)
-        self.ticker = Ticker(self.multi, self.liveness, self.lag)
+        self.ticker = Ticker(self.multi, self.catalogue, self.liveness, self.lag)
         self.witness = Witness(storage)
         self._statement = Statement(storage, opened.lineage, session_id)
         self.directory = Directory(
@@ -217,6 +217,7 @@ class Broker(ReplicaHooks):
             liveness=self.liveness,
             clock=clock,
             timers=timers,
+            ticker=self.ticker,
             election_timeout_seconds=config.election_ticks * config.tick_seconds,
         )
         clients_reads = TimedReads(cold_reader, clock)

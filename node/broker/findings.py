@@ -33,7 +33,7 @@ CLOCK_DIFFERENCE_SECONDS_MAX: Final = 5.0
 """Between a node's clock and those of the others; any time service keeps it far smaller."""
 
 HEARD_LATE_SECONDS_PER_LAG_MS: Final = 0.1
-"""At most. A node that lags hears what the others' clocks say long after they have said it."""
+"""At most. A node that lags hears what the others' clocks say long after they have said it, and seems ahead."""
 
 LOG_AHEAD_MS_MAX: Final = 3_600_000
 """Between the time that a log ends with and that of the cluster."""
@@ -140,7 +140,7 @@ class Findings:
             yield client_pb2.Finding(
                 severity=client_pb2.WARNING,
                 subject=self._me,
-                message=f"gets round to its work {self._lag.ms} ms late; nodes that are much quicker lead in its place",
+                message=f"gets round to its work {self._lag.ms} ms late; if others are much quicker, they lead for it",
                 fix="see that it has a core to itself (limits of its container, other processes) and does not swap; "
                 "if it uses a whole one, add nodes",
             )
@@ -252,7 +252,7 @@ class Findings:
         machine_ms = self._clock.machine_wall_ms()
         # Of two clocks that differ both are told of: nobody knows which is right.
         seconds = (machine_ms - (earlier_ms if machine_ms > earlier_ms else now_ms)) / 1000
-        if abs(seconds) > CLOCK_DIFFERENCE_SECONDS_MAX + HEARD_LATE_SECONDS_PER_LAG_MS * self._lag.ms:
+        if max(-seconds, seconds - HEARD_LATE_SECONDS_PER_LAG_MS * self._lag.ms) > CLOCK_DIFFERENCE_SECONDS_MAX:
             yield client_pb2.Finding(
                 severity=client_pb2.WARNING,
                 subject=self._me,

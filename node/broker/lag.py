@@ -23,6 +23,13 @@ PROBES: Final = 32
 LAGGING_MS: Final = 50
 """Twice what nodes come to that take in all they can."""
 
+LAG_RATIO_MIN: Final = 4
+
+
+def lags_behind(lag_ms: int, other_lag_ms: int) -> bool:
+    """Whether a node is so much slower than another that this one should lead. Where all are busy, none is."""
+    return lag_ms > max(LAGGING_MS, LAG_RATIO_MIN * other_lag_ms)
+
 
 class Lag:
     """Sets timers, and sees how late they ring."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from quorumlog.node.broker.lag import LAGGING_MS, Lag
+from quorumlog.node.broker.lag import LAGGING_MS, Lag, lags_behind
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
@@ -28,13 +28,6 @@ TRANSFERS_PER_ROUND_MAX: Final = 8
 
 LAG_REMEMBERED_ROUNDS: Final = 24
 """A node that lags only while it leads must not get its groups back as soon as it has given them away."""
-
-LAG_RATIO_MIN: Final = 4
-
-
-def _lags_behind(lag_ms: int, other_lag_ms: int) -> bool:
-    """Whether a node is so much slower than another that this one should lead. Where all are busy, none is."""
-    return lag_ms > max(LAGGING_MS, LAG_RATIO_MIN * other_lag_ms)
 
 
 class LeaderBalance:
@@ -61,7 +54,7 @@ class LeaderBalance:
         self._own_lags_ms = deque([0], maxlen=2)
         """Of this round and the last, and the lower one counts: where all turn slow, one notices it first."""
         self._peer_lags_ms = deque[dict[int, int]](maxlen=LAG_REMEMBERED_ROUNDS)
-        """Of each round, by node, and the highest counts."""
+        """Of each round, by session, for a restart may be the cure. The highest counts."""
 
     def tick(self, now: float) -> None:
         """Give groups to those that should lead them, where they are alive, whole and hold everything."""
@@ -138,10 +131,11 @@ class LeaderBalance:
     def _is_due(self, node_id: int, preferred: int | None) -> bool:
         """Whether a node should lead rather than this one, where it reaches as many."""
         own_ms, its_ms = min(self._own_lags_ms), self._lag_ms(node_id)
-        return not _lags_behind(its_ms, own_ms) if node_id == preferred else _lags_behind(own_ms, its_ms)
+        return not lags_behind(its_ms, own_ms) if node_id == preferred else lags_behind(own_ms, its_ms)
 
     def _lag_ms(self, node_id: int) -> int:
-        return max(lags_ms.get(node_id, 0) for lags_ms in self._peer_lags_ms)
+        session_id = self._liveness.peers[node_id].session_id
+        return max(lags_ms.get(session_id, 0) for lags_ms in self._peer_lags_ms)
 
     def _may_lead(self, replica: Replica, node_id: int) -> bool:
         progress = replica.raft.progress(NodeId(node_id))

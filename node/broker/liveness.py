@@ -86,8 +86,8 @@ class Liveness:
         return max((peer.awake_groups for peer in self.peers.values() if peer.alive), default=0)
 
     def lags_ms(self) -> dict[int, int]:
-        """How late the loop of each peer is that is alive."""
-        return {node_id: peer.lag_ms for node_id, peer in self.peers.items() if peer.alive}
+        """How late the loop of each peer is that is alive, by its session."""
+        return {peer.session_id: peer.lag_ms for peer in self.peers.values() if peer.alive}
 
     def catalogue_versions(self) -> dict[int, int]:
         """How far the catalogue of each peer has come that is alive."""

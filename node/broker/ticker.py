@@ -13,8 +13,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorumlog.node.broker.lag import Lag
+from quorumlog.node.broker.lag import Lag, lags_behind
 from quorumlog.node.broker.liveness import Liveness
+from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import MultiRaft
 
 GROUPS_PER_TICK_MAX: Final = 500
@@ -28,8 +29,9 @@ LAG_MS_MAX: Final = 200
 class Ticker:
     """Passes the ticks of a node on to its groups: every one, or with many groups awake every second, third, ..."""
 
-    def __init__(self, multi: MultiRaft, liveness: Liveness, lag: Lag) -> None:
+    def __init__(self, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness, lag: Lag) -> None:
         self._multi = multi
+        self._catalogue = catalogue
         self._liveness = liveness
         self._lag = lag
         self._waited_ticks = 0
@@ -41,13 +43,21 @@ class Ticker:
         """Ticks of the node that make one of its groups now.
 
         The node with the most groups awake decides for all: a follower must not time out between two of its heartbeats.
-        Lag counts for all only from the second node on. One alone is not needed, and had better lose its groups.
         """
         self.awake_groups = sum(not replica.raft.quiesced for replica in self._multi.replicas.values())
         awake_groups = max(self.awake_groups, self._liveness.awake_groups_max())
-        _, second_lag_ms, *_ = sorted([self._lag.ms, *self._liveness.lags_ms().values(), 0], reverse=True)
-        lag_ms = min(max(self._lag.ms, second_lag_ms), LAG_MS_MAX)
+        lag_ms = min(self._awaited_lag_ms(), LAG_MS_MAX)
         return 1 + max(awake_groups // self.groups_per_tick_max, lag_ms // LAG_PER_TICK_MS)
+
+    def _awaited_lag_ms(self) -> int:
+        """The second highest, since three replicas do without one; the highest while a node is down.
+
+        Only a node that is to give its groups away goes by its own: its followers may depose it, and give none back.
+        """
+        lags_ms = sorted([self._lag.ms, *self._liveness.lags_ms().values()], reverse=True)
+        one_to_spare = 2 < len(self._catalogue.nodes) <= len(lags_ms)
+        awaited_ms = lags_ms[1] if one_to_spare else lags_ms[0]
+        return self._lag.ms if lags_behind(self._lag.ms, awaited_ms) else awaited_ms
 
     def tick(self) -> None:
         """A tick of the node has passed."""

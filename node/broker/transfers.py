@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from quorumlog.node.broker.directory import Directory, Found
 from quorumlog.node.broker.liveness import Liveness
+from quorumlog.node.broker.ticker import Ticker
 from quorumlog.node.clock import Clock
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
@@ -34,7 +35,7 @@ class Transfers:
     """Hands partitions to other replicas.
 
     Args:
-        election_timeout_seconds: after twice as long at most the core gives a transfer up and leads on.
+        election_timeout_seconds: after twice as long, stretched as the ticks are, the core gives a transfer up.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class Transfers:
         liveness: Liveness,
         clock: Clock,
         timers: Timers,
+        ticker: Ticker,
         election_timeout_seconds: float,
     ) -> None:
         self._directory = directory
@@ -52,6 +54,7 @@ class Transfers:
         self._liveness = liveness
         self._clock = clock
         self._timers = timers
+        self._ticker = ticker
         # The target may need an election of its own once the core here has let go.
         self._timeout_seconds = 3 * election_timeout_seconds
         self._under_way: list[_Transfer] = []
@@ -78,7 +81,8 @@ class Transfers:
         replica.raft.transfer_leadership(NodeId(request.to_node_id))
         self._multi.touch(replica)
         transfer = _Transfer(found, replica, request.to_node_id, reply, replica.raft.last_index)
-        transfer.timer = self._timers.at(self._clock.now() + self._timeout_seconds, lambda: self._on_late(transfer))
+        due = self._clock.now() + self._timeout_seconds * self._ticker.stretch()
+        transfer.timer = self._timers.at(due, lambda: self._on_late(transfer))
         self._under_way.append(transfer)
 
     def _refuse(self, found: Found, target: int) -> client_pb2.Error | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.node.broker.leadership import BALANCE_SECONDS, LAG_REMEMBERED_ROUNDS
 from quorumlog.node.broker.outbox import Packet
+from quorumlog.node.config import NodeConfig
 from tests.outages.scenes import Scene, broker_of, play
 
 HANDED_OVER_SECONDS = 30.0
@@ -25,8 +27,8 @@ def led_by(machine: Machine) -> set[int]:
     return {group_id for group_id, replica in broker_of(machine).multi.replicas.items() if replica.leads}
 
 
-def terms(scene: Scene) -> dict[int, int]:
-    return {group_id: one.raft.term for group_id, one in broker_of(scene.site.machines[0]).multi.replicas.items()}
+def terms(machine: Machine) -> dict[int, int]:
+    return {group_id: one.raft.term for group_id, one in broker_of(machine).multi.replicas.items()}
 
 
 async def keep_sending(scene: Scene, seconds: float) -> None:
@@ -95,11 +97,11 @@ def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long(
 @pytest.mark.parametrize("turn_seconds", [0.11, 0.15])
 def test_where_all_are_busy_leaders_wait_for_their_followers_and_lead_on(turn_seconds: float) -> None:
     async def act(scene: Scene) -> None:
-        before = terms(scene)
+        before = terms(scene.site.machines[0])
         for number, machine in enumerate(scene.site.machines):
             set_turn(machine, turn_seconds + 0.01 * number)
         await keep_sending(scene, 60.0)
-        assert terms(scene) == before
+        assert terms(scene.site.machines[0]) == before
 
     play(act)
 
@@ -123,9 +125,49 @@ def test_a_majority_that_is_busy_comes_to_keep_its_leaders() -> None:
         for machine, seconds in zip(scene.site.machines, (0.0, 0.1, 0.11), strict=True):
             set_turn(machine, seconds)
         await keep_sending(scene, HANDED_OVER_SECONDS)
-        before = terms(scene)
+        before = terms(scene.site.machines[0])
         await keep_sending(scene, 30.0)
-        assert terms(scene) == before
+        assert terms(scene.site.machines[0]) == before
+
+    play(act)
+
+
+def test_a_leader_waits_for_a_busy_follower_once_the_other_one_is_dead() -> None:
+    async def act(scene: Scene) -> None:
+        quick = scene.leader()
+        busy, dead = scene.site.others(quick)
+        set_turn(busy, 0.12)
+        await keep_sending(scene, HANDED_OVER_SECONDS)
+        dead.kill()
+        await keep_sending(scene, 20.0)
+        before = terms(quick)
+        await keep_sending(scene, 30.0)
+        assert terms(quick) == before
+
+    play(act)
+
+
+def test_one_that_is_not_slow_enough_to_hand_over_is_heard_in_time_by_its_followers() -> None:
+    async def act(scene: Scene) -> None:
+        busy = scene.leader()
+        before = terms(busy)
+        set_turn(busy, 0.045)
+        await keep_sending(scene, HANDED_OVER_SECONDS)
+        assert terms(busy) == before
+
+    with patch("quorumlog.chaos.outages.machine.NodeConfig", partial(NodeConfig, heartbeat_ticks=5)):
+        play(act)
+
+
+def test_it_soon_leads_again_after_a_restart_that_has_cured_it() -> None:
+    async def act(scene: Scene) -> None:
+        busy = scene.leader()
+        set_turn(busy, 0.2)
+        await asyncio.sleep(HANDED_OVER_SECONDS)
+        with scene.fault("dead", busy):
+            await asyncio.sleep(2.0)
+        await asyncio.sleep(4 * BALANCE_SECONDS)
+        assert scene.leader() is busy
 
     play(act)
 
@@ -133,11 +175,11 @@ def test_a_majority_that_is_busy_comes_to_keep_its_leaders() -> None:
 def test_a_partition_that_makes_whoever_leads_it_slow_is_not_passed_round_and_round() -> None:
     async def act(scene: Scene) -> None:
         group_id = broker_of(scene.leader()).catalogue.topics["t"].partitions[0].group_id
-        before = terms(scene)[group_id]
+        before = terms(scene.site.machines[0])[group_id]
         for _ in range(int(LATELY_SECONDS)):
             for machine in scene.site.machines:
                 set_turn(machine, 0.2 * (group_id in led_by(machine)))
             await asyncio.sleep(1.0)
-        assert 0 < terms(scene)[group_id] - before <= 3, "each of the others tries once"
+        assert 0 < terms(scene.site.machines[0])[group_id] - before <= 3, "each of the others tries once"
 
     play(act)

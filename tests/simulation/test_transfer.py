@@ -121,6 +121,18 @@ def test_a_node_that_does_not_take_over_is_given_up_after_an_election_timeout() 
     assert not replica_of(third).raft.is_leader
 
 
+def test_it_is_not_said_to_have_failed_while_slow_ticks_keep_it_going() -> None:
+    world, _ = with_topic()
+    node = leader(world)
+    target = others(world, node)[0]
+    for broker in world.brokers().values():
+        broker.ticker.stretch = lambda: 5  # type: ignore[method-assign]
+    target.hold_syncs()
+    acked(world, produce(node, batch([b"a"])))
+    assert answer(world, transfer(node, target.node_id)).error.code == pb.NOT_YET_AVAILABLE
+    assert replica_of(node).raft.transferring_to is None
+
+
 def test_a_leader_that_loses_everybody_meanwhile_answers_too() -> None:
     world, _ = with_topic()
     node = leader(world)
