@@ -110,6 +110,8 @@ class Cluster:
         self.rng = rng
         self.pool = Pool(client_id)
         self.cache = MetadataCache()
+        self.farewell_missed_at = -math.inf
+        """When a member of any group last gave up waiting for a coordinator to hear that it leaves."""
         self._on_waiting = on_waiting
         self._silent: dict[str, None] = {}
         self._unaware: dict[str, None] = {}

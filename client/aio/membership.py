@@ -521,6 +521,8 @@ class Membership:
                 self._out.set()
                 # The coordinator ends the stream once it has heard.
                 await asyncio.wait([session], timeout=self._seconds_to_leave(deadline))
+                if not session.done():
+                    self._cluster.farewell_missed_at = monotonic()
         finally:
             tasks = {*self._tasks, *self._holding.values()}
             if self.calls_back:
@@ -536,8 +538,8 @@ class Membership:
         if self._member.joined:
             return max(deadline.remaining(LEAVE_SECONDS), 1.0)
         # The members of a client close one after the other, and must not each wait for the same election.
-        left = 0.0 if self._cluster.out_of_reach else self._outside_since + LEAVE_SECONDS - monotonic()
-        return deadline.remaining(max(left, 0.0))
+        in_vain = self._cluster.out_of_reach or self._cluster.farewell_missed_at > self._outside_since
+        return 0.0 if in_vain else deadline.remaining(LEAVE_SECONDS)
 
 
 def _after(record: Record | Mark | None) -> Offset | None:

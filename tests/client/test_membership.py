@@ -32,6 +32,7 @@ class Coordinator:
         self.rng = random.Random(1)
         self.pool = self.groups = self
         self.out_of_reach = False
+        self.farewell_missed_at = -1.0
         self.asked = asyncio.Event()
         self.elected = asyncio.Event()
         self.elected.set()

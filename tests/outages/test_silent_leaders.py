@@ -282,6 +282,21 @@ def test_such_a_member_leaves_as_well() -> None:
     play(act)
 
 
+def test_a_member_that_has_long_been_without_a_coordinator_still_waits_for_an_election_to_leave() -> None:
+    async def act(scene: Scene) -> None:
+        member = scene.client.consumer("t", group="g")
+        await assigned(member, 2)
+        coordinator = scene.coordinator("g")
+        coordinator.kill()
+        with scene.fault("dead", scene.site.others(coordinator)[0]):
+            await asyncio.sleep(10.0)
+        await member.close()
+        async with asyncio.timeout(SOON_SECONDS):
+            await assigned(scene.client.consumer("t", group="g"), 2)
+
+    play(act)
+
+
 @pytest.mark.parametrize(("dead", "seconds"), [(2, SOON_SECONDS), (3, 1.0)], ids=["no majority", "no node"])
 def test_members_do_not_wait_one_after_the_other_to_say_farewell_to_nobody(dead: int, seconds: float) -> None:
     async def act(scene: Scene) -> None:
