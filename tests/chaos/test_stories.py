@@ -6,7 +6,9 @@ import pytest
 
 from quorumlog.chaos.sim.failures import Verdict
 from quorumlog.chaos.sim.rescue import Rescue
-from quorumlog.chaos.sim.stories import main, play
+from quorumlog.chaos.sim.stories import Story, main, play
+from quorumlog.chaos.sim.topics import create_topic
+from tests.simulation.test_moving import decider, drain, group_of, settled
 
 
 @pytest.mark.parametrize("seed", [11, 23, 30, 33])
@@ -17,11 +19,22 @@ def test_a_cluster_gets_out_of_it(seed: int) -> None:
 
 
 def test_the_operator_ends_the_drain_of_the_only_node_that_can_take_a_lost_partition() -> None:
-    story, error = play(62059)
-    assert error is None
-    told = [one.text for one in story.world.told]
-    lost = told.index("what has lost all its nodes is to be elsewhere")
-    assert "node 3 is used again" in told[told.index("everything is started, and nothing goes wrong any more") : lost]
+    story = Story(0, strokes=())  # of four nodes
+    world = story.world
+    world.found()
+    create_topic(world, "t", 1, replicas=1)
+    settled(world)
+    (lost,) = group_of(world).replicas
+    first_other = min(world.nodes.keys() - {lost})
+    drain(world, first_other)
+    settled(world)
+    world.nodes[lost].crash()
+    deciding = decider(world).broker
+    assert deciding is not None
+    Rescue(story.field, story.recoveries)._place_lost(deciding)
+    world.run(1.0)
+    assert not deciding.catalogue.draining
+    assert group_of(world).replicas == (first_other,)
 
 
 def test_a_reader_that_is_not_told_where_the_logs_part_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
