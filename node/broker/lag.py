@@ -21,7 +21,7 @@ time on a node that stands still for most of it."""
 PROBES: Final = 32
 
 LAGGING_MS: Final = 50
-"""Twice what nodes come to that take in all they can."""
+"""Nodes that take in all they can, three of them on two cores, come to about 10 and now and then to 30."""
 
 LAG_RATIO_MIN: Final = 4
 
