@@ -55,6 +55,8 @@ class LeaderBalance:
         """Of this round and the last, and the lower one counts: where all turn slow, one notices it first."""
         self._peer_lags_ms = deque[dict[int, int]](maxlen=LAG_REMEMBERED_ROUNDS)
         """Of each round, by session, for a restart may be the cure. The highest counts."""
+        self._highest_lags_ms: dict[int, int] = {}
+        """Of those, by node: once for a round, not for each of thousands of groups."""
 
     def tick(self, now: float) -> None:
         """Give groups to those that should lead them, where they are alive, whole and hold everything."""
@@ -70,8 +72,7 @@ class LeaderBalance:
         behind = self._catalogue.catalogue_version < self._version_due
         self._version_due = max([self._catalogue.catalogue_version, *versions.values()])
         self._look_who_reaches_whom()
-        self._own_lags_ms.append(self._lag.ms)
-        self._peer_lags_ms.append(self._liveness.lags_ms())
+        self._look_who_lags()
         if first:
             return
         moved = 0
@@ -106,6 +107,14 @@ class LeaderBalance:
         self._unreached_before = self._unreached
         self._unreached = {one: self._liveness.peers[one].out_of_touch for one in others - own} | {self._node_id: own}
 
+    def _look_who_lags(self) -> None:
+        self._own_lags_ms.append(self._lag.ms)
+        self._peer_lags_ms.append(self._liveness.lags_ms())
+        self._highest_lags_ms = {
+            node_id: max(lags_ms.get(peer.session_id, 0) for lags_ms in self._peer_lags_ms)
+            for node_id, peer in self._liveness.peers.items()
+        }
+
     def _candidates(self, replica: Replica, *, anyone: bool) -> list[int]:
         """Who should lead a group rather than this node, the best one first."""
         now, before = self._unreached, self._unreached_before
@@ -126,16 +135,12 @@ class LeaderBalance:
 
         in_touch = (one for one in voters if one != self._node_id and one in now)
         better = filter(is_better, in_touch)
-        return sorted(better, key=lambda one: (len(members & now[one]), self._lag_ms(one) > LAGGING_MS))
+        return sorted(better, key=lambda one: (len(members & now[one]), self._highest_lags_ms[one] > LAGGING_MS))
 
     def _is_due(self, node_id: int, preferred: int | None) -> bool:
         """Whether a node should lead rather than this one, where it reaches as many."""
-        own_ms, its_ms = min(self._own_lags_ms), self._lag_ms(node_id)
+        own_ms, its_ms = min(self._own_lags_ms), self._highest_lags_ms[node_id]
         return not lags_behind(its_ms, own_ms) if node_id == preferred else lags_behind(own_ms, its_ms)
-
-    def _lag_ms(self, node_id: int) -> int:
-        session_id = self._liveness.peers[node_id].session_id
-        return max(lags_ms.get(session_id, 0) for lags_ms in self._peer_lags_ms)
 
     def _may_lead(self, replica: Replica, node_id: int) -> bool:
         progress = replica.raft.progress(NodeId(node_id))
