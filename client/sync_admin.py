@@ -171,7 +171,7 @@ class ClusterFace:
     def balance(
         self, *, partitions_max: int | None = None, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> tuple[PlacementChange, ...]:
-        """Even replicas and preferred leaders out over the nodes, with as few moves as possible."""
+        """Even the replicas and preferred leaders of each topic out over the nodes, with few moves."""
         return self._portal.call(
             self._cluster.balance(partitions_max=partitions_max, validate_only=validate_only, timeout=timeout)
         )

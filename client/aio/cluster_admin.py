@@ -182,8 +182,8 @@ class ClusterAdmin:
     async def balance(
         self, *, partitions_max: int | None = None, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> tuple[PlacementChange, ...]:
-        """Even replicas and preferred leaders out over the nodes, with as few moves as possible. Returns what will
-        move, at once: see `moving` for how far it is.
+        """Even the replicas and preferred leaders of each topic out over the nodes, with few moves. Returns what
+        will move, at once: see `moving` for how far it is.
 
         Args:
             partitions_max: copy no more than so many; ask again when they have moved, until nothing does. A partition

@@ -59,13 +59,13 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "reassign",
         help="move partitions to other nodes, and wait until they are there",
         description="Move partitions to other nodes, and wait until they are there: one that is named, those of a file "
-        "(as --dry-run --output json prints them), or as few as it takes to even everything out.",
+        "(as --dry-run --output json prints them), or those that it takes to even each topic out.",
     )
     reassign.add_argument("topic", nargs="?")
     reassign.add_argument("partition", nargs="?", type=whole_32)
     reassign.add_argument("--to", type=_nodes, metavar="NODE_ID,...", help="the preferred leader first")
     reassign.add_argument("--file", type=Path, metavar="PLAN.json", help="moves several partitions")
-    reassign.add_argument("--balance", action="store_true", help="even everything out")
+    reassign.add_argument("--balance", action="store_true", help="spread each topic evenly over the nodes")
     reassign.add_argument(
         "--at-once", type=positive_32, default=AT_ONCE, metavar="COUNT", help=f"partitions (default {AT_ONCE})"
     )

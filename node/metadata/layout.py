@@ -1,17 +1,18 @@
 """Where the replicas of existing partitions are, and which few of them to move. Pure.
 
-The rules are those of placement.py: apart first (no two on one host, then in one rack, while others have room), even
-second. What differs is that a replica that stays costs nothing and one that moves is a copy of all its data: so every
-change here is the best next one, and there are no more than it takes.
+The rules are those of placement.py: apart first (no two on one host, then in one rack, while others have room), each
+topic even second, all together last. What differs is that a replica that stays costs nothing and one that moves is a
+copy of all its data: so every change here is the best next one, and none is made that evens nothing out.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 
-from quorumlog.node.metadata.placement import PlacementNode, crowding, leader_chain
+from quorumlog.node.metadata.placement import PlacementNode, Shares, crowding, leader_chain
 
 
 class Layout:
@@ -19,26 +20,30 @@ class Layout:
 
     Args:
         nodes: the members. Only those that are `fit` are given anything.
-        sets: node ids of each partition's replicas. Changed in place by the methods.
+        partitions: the topic of each, and the node ids of its replicas.
     """
 
-    def __init__(self, nodes: Iterable[PlacementNode], sets: Iterable[Sequence[int]]) -> None:
+    def __init__(self, nodes: Iterable[PlacementNode], partitions: Sequence[tuple[str, Sequence[int]]]) -> None:
         self._nodes = {node.node_id: node for node in sorted(nodes, key=lambda node: node.node_id)}
-        self.sets = [list(chosen) for chosen in sets]
-        self._replicas = Counter(node_id for chosen in self.sets for node_id in chosen)
-        self._leaders = Counter(chosen[0] for chosen in self.sets)
+        self._topics = [topic for topic, _ in partitions]
+        self.sets = [list(chosen) for _, chosen in partitions]
+        self._replicas_total: Counter[int] = Counter()
+        self._replicas: Mapping[str, Shares] = defaultdict(partial(Shares, self._replicas_total))
+        self._leaders: Mapping[str, Shares] = defaultdict(partial(Shares, Counter()))
+        for number in range(len(self.sets)):
+            self._count(number, 1)
 
-    def best(self, chosen: Collection[int], barred: Collection[int] = ()) -> int | None:
+    def best(self, topic: str, chosen: Collection[int], barred: Collection[int] = ()) -> int | None:
         """Return the fit node that should take the next replica beside those `chosen`; None when there is no room."""
 
-        def key(node_id: int) -> tuple[int, int, int, int, int]:
+        def key(node_id: int) -> tuple[int, int, tuple[int, int], tuple[int, int], int]:
             node = self._nodes[node_id]
             beside = [self._nodes[other] for other in chosen]
             return (
                 sum(other.host_key == node.host_key for other in beside),
                 sum(other.rack == node.rack for other in beside) if node.rack else 0,
-                self._replicas[node_id],
-                self._leaders[node_id],
+                self._replicas[topic].of(node_id),
+                self._leaders[topic].of(node_id),
                 node_id,
             )
 
@@ -47,7 +52,7 @@ class Layout:
 
     def add(self, number: int, barred: Collection[int] = ()) -> bool:
         """Give a partition one more replica, not on a node `barred`. False when there is no room."""
-        target = self.best(self.sets[number], barred)
+        target = self.best(self._topics[number], self.sets[number], barred)
         if target is None:
             return False
         self._put(number, [*self.sets[number], target])
@@ -64,14 +69,15 @@ class Layout:
         rest = [one for one in self.sets[number] if one != node_id]
         assert rest, "the last replica is not dropped"
         if self.sets[number][0] == node_id:
-            leader = min(rest, key=lambda one: (not self._nodes[one].fit, self._leaders[one]))
+            led = self._leaders[self._topics[number]]
+            leader = min(rest, key=lambda one: (not self._nodes[one].fit, led.of(one)))
             rest = [leader, *(one for one in rest if one != leader)]
         self._put(number, rest)
 
     def evict(self, number: int, node_id: int, barred: Collection[int] = ()) -> bool:
         """Move a replica off a node. False when no other has room."""
         rest = [one for one in self.sets[number] if one != node_id]
-        target = self.best(rest, {*barred, node_id})
+        target = self.best(self._topics[number], rest, {*barred, node_id})
         if target is None:
             return False
         self._put(number, [*self.sets[number], target])
@@ -83,8 +89,9 @@ class Layout:
         in.
 
         From the fullest node to the emptiest that may take a replica, while that is at least two emptier: without hosts
-        and racks to regard these are as few moves as there can be, because each lessens what is too much on one node or
-        too little on another.
+        and racks to regard these are as few moves as there can be for a topic, because each lessens what is too much on
+        one node or too little on another. Totals come when all topics are even, or a node would be given more of one
+        topic only because its share of the next was still to come.
 
         A step moves one replica, or shifts preferred leaders along one chain, which copies nothing. Each leaves the
         whole better than it was, so whoever takes `steps_max` at a time comes to an end. A part of a chain does not.
@@ -98,85 +105,112 @@ class Layout:
             while (apart := self._further_apart(number)) is not None:
                 self._exchange(number, *apart)
                 yield
-        while (yield from self._even_replicas(numbers)):
+        by_topic: dict[str, list[int]] = {}
+        for number in numbers:
+            by_topic.setdefault(self._topics[number], []).append(number)
+        while True:
+            for topic, some in by_topic.items():
+                while (yield from self._even_replicas(some, self._replicas[topic].own)):
+                    pass
+            if not (yield from self._even_replicas(numbers, self._replicas_total)):
+                break
+        while (yield from self._even_leaders(by_topic)):
             pass
-        yield from self._even_leaders(numbers)
 
     def _further_apart(self, number: int) -> tuple[int, int] | None:
         """The exchange (from, to) that spreads a partition best over hosts and racks; None when none spreads it."""
-        chosen = self.sets[number]
+        topic, chosen = self._topics[number], self.sets[number]
         now = crowding(self._nodes, chosen)
         if now == (0, 0):
             return None
-        found: list[tuple[tuple[int, int], int, int, int]] = []
+        own, total = self._replicas[topic].own, self._replicas_total
+        found: list[tuple[tuple[int, int], int, int, int, int]] = []
         for source in chosen:
             if not self._nodes[source].fit:
                 continue
             rest = [one for one in chosen if one != source]
-            target = self.best(rest, [source])
+            target = self.best(topic, rest, [source])
             if target is not None:
                 after = crowding(self._nodes, [*rest, target])
                 if after < now:
-                    found.append((after, self._replicas[target] - self._replicas[source], source, target))
+                    found.append((after, own[target] - own[source], total[target] - total[source], source, target))
         if not found:
             return None
-        _, _, source, target = min(found)
+        *_, source, target = min(found)
         return source, target
 
-    def _even_replicas(self, numbers: Sequence[int]) -> Generator[None, None, bool]:
-        """One pass, in which each replica is offered to each node once at most: most may be held back by their hosts or
-        racks, and there may be thousands of moves. Returns whether any has moved, which may have made way for others.
+    def _even_replicas(self, numbers: Sequence[int], counts: Counter[int]) -> Generator[None, None, bool]:
+        """Even `counts` out, those of one topic or the totals, in one pass. Each replica is offered to each node once
+        at most: most may be held back by their hosts or racks, and there may be thousands of moves. Returns whether any
+        has moved, which may have made way for others.
         """
-        on_node: dict[int, list[int]] = {node_id: [] for node_id, node in self._nodes.items() if node.fit}
+        on_node: dict[int, list[int]] = defaultdict(list)
         for number in numbers:
             for node_id in self.sets[number]:
-                if node_id in on_node:
-                    on_node[node_id].append(number)
-        offers = {source: {target: iter(held) for target in on_node} for source, held in on_node.items()}
+                on_node[node_id].append(number)
+        offers: dict[tuple[int, int], Iterator[int]] = {}  # by from and to: the partitions still to be looked at
+
+        def next_move() -> tuple[int, int, int] | None:
+            for source, target in self._uneven_pairs(counts):
+                for number in offers.setdefault((source, target), iter(on_node[source])):
+                    if self._may_move(number, source, target):
+                        return number, source, target
+            return None
+
         moved = False
-        while (move := self._evening_move(offers)) is not None:
+        while (move := next_move()) is not None:
             self._exchange(*move)
             moved = True
             yield
         return moved
 
-    def _evening_move(self, offers: Mapping[int, Mapping[int, Iterator[int]]]) -> tuple[int, int, int] | None:
-        """A replica (partition, from, to) whose move evens the load out and keeps its partition as far apart as it
-        is. `offers` are the partitions that are still to be looked at, by from and to.
-        """
-        by_load = sorted(offers, key=lambda node_id: (self._replicas[node_id], node_id))
+    def _uneven_pairs(self, counts: Counter[int]) -> Iterator[tuple[int, int]]:
+        """Fit nodes (from, to) of which the second has at least two fewer; the fullest and the emptiest first."""
+        fit = (node_id for node_id, node in self._nodes.items() if node.fit)
+        by_load = sorted(fit, key=lambda node_id: (counts[node_id], self._replicas_total[node_id]))
         for source in reversed(by_load):
             for target in by_load:
-                if self._replicas[target] > self._replicas[source] - 2:
+                if counts[target] > counts[source] - 2:
                     break
-                for number in offers[source][target]:
-                    chosen = self.sets[number]
-                    if source not in chosen or target in chosen:
-                        continue
-                    after = [target if one == source else one for one in chosen]
-                    if crowding(self._nodes, after) <= crowding(self._nodes, chosen):
-                        return number, source, target
-        return None
+                yield source, target
 
-    def _even_leaders(self, numbers: Sequence[int]) -> Iterator[None]:
-        """Shift preferred leaderships along chains of partitions; see `placement.leader_chain`."""
-        sets = [[one for one in self.sets[number] if self._nodes[one].fit] or self.sets[number] for number in numbers]
-        leaders = [self.sets[number][0] for number in numbers]
-        while (chain := leader_chain(sets, leaders, self._leaders)) is not None:
-            for position, target in chain:
-                leaders[position] = target
-                number = numbers[position]
-                self._put(number, [target, *(one for one in self.sets[number] if one != target)])
-            yield
+    def _may_move(self, number: int, source: int, target: int) -> bool:
+        """Whether this move evens the shares out, and keeps its partition as far apart as it is."""
+        chosen = self.sets[number]
+        if source not in chosen or target in chosen or not self._replicas[self._topics[number]].evens(source, target):
+            return False
+        after = [target if one == source else one for one in chosen]
+        return crowding(self._nodes, after) <= crowding(self._nodes, chosen)
+
+    def _even_leaders(self, by_topic: Mapping[str, Sequence[int]]) -> Generator[None, None, bool]:
+        """Shift preferred leaderships along chains of partitions (`placement.leader_chain`), one topic after the other.
+        Returns whether any has shifted, which changes the totals for the topics before.
+        """
+        shifted = False
+        for topic, numbers in by_topic.items():
+            now = [self.sets[number] for number in numbers]
+            sets = [[one for one in chosen if self._nodes[one].fit] or chosen for chosen in now]
+            leaders = [chosen[0] for chosen in now]
+            while (chain := leader_chain(sets, leaders, self._leaders[topic])) is not None:
+                for position, target in chain:
+                    leaders[position] = target
+                    number = numbers[position]
+                    self._put(number, [target, *(one for one in self.sets[number] if one != target)])
+                shifted = True
+                yield
+        return shifted
 
     def _exchange(self, number: int, source: int, target: int) -> None:
         self._put(number, [*self.sets[number], target])
         self.drop(number, source)
 
     def _put(self, number: int, chosen: list[int]) -> None:
-        before = self.sets[number]
-        self._replicas.subtract(before)
-        self._replicas.update(chosen)
-        self._leaders[before[0]] -= 1
-        self._leaders[chosen[0]] += 1
+        self._count(number, -1)
         self.sets[number] = chosen
+        self._count(number, 1)
+
+    def _count(self, number: int, count: int) -> None:
+        topic, chosen = self._topics[number], self.sets[number]
+        for node_id in chosen:
+            self._replicas[topic].add(node_id, count)
+        self._leaders[topic].add(chosen[0], count)

@@ -1,5 +1,8 @@
 """Where the replicas of new partitions go: even over nodes, hosts and racks. Pure.
 
+Each topic is even by itself, as it may be the only one that is busy or large; what cannot be shared out evenly goes to
+the nodes that have least of all topics together (`Shares`).
+
 Sets of replicas come first, one partition after the other, each replica on the least loaded node that keeps the set
 apart; then single replicas move as long as that evens out the load; last, the preferred leaders are chosen among the
 replicas. Choosing leaders last lets both be even: a leader chosen first would pull its replica along.
@@ -34,26 +37,50 @@ class PlacementNode:
         return self.host or f"\0{self.node_id}"
 
 
+@dataclass(frozen=True, slots=True)
+class Shares:
+    """How many replicas, or how many preferred leaderships, each node has: of one topic, and of all together.
+
+    The shares of all topics have one `total` in common.
+    """
+
+    total: Counter[int]
+    own: Counter[int] = field(default_factory=Counter)
+
+    def of(self, node_id: int) -> tuple[int, int]:
+        """Return a node's load. The node with the lowest is next."""
+        return self.own[node_id], self.total[node_id]
+
+    def add(self, node_id: int, count: int = 1) -> None:
+        """Count what a node was given of this topic; negative: what it gave up."""
+        self.own[node_id] += count
+        self.total[node_id] += count
+
+    def evens(self, source: int, target: int) -> bool:
+        """Whether handing one over makes the topic more even, or leaves it as even and makes the whole more so."""
+        return (self.own[target] + 1, self.total[target] + 1) < self.of(source)
+
+
 @dataclass(slots=True)
 class _Load:
-    replicas: Counter[int]
-    leaders: Counter[int]
+    replicas: Shares
+    leaders: Shares
     tie: dict[int, float] = field(default_factory=dict)
 
 
 def place(nodes: Iterable[PlacementNode], partitions: int, replicas: int, rng: random.Random) -> list[tuple[int, ...]]:
-    """Return for each new partition the node ids of its replicas, the preferred leader first.
+    """Return for each partition of a new topic the node ids of its replicas, the preferred leader first.
 
     Never two replicas of a partition on one host while another host has a node without one; racks likewise, where
-    given. Within that, nodes that are fit come first, and replicas and preferred leaders are even over those, what the
-    nodes have already counted in.
+    given. Within that, nodes that are fit come first, and replicas and preferred leaders are even over those; what
+    the nodes have already decides which get one more than others.
     The same arguments and generator state give the same answer. Needs `1 <= replicas <= len(nodes)`.
     """
     by_id = {node.node_id: node for node in sorted(nodes, key=lambda node: node.node_id)}
     assert 1 <= replicas <= len(by_id), f"{replicas} replicas do not fit on {len(by_id)} nodes"
     load = _Load(
-        replicas=Counter({node_id: node.replicas for node_id, node in by_id.items()}),
-        leaders=Counter({node_id: node.leaders for node_id, node in by_id.items()}),
+        replicas=Shares(Counter({node_id: node.replicas for node_id, node in by_id.items()})),
+        leaders=Shares(Counter({node_id: node.leaders for node_id, node in by_id.items()})),
     )
     sets: list[list[int]] = []
     for _ in range(partitions):
@@ -61,10 +88,10 @@ def place(nodes: Iterable[PlacementNode], partitions: int, replicas: int, rng: r
         chosen: list[int] = []
         for _ in range(replicas):
             chosen.append(_next_replica(by_id, chosen, load))
-            load.replicas[chosen[-1]] += 1
+            load.replicas.add(chosen[-1])
         sets.append(chosen)
-    _even_replicas(by_id, sets, load)
-    leaders = _spread_leaders(by_id, sets, load)
+    _even_replicas(by_id, sets, load.replicas)
+    leaders = _spread_leaders(by_id, sets, load.leaders)
     return [
         (leader, *(node_id for node_id in chosen if node_id != leader))
         for leader, chosen in zip(leaders, sets, strict=True)
@@ -72,15 +99,15 @@ def place(nodes: Iterable[PlacementNode], partitions: int, replicas: int, rng: r
 
 
 def _next_replica(nodes: Mapping[int, PlacementNode], chosen: Collection[int], load: _Load) -> int:
-    def key(node_id: int) -> tuple[int, int, bool, int, int, float]:
+    def key(node_id: int) -> tuple[int, int, bool, tuple[int, int], tuple[int, int], float]:
         node = nodes[node_id]
         beside = [nodes[other] for other in chosen]
         return (
             sum(other.host_key == node.host_key for other in beside),
             sum(other.rack == node.rack for other in beside) if node.rack else 0,
             not node.fit,
-            load.replicas[node_id],
-            load.leaders[node_id],
+            load.replicas.of(node_id),
+            load.leaders.of(node_id),
             load.tie[node_id],
         )
 
@@ -97,8 +124,8 @@ def crowding(nodes: Mapping[int, PlacementNode], chosen: Sequence[int]) -> tuple
     )
 
 
-def _even_replicas(nodes: Mapping[int, PlacementNode], sets: list[list[int]], load: _Load) -> None:
-    """Move single new replicas to nodes with at least two fewer, where the set stays as far apart as it is."""
+def _even_replicas(nodes: Mapping[int, PlacementNode], sets: list[list[int]], shares: Shares) -> None:
+    """Move single new replicas while that evens the shares out, where the set stays as far apart as it is."""
     moved = True
     while moved:
         moved = False
@@ -110,47 +137,44 @@ def _even_replicas(nodes: Mapping[int, PlacementNode], sets: list[list[int]], lo
                     for node_id in nodes
                     if node_id not in chosen
                     and nodes[node_id].fit >= nodes[source].fit
-                    and load.replicas[node_id] <= load.replicas[source] - 2
+                    and shares.evens(source, node_id)
                     and crowding(nodes, [*chosen[:position], node_id, *chosen[position + 1 :]]) <= before
                 ]
                 if targets:
-                    target = min(targets, key=lambda node_id: (load.replicas[node_id], node_id))
+                    target = min(targets, key=lambda node_id: (shares.of(node_id), node_id))
                     chosen[position] = target
-                    load.replicas[source] -= 1
-                    load.replicas[target] += 1
+                    shares.add(source, -1)
+                    shares.add(target)
                     moved = True
 
 
-def _spread_leaders(nodes: Mapping[int, PlacementNode], sets: Sequence[Sequence[int]], load: _Load) -> list[int]:
+def _spread_leaders(nodes: Mapping[int, PlacementNode], sets: Sequence[Sequence[int]], shares: Shares) -> list[int]:
     """Choose a leader from each set, a fit one where there is any, so that leaders are as even as that allows.
 
-    Least loaded first, then leadership is shifted along chains of partitions from a node to one with at least two
-    fewer, until there is no such chain (a semi-matching is optimal exactly then: Harvey, Ladner, Lovasz, Tamir, 2003).
+    Least loaded first, then leadership is shifted along chains of partitions while that evens the shares out,
+    until there is no such chain (a semi-matching is optimal exactly then: Harvey, Ladner, Lovasz, Tamir, 2003).
     """
     leaders: list[int] = []
     sets = [[one for one in chosen if nodes[one].fit] or chosen for chosen in sets]
-    led: Counter[int] = Counter()  # of these partitions, which may be the only ones that are busy
     for chosen in sets:
-        leader = min(chosen, key=lambda node_id: (load.leaders[node_id], led[node_id]))
-        leaders.append(leader)
-        load.leaders[leader] += 1
-        led[leader] += 1
-    while (chain := leader_chain(sets, leaders, load.leaders)) is not None:
+        leaders.append(min(chosen, key=shares.of))
+        shares.add(leaders[-1])
+    while (chain := leader_chain(sets, leaders, shares)) is not None:
         for partition, target in chain:
-            load.leaders[leaders[partition]] -= 1
-            load.leaders[target] += 1
+            shares.add(leaders[partition], -1)
+            shares.add(target)
             leaders[partition] = target
     return leaders
 
 
-def leader_chain(
-    sets: Sequence[Sequence[int]], leaders: Sequence[int], counts: Mapping[int, int]
-) -> list[tuple[int, int]] | None:
-    """Return changes (partition, new leader) that take one leadership from a node to one with at least two fewer."""
+def leader_chain(sets: Sequence[Sequence[int]], leaders: Sequence[int], shares: Shares) -> list[tuple[int, int]] | None:
+    """Return changes (partition, new leader) within a topic that take one leadership from a node to another, and so
+    even the shares out. None when there are none.
+    """
     led: dict[int, list[int]] = {}
     for partition, leader in enumerate(leaders):
         led.setdefault(leader, []).append(partition)
-    for source in sorted(led, key=lambda node_id: (-counts[node_id], node_id)):
+    for source in sorted(sorted(led), key=shares.of, reverse=True):
         reached: dict[int, tuple[int, int]] = {}  # node -> the partition that it would take over, and from whom
         queue = deque([source])
         while queue:
@@ -160,7 +184,7 @@ def leader_chain(
                     if target == source or target in reached:
                         continue
                     reached[target] = (partition, giver)
-                    if counts[target] <= counts[source] - 2:
+                    if shares.evens(source, target):
                         return _unwind(reached, source, target)
                     queue.append(target)
     return None

@@ -141,13 +141,15 @@ def _refuse_nodes(
 
 
 def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: int | None = None) -> Plan:
-    """Decide how to even everything out, with as few moves as possible. Partitions that move already are left alone,
+    """Decide how to even each topic out, and all together. Partitions that move already are left alone,
     and so are those that lack a replica: these need a copy more, not one in the place of another.
 
     `steps_max`: only the beginning of that, in which no more replicas are copied; None: all of it.
     """
     partitions = list(_partitions(catalogue))
-    layout = Layout(_nodes(catalogue, unfit, catalogue.draining), [one.replicas for _, one in partitions])
+    layout = Layout(
+        _nodes(catalogue, unfit, catalogue.draining), [(topic.name, one.replicas) for topic, one in partitions]
+    )
     members = len(catalogue.nodes.keys() - catalogue.draining)
     movable = []
     for number, (topic, partition) in enumerate(partitions):
@@ -302,7 +304,7 @@ def heal(
     """
     emptied = catalogue.draining if draining is None else draining
     partitions = list(_partitions(catalogue))
-    layout = Layout(_nodes(catalogue, unfit, emptied), [one.replicas for _, one in partitions])
+    layout = Layout(_nodes(catalogue, unfit, emptied), [(topic.name, one.replicas) for topic, one in partitions])
     members = len(catalogue.nodes.keys() - set(emptied))
     plan = Plan()
     for number, (topic, partition) in enumerate(partitions):
@@ -327,7 +329,7 @@ def heal(
         else:
             _empty(layout, number, partition, catalogue, emptied, wanted)
             if partition.in_doubt:
-                _make_way(layout, number, set(emptied).intersection(unfit))
+                _make_way(layout, number, topic, set(emptied).intersection(unfit))
         # A group gets rid of lost voters before it waits for new ones, unless that might cost it copies elsewhere.
         if partition.in_doubt or (partition.settled and not earlier):
             while len(layout.sets[number]) < wanted and layout.add(number, _barred(catalogue, partition)):
@@ -354,12 +356,16 @@ def _empty(
             layout.evict(number, node_id, _barred(catalogue, partition))
 
 
-def _make_way(layout: Layout, number: int, gone: Collection[int]) -> None:
+def _make_way(layout: Layout, number: int, topic: Topic, gone: Collection[int]) -> None:
     """Drop replicas on drained nodes that are gone, where only barred nodes are left to take them: these wait for the
     group to settle, and that would wait for those that are gone.
     """
     for node_id in list(layout.sets[number]):
-        if node_id in gone and len(layout.sets[number]) > 1 and layout.best(layout.sets[number]) is not None:
+        if (
+            node_id in gone
+            and len(layout.sets[number]) > 1
+            and layout.best(topic.name, layout.sets[number]) is not None
+        ):
             layout.drop(number, node_id)
 
 
@@ -401,7 +407,7 @@ def voters(
     staying = [voter for voter in catalogue.voters if voter in members and voter not in stuck]
     staying.sort(key=lambda voter: (voter != me, voter in unfit, voter))
     layout = Layout(_nodes(catalogue, unfit, catalogue.draining), [])
-    while len(staying) < most and (target := layout.best(staying)) is not None:
+    while len(staying) < most and (target := layout.best(CLUSTER_TOPIC, staying)) is not None:
         staying.append(target)
     size = max((count for count in (1, 3, 5) if count <= min(most, len(staying))), default=0)
     if size < min(most, len(voting)):

@@ -12,6 +12,7 @@ from quorumlog.node.metadata.layout import Layout
 from quorumlog.node.metadata.placement import PlacementNode, crowding
 
 Sets = list[list[int]]
+TOPICS = st.integers(1, 6)
 
 
 @st.composite
@@ -22,6 +23,10 @@ def layouts(draw: st.DrawFn, *, hosts: bool) -> tuple[list[PlacementNode], Sets]
     nodes = [PlacementNode(number, draw(names)) for number in range(1, count + 1)]
     replicas = st.lists(st.integers(1, count), min_size=1, max_size=min(3, count), unique=True)
     return nodes, draw(st.lists(replicas, max_size=20))
+
+
+def one_topic(nodes: list[PlacementNode], sets: Sets) -> Layout:
+    return Layout(nodes, [("orders", chosen) for chosen in sets])
 
 
 def loads(nodes: list[PlacementNode], sets: Sets) -> list[int]:
@@ -38,9 +43,10 @@ def crowded(nodes: list[PlacementNode], chosen: list[int]) -> int:
     return sum(count * (count - 1) // 2 for count in hosts.values())
 
 
-def evened(nodes: list[PlacementNode], sets: Sets) -> Sets:
-    layout = Layout(nodes, sets)
-    layout.even(range(len(sets)))
+def evened(nodes: list[PlacementNode], sets: Sets, topics: int = 1, steps_max: int | None = None) -> Sets:
+    """The partitions are dealt to the topics in turn."""
+    layout = Layout(nodes, [(str(number % topics), chosen) for number, chosen in enumerate(sets)])
+    layout.even(range(len(sets)), steps_max)
     return layout.sets
 
 
@@ -55,10 +61,20 @@ def test_equal_nodes_end_even_after_as_few_moves_as_there_can_be(drawn: tuple[li
     assert moves(before, after) == max(too_much, too_little)
 
 
-@given(layouts(hosts=True))
-def test_evening_out_keeps_the_number_of_replicas_and_ends_apart(drawn: tuple[list[PlacementNode], Sets]) -> None:
+@given(layouts(hosts=False), TOPICS)
+def test_each_topic_ends_even_and_so_do_all_together(drawn: tuple[list[PlacementNode], Sets], topics: int) -> None:
     nodes, before = drawn
-    after = evened(nodes, before)
+    after = evened(nodes, before, topics)
+    for some in (after, *(after[topic::topics] for topic in range(topics))):
+        assert max(loads(nodes, some)) - min(loads(nodes, some)) <= 1
+
+
+@given(layouts(hosts=True), TOPICS)
+def test_evening_out_keeps_the_number_of_replicas_and_ends_apart(
+    drawn: tuple[list[PlacementNode], Sets], topics: int
+) -> None:
+    nodes, before = drawn
+    after = evened(nodes, before, topics)
     hosts = len({node.host_key for node in nodes})
     for old, new in zip(before, after, strict=True):
         assert len(set(new)) == len(new) == len(old)
@@ -66,56 +82,59 @@ def test_evening_out_keeps_the_number_of_replicas_and_ends_apart(drawn: tuple[li
             assert crowded(nodes, new) == 0, "there was a host for each"
 
 
-@given(layouts(hosts=True))
-def test_what_is_even_is_left_alone(drawn: tuple[list[PlacementNode], Sets]) -> None:
+@given(layouts(hosts=True), TOPICS)
+def test_what_is_even_is_left_alone(drawn: tuple[list[PlacementNode], Sets], topics: int) -> None:
     nodes, before = drawn
-    once = evened(nodes, before)
-    assert evened(nodes, once) == once
+    once = evened(nodes, before, topics)
+    assert evened(nodes, once, topics) == once
 
 
-def in_slices(nodes: list[PlacementNode], sets: Sets, steps_max: int) -> list[Sets]:
+def in_slices(nodes: list[PlacementNode], sets: Sets, topics: int, steps_max: int) -> list[Sets]:
     """All that the sets go through when a few steps are planned at a time, each time anew."""
     stages = [sets]
-    while True:
-        layout = Layout(nodes, stages[-1])
-        layout.even(range(len(sets)), steps_max)
-        if layout.sets == stages[-1]:
-            return stages
-        assert layout.sets not in stages, "it goes round in circles"
-        stages.append(layout.sets)
+    while (after := evened(nodes, stages[-1], topics, steps_max)) != stages[-1]:
+        assert after not in stages, "it goes round in circles"
+        stages.append(after)
+    return stages
 
 
-@given(layouts(hosts=True), st.integers(1, 3))
+@given(layouts(hosts=True), TOPICS, st.integers(1, 3))
 @example(
     (
         [PlacementNode(number, host) for number, host in enumerate("acdbb", start=1)],
         [[2, 4], [4, 5], [1, 3, 5], [5, 3, 4], [2, 1], [1, 3, 4]],
     ),
     1,
+    1,
 )
 def test_evening_out_a_few_steps_at_a_time_comes_to_an_end(
-    drawn: tuple[list[PlacementNode], Sets], steps_max: int
+    drawn: tuple[list[PlacementNode], Sets], topics: int, steps_max: int
 ) -> None:
     nodes, before = drawn
-    stages = in_slices(nodes, before, steps_max)
-    assert evened(nodes, stages[-1]) == stages[-1], "nothing is left to do"
+    stages = in_slices(nodes, before, topics, steps_max)
+    assert evened(nodes, stages[-1], topics) == stages[-1], "nothing is left to do"
     assert all(moves(*pair) <= steps_max for pair in pairwise(stages))
 
 
 @given(layouts(hosts=False))
 def test_one_step_at_a_time_copies_no_more_than_all_at_once(drawn: tuple[list[PlacementNode], Sets]) -> None:
     nodes, before = drawn
-    copies = sum(moves(*pair) for pair in pairwise(in_slices(nodes, before, 1)))
+    copies = sum(moves(*pair) for pair in pairwise(in_slices(nodes, before, 1, 1)))
     assert copies == moves(before, evened(nodes, before))
 
 
-@given(layouts(hosts=False))
-def test_preferred_leaders_end_as_even_as_the_replicas_allow(drawn: tuple[list[PlacementNode], Sets]) -> None:
+@given(layouts(hosts=False), TOPICS)
+def test_preferred_leaders_end_as_even_as_the_replicas_allow(
+    drawn: tuple[list[PlacementNode], Sets], topics: int
+) -> None:
     nodes, before = drawn
-    after = evened(nodes, before)
-    leaders = Counter(chosen[0] for chosen in after)
-    for chosen in after:
-        assert all(leaders[chosen[0]] <= leaders[one] + 1 for one in chosen), "one more exchange would even it out"
+    after = evened(nodes, before, topics)
+    total = Counter(chosen[0] for chosen in after)
+    for number, (leader, *others) in enumerate(after):
+        own = Counter(chosen[0] for chosen in after[number % topics :: topics])
+        for other in others:
+            assert own[leader] <= own[other] + 1, "one more exchange would even the topic out"
+            assert own[leader] <= own[other] or total[leader] <= total[other] + 1, "or the whole"
 
 
 @given(layouts(hosts=True), st.data())
@@ -124,7 +143,7 @@ def test_an_emptied_node_ends_with_nothing_where_others_have_room(
 ) -> None:
     nodes, before = drawn
     emptied = data.draw(st.sampled_from(nodes)).node_id
-    layout = Layout([PlacementNode(one.node_id, one.host, fit=one.node_id != emptied) for one in nodes], before)
+    layout = one_topic([PlacementNode(one.node_id, one.host, fit=one.node_id != emptied) for one in nodes], before)
     for number, chosen in enumerate(before):
         if emptied in chosen:
             room = len(chosen) < len(nodes)
@@ -137,9 +156,17 @@ def test_an_emptied_node_ends_with_nothing_where_others_have_room(
             assert new[0] == old[0], "a preferred leader that stays stays one"
 
 
+def test_a_topic_of_an_emptied_node_is_shared_out_although_one_node_has_least_of_all() -> None:
+    nodes = [PlacementNode(1, fit=False), PlacementNode(2), PlacementNode(3)]
+    layout = Layout(nodes, [("orders", [1])] * 4 + [("clicks", [2])] * 4)
+    for number in range(4):
+        layout.evict(number, 1)
+    assert loads(nodes, layout.sets[:4]) == [0, 2, 2]
+
+
 def test_the_last_missing_replica_goes_where_least_is_and_never_beside_another_on_a_host() -> None:
     nodes = [PlacementNode(1, "a"), PlacementNode(2, "a"), PlacementNode(3, "b"), PlacementNode(4, "c", fit=False)]
-    layout = Layout(nodes, [[1], [3], [3]])
+    layout = one_topic(nodes, [[1], [3], [3]])
     assert layout.add(0)
     assert layout.sets[0] == [1, 3], "node 2 has nothing, but is on the same host; node 4 takes nothing"
     assert layout.add(0, barred=[])
@@ -148,13 +175,13 @@ def test_the_last_missing_replica_goes_where_least_is_and_never_beside_another_o
 
 
 def test_a_barred_node_is_passed_over() -> None:
-    layout = Layout([PlacementNode(1), PlacementNode(2), PlacementNode(3)], [[1]])
+    layout = one_topic([PlacementNode(1), PlacementNode(2), PlacementNode(3)], [[1]])
     assert layout.add(0, barred=[2])
     assert layout.sets == [[1, 3]]
 
 
 def test_the_replica_that_leads_least_leads_when_the_preferred_leader_goes() -> None:
-    layout = Layout([PlacementNode(1), PlacementNode(2), PlacementNode(3)], [[1, 2, 3], [2, 3]])
+    layout = one_topic([PlacementNode(1), PlacementNode(2), PlacementNode(3)], [[1, 2, 3], [2, 3]])
     layout.drop(0, 1)
     assert layout.sets[0] == [3, 2]
 

@@ -51,20 +51,24 @@ def test_replicas_and_leaders_are_even_on_equal_nodes(
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 9)), min_size=2, max_size=6), st.integers(0, 1000))
 def test_what_nodes_have_already_counts(load: list[tuple[int, int]], seed: int) -> None:
     nodes = [PlacementNode(number + 1, "", "", *counts) for number, counts in enumerate(load)]
-    replicas = Counter({node.node_id: node.replicas for node in nodes})
-    leaders = Counter({node.node_id: node.leaders for node in nodes})
-    for chosen in place(nodes, 100, 1, random.Random(seed)):
-        replicas.update(chosen)
-        leaders[chosen[0]] += 1
-    assert spread(replicas, nodes) <= 1
+    [(holder,)] = place(nodes, 1, 1, random.Random(seed))
+    assert nodes[holder - 1].replicas == min(node.replicas for node in nodes)
+    [(leader, *_)] = place(nodes, 1, len(nodes), random.Random(seed))
+    assert nodes[leader - 1].leaders == min(node.leaders for node in nodes)
 
 
-@given(st.lists(st.integers(5, 6), min_size=2, max_size=5), st.integers(1, 12), st.integers(0, 1000))
-def test_one_topic_is_led_evenly_too_for_it_may_be_the_only_one_that_is_busy(
-    leaders: list[int], partitions: int, seed: int
+@given(
+    st.lists(st.tuples(st.integers(0, 30), st.integers(0, 10)), min_size=2, max_size=7),
+    st.integers(1, 20),
+    st.integers(0, 1000),
+    st.data(),
+)
+def test_a_topic_is_even_by_itself_whatever_the_nodes_have_for_it_may_be_the_only_one_that_is_busy(
+    load: list[tuple[int, int]], partitions: int, seed: int, data: st.DataObject
 ) -> None:
-    nodes = [PlacementNode(number + 1, replicas=16, leaders=count) for number, count in enumerate(leaders)]
-    placed = place(nodes, partitions, len(nodes), random.Random(seed))
+    nodes = [PlacementNode(number + 1, "", "", *counts) for number, counts in enumerate(load)]
+    placed = place(nodes, partitions, data.draw(st.integers(1, len(nodes))), random.Random(seed))
+    assert spread(Counter(itertools.chain.from_iterable(placed)), nodes) <= 1
     assert spread(Counter(replicas[0] for replicas in placed), nodes) <= 1
 
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection
+from itertools import chain
 
 import pytest
 from hypothesis import given
@@ -173,6 +174,19 @@ class TestBalance:
             sum(max(0, floor - before[node_id]) for node_id in cluster.catalogue.nodes),
         )
         assert reassigning.balance(cluster.catalogue) == Plan()
+
+    @pytest.mark.parametrize(("joining", "replicas", "leaders"), [(1, 9, 3), (3, 6, 2)])
+    def test_new_nodes_take_their_share_of_each_topic_and_not_all_of_the_first(
+        self, joining: int, replicas: int, leaders: int
+    ) -> None:
+        cluster = cluster_of(3, ("clicks", 12, 3), ("orders", 12, 3))
+        for node_id in range(4, 4 + joining):
+            join(cluster, node_id)
+        carry_out(cluster, reassigning.balance(cluster.catalogue))
+        for name in ("clicks", "orders"):
+            sets = [one.replicas for one in cluster.catalogue.topics[name].partitions]
+            assert Counter(chain.from_iterable(sets)) == dict.fromkeys(cluster.catalogue.nodes, replicas)
+            assert Counter(chosen[0] for chosen in sets) == dict.fromkeys(cluster.catalogue.nodes, leaders)
 
     def test_what_moves_already_is_left_alone(self) -> None:
         cluster = cluster_of(3, ("orders", 6, 1))
