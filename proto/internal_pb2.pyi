@@ -941,6 +941,7 @@ class PartitionState(_message.Message):
     IN_DOUBT_FIELD_NUMBER: _builtins.int
     SETTLED_ERA_FIELD_NUMBER: _builtins.int
     SETTLED_AT_INDEX_FIELD_NUMBER: _builtins.int
+    LOST_LEADER_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     group_id: _builtins.int
     placement_version: _builtins.int
@@ -955,6 +956,8 @@ class PartitionState(_message.Message):
     """of the last report, see SettledGroup"""
     settled_at_index: _builtins.int
     """of __cluster: the last report; who was placed later is still to be filled"""
+    lost_leader: _builtins.int
+    """preferred until it lost its data folder, while a replica is missing; 0: none"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacedReplica]:
         """the wish, preferred leader first"""
@@ -976,10 +979,11 @@ class PartitionState(_message.Message):
         in_doubt: _builtins.bool = ...,
         settled_era: _builtins.int = ...,
         settled_at_index: _builtins.int = ...,
+        lost_leader: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "in_doubt", b"in_doubt", "leaving", b"leaving", "partition", b"partition", "placement_version", b"placement_version", "replicas", b"replicas", "replicas_wanted", b"replicas_wanted", "settled", b"settled", "settled_at_index", b"settled_at_index", "settled_era", b"settled_era"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group_id", b"group_id", "in_doubt", b"in_doubt", "leaving", b"leaving", "lost_leader", b"lost_leader", "partition", b"partition", "placement_version", b"placement_version", "replicas", b"replicas", "replicas_wanted", b"replicas_wanted", "settled", b"settled", "settled_at_index", b"settled_at_index", "settled_era", b"settled_era"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

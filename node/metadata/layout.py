@@ -74,6 +74,10 @@ class Layout:
             rest = [leader, *(one for one in rest if one != leader)]
         self._put(number, rest)
 
+    def prefer(self, number: int, node_id: int) -> None:
+        """Make one of a partition's replicas its preferred leader."""
+        self._put(number, [node_id, *(one for one in self.sets[number] if one != node_id)])
+
     def evict(self, number: int, node_id: int, barred: Collection[int] = ()) -> bool:
         """Move a replica off a node. False when no other has room."""
         rest = [one for one in self.sets[number] if one != node_id]
@@ -194,8 +198,7 @@ class Layout:
             while (chain := leader_chain(sets, leaders, self._leaders[topic])) is not None:
                 for position, target in chain:
                     leaders[position] = target
-                    number = numbers[position]
-                    self._put(number, [target, *(one for one in self.sets[number] if one != target)])
+                    self.prefer(numbers[position], target)
                 shifted = True
                 yield
         return shifted

@@ -334,6 +334,8 @@ def heal(
         if partition.in_doubt or (partition.settled and not earlier):
             while len(layout.sets[number]) < wanted and layout.add(number, _barred(catalogue, partition)):
                 pass
+        if partition.lost_leader in layout.sets[number]:
+            layout.prefer(number, partition.lost_leader)
         if tuple(layout.sets[number]) != partition.replicas:
             plan.add(topic, partition, layout.sets[number], wanted if topic.internal else 0)
     return plan

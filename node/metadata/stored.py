@@ -24,6 +24,7 @@ def stored_topic(topic: Topic) -> internal_pb2.TopicState:
                 settled_era=partition.settled_era,
                 settled_at_index=partition.settled_at_index,
                 in_doubt=partition.in_doubt,
+                lost_leader=partition.lost_leader,
                 leaving=_stored_replicas(partition.leaving),
                 replicas_wanted=partition.replicas_wanted,
             )
@@ -51,6 +52,7 @@ def loaded_topic(state: internal_pb2.TopicState) -> Topic:
                 settled_era=partition.settled_era,
                 settled_at_index=partition.settled_at_index,
                 in_doubt=partition.in_doubt,
+                lost_leader=partition.lost_leader,
                 leaving=_loaded_replicas(partition.leaving),
             )
             for partition in state.partitions

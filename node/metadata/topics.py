@@ -80,7 +80,8 @@ class Partition:
     larger than the number of replicas while nodes are missing. `in_doubt`: it has not settled since `__cluster` was
     recovered, so a forgotten wish may have taken it to any node. `settled_era`: that of the leader that has reported
     last; what it said does not hold for a group that was recovered since. `settled_at_index`: of the entry with that
-    report; replicas that were placed before it voted then, later ones did not.
+    report; replicas that were placed before it voted then, later ones did not. `lost_leader`: the node that was the
+    preferred leader until it lost its data folder; 0 when there is none, and once no replica is missing.
     """
 
     partition: int
@@ -93,6 +94,7 @@ class Partition:
     in_doubt: bool = False
     settled_era: int = 0
     settled_at_index: int = 0
+    lost_leader: int = 0
 
     @property
     def replicas(self) -> tuple[int, ...]:

@@ -32,14 +32,21 @@ def changed(
     placed = tuple(
         held.get(node_id) or PlacedReplica(node_id, nodes[node_id].incarnation, index) for node_id in replicas
     )
+    wanted = replicas_wanted or partition.replicas_wanted
     return replace(
         partition,
         placed=placed,
         leaving=tuple(one for one in (*partition.leaving, *partition.placed) if one not in placed),
         placement_version=partition.placement_version + 1,
         settled=False,
-        replicas_wanted=replicas_wanted or partition.replicas_wanted,
+        replicas_wanted=wanted,
+        lost_leader=_lost_leader(partition, nodes) if len(placed) < wanted else 0,
     )
+
+
+def _lost_leader(partition: Partition, nodes: Mapping[int, Node]) -> int:
+    first = partition.placed[0]
+    return partition.lost_leader or (first.node_id if nodes[first.node_id].incarnation != first.incarnation else 0)
 
 
 def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, Node]) -> str | None:
@@ -80,6 +87,7 @@ def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Parti
         leaving=(*partition.leaving, *gone),
         placement_version=partition.placement_version + 1,
         settled=False,
+        lost_leader=_lost_leader(partition, nodes),
     )
 
 

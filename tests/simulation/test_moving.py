@@ -423,6 +423,24 @@ def test_a_partition_whose_only_destination_is_wiped_stays_with_a_node_that_has_
     assert values_on(world, leader(world)) == values
 
 
+def test_a_node_whose_disk_was_replaced_leads_its_share_again() -> None:
+    world = World(1, pace=FAST, groups_partitions=1)
+    Admission(world)
+    world.found()
+    create_topic(world, "t", 3)
+    replaced = world.nodes[2]
+
+    def led() -> list[int]:
+        return [partition for partition in range(3) if replaced in leaders(world, partition)]
+
+    world.run(2.0)
+    (partition,) = led()
+    replaced.crash()
+    replaced.lose_disk()
+    replaced.start()
+    world.run_until(lambda: led() == [partition], 30.0, "it leads nothing")
+
+
 def lose_rows(node: SimNode, group_id: int, families: Iterable[Family]) -> None:
     """Stop a node, and take these rows of a group from its database."""
     node.stop()

@@ -61,6 +61,10 @@ def heal(cluster: Cluster, *unfit: int) -> None:
     raise AssertionError("it does not come to an end")
 
 
+def preferred_leaders(cluster: Cluster) -> list[int]:
+    return [partition.replicas[0] for partition in cluster.catalogue.topics["orders"].partitions]
+
+
 def loads(cluster: Cluster) -> Counter[int]:
     return Counter(
         node_id
@@ -312,6 +316,42 @@ class TestHealing:
                 assert sorted(partition.replicas) == [1, 2, 3]
                 assert {one.incarnation for one in partition.placed} == {incarnation(1), incarnation(2), ANEW}
         assert list(reassigning.moving(cluster.catalogue)) == []
+
+    @pytest.mark.parametrize("nodes", [3, 5])
+    def test_a_wiped_node_leads_again_what_it_led(self, nodes: int) -> None:
+        cluster = cluster_of(nodes, ("orders", 15, 3))
+        before = preferred_leaders(cluster)
+        wipe(cluster, [2])
+        settle(cluster)
+        cluster.catalogue.restore(cluster.catalogue.snapshot())
+        heal(cluster)
+        assert preferred_leaders(cluster) == before
+
+    def test_so_does_one_that_was_wiped_before_the_first_commit(self) -> None:
+        cluster = Cluster(nodes=3)
+        cluster.create("orders", partitions=3, replicas=3)
+        before = preferred_leaders(cluster)
+        wipe(cluster, [2])
+        settle(cluster)
+        heal(cluster)
+        assert preferred_leaders(cluster) == before
+
+    def test_the_leader_that_an_operator_has_chosen_meanwhile_stays(self) -> None:
+        cluster = cluster_of(4, ("orders", 1, 3))
+
+        def assign(*replicas: int) -> None:
+            plan = reassigning.reassign(cluster.catalogue, [pb.PartitionPlacement(topic="orders", replicas=replicas)])
+            assert isinstance(plan, Plan)
+            carry_out(cluster, plan)
+
+        assign(2, 4, 1)
+        wipe(cluster, [2])
+        settle(cluster)
+        assign(3, 1, 4)
+        wipe(cluster, [4])
+        settle(cluster)
+        heal(cluster, 4)
+        assert cluster.catalogue.topics["orders"].partitions[0].replicas == (3, 1, 2)
 
     def test_a_wiped_node_that_is_not_fit_yet_gets_nothing(self) -> None:
         cluster = cluster_of(3, ("orders", 1, 3))
