@@ -68,6 +68,10 @@ PRESSURE_SECONDS: Final = 0.5
 WRITE_RETRY_SECONDS: Final = 0.005
 """After the database has pushed a write back."""
 
+CAMPAIGN_AGAIN_SECONDS: Final = 0.02
+CAMPAIGN_AGAIN_PER_GROUP_SECONDS: Final = 0.001
+"""Before new groups ask for votes a second time. The more there are, the longer the others are busy with them."""
+
 Reclaim = Callable[[Family, bytes, bytes], None]
 
 
@@ -510,16 +514,25 @@ class Broker(ReplicaHooks):
                 # The preferred leader does not wait for a timeout: all replicas are new, nobody leads.
                 replica.raft.campaign()
                 preferred.append(replica)
-        if preferred:
-            # The others may not have been born yet, and a timeout is long while many groups are awake.
-            usual_seconds = 2 * self.config.election_ticks * self.config.tick_seconds
-            self.timers.at(self.clock.now() + usual_seconds, lambda: self._campaign_again(preferred))
+        self._campaign_again(preferred, CAMPAIGN_AGAIN_SECONDS + len(preferred) * CAMPAIGN_AGAIN_PER_GROUP_SECONDS)
 
-    def _campaign_again(self, replicas: Iterable[Replica]) -> None:
-        for replica in replicas:
-            if replica.stopped is None and replica.raft.role is Role.PRE_CANDIDATE:
+    def _campaign_again(self, replicas: Sequence[Replica], pause_seconds: float) -> None:
+        """The others may not have been born yet: the leader of `__cluster` asks for their votes in the turn in which it
+        tells them of the topic, on the quicker lane. So ask again after ever longer pauses, the last one as long as the
+        usual timeout; the real one is longer while many groups are awake.
+        """
+        usual_seconds = 2 * self.config.election_ticks * self.config.tick_seconds
+
+        def again() -> None:
+            waiting = [one for one in replicas if one.stopped is None and one.raft.role is Role.PRE_CANDIDATE]
+            for replica in waiting:
                 replica.raft.campaign()
                 self.multi.touch(replica)
+            if pause_seconds < usual_seconds:
+                self._campaign_again(waiting, 2 * pause_seconds)
+
+        if replicas:
+            self.timers.at(self.clock.now() + min(pause_seconds, usual_seconds), again)
 
     def _on_gone(self, group_ids: Iterable[int]) -> None:
         for group_id in group_ids:

@@ -9,7 +9,8 @@ import pytest
 
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.world import Pace, World
+from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import MetaRow, group_range, meta_key
 from quorumlog.proto import client_pb2 as pb
@@ -361,3 +362,27 @@ def test_a_replica_removed_in_the_turn_in_which_its_read_is_confirmed_is_let_go_
     world.run(1.0)
     assert listed[0].offsets[0].error.code in (pb.NOT_LEADER, pb.UNKNOWN_TOPIC)
     assert rows_of(node, replica.group_id) == 0
+
+
+@pytest.mark.parametrize("late_seconds", [0.005, 0.1])
+def test_a_new_topic_is_led_by_its_preferred_leaders_before_any_timeout(
+    monkeypatch: pytest.MonkeyPatch, late_seconds: float
+) -> None:
+    world = founded(pace=Pace())
+    world.run(1.0)
+    first = decider(world.nodes.values())
+    assert first is not None
+    assert first.broker is not None
+    send = first.broker.outbox._send
+
+    def appends_come_later(peer: int, lane: Lane, packet: Packet) -> None:
+        """So that its requests for votes reach the others before they have heard of the topic."""
+        world.after(late_seconds if lane is Lane.BULK else 0.0, lambda: send(peer, lane, packet))
+
+    monkeypatch.setattr(first.broker.outbox, "_send", appends_come_later)
+    create_topic(world, "t", 9)
+    world.run(0.1 + late_seconds)
+    partitions = first.broker.catalogue.topics["t"].partitions
+    assert [leaders(world, one.partition) for one in partitions] == [
+        [world.nodes[one.replicas[0]]] for one in partitions
+    ]
