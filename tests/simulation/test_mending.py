@@ -333,6 +333,7 @@ def test_who_cannot_read_the_end_of_its_log_takes_no_batch_that_may_stand_there_
     first = leader(world)
     older, third = others(world, first)
     once = batch([b"once"], producer_id=7, sequence=0)
+    create_topic(world, "later", 1)  # with it, that `t` is committed is durable: all know it as soon as they start
     world.run(0.1)
     world.cut |= {(older.node_id, first.node_id), (third.node_id, first.node_id)}
     produce(first, once)

@@ -37,6 +37,7 @@ def deposed_leader(world: World, tail: list[bytes]) -> tuple[SimNode, SimNode]:
     for node in rest:
         replica = replica_of(node)
         replica.raft.report_unreachable(replica.raft.leader_id)
+    rest[0].enter(replica_of(rest[0]).raft.campaign)  # shared votes would take until the old one steps down
     world.run_until(lambda: any(node in rest for node in leaders(world)), 20.0, "the majority does not elect a leader")
     new = leaders(world)[0]
     assert replica_of(old).leads, "the scene needs a leader that does not know better"
