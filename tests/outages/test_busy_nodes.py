@@ -9,9 +9,10 @@ from unittest.mock import patch
 import pytest
 
 from quorumlog.chaos.outages.machine import Machine
-from quorumlog.node.broker.leadership import BALANCE_SECONDS, LAG_REMEMBERED_ROUNDS
+from quorumlog.node.broker.leadership import BALANCE_SECONDS, LAG_REMEMBERED_ROUNDS, OFFER_AGAIN_SECONDS
 from quorumlog.node.broker.outbox import Packet
 from quorumlog.node.config import NodeConfig
+from quorumlog.raft import NodeId, RawNode
 from tests.outages.scenes import Scene, broker_of, play
 
 HANDED_OVER_SECONDS = 30.0
@@ -140,7 +141,9 @@ def test_a_leader_waits_for_a_busy_follower_once_the_other_one_is_dead() -> None
         set_turn(busy, 0.12)
         await keep_sending(scene, HANDED_OVER_SECONDS)
         dead.kill()
-        await keep_sending(scene, 20.0)
+        async with asyncio.timeout(60.0 + OFFER_AGAIN_SECONDS):  # the busy node wins some elections at first
+            while led_by(quick) != terms(quick).keys():
+                await keep_sending(scene, 1.0)
         before = terms(quick)
         await keep_sending(scene, 30.0)
         assert terms(quick) == before
@@ -173,14 +176,23 @@ def test_it_soon_leads_again_after_a_restart_that_has_cured_it() -> None:
     play(act)
 
 
-def test_a_partition_that_makes_whoever_leads_it_slow_is_not_passed_round_and_round() -> None:
+def test_a_partition_that_makes_whoever_leads_it_slow_is_offered_to_each_of_the_others_once() -> None:
     async def act(scene: Scene) -> None:
-        group_id = broker_of(scene.leader()).catalogue.topics["t"].partitions[0].group_id
-        before = terms(scene.site.machines[0])[group_id]
-        for _ in range(int(LATELY_SECONDS)):
-            for machine in scene.site.machines:
-                set_turn(machine, 0.2 * (group_id in led_by(machine)))
-            await asyncio.sleep(1.0)
-        assert 0 < terms(scene.site.machines[0])[group_id] - before <= 3, "each of the others tries once"
+        preferred = scene.leader()
+        group_id = broker_of(preferred).catalogue.topics["t"].partitions[0].group_id
+        transfer, offers = RawNode.transfer_leadership, []
+
+        def offer(raft: RawNode, node_id: NodeId) -> None:
+            if any(broker_of(one).multi.replicas[group_id].raft is raft for one in scene.site.machines):
+                offers.append(node_id)
+            transfer(raft, node_id)
+
+        with patch.object(RawNode, "transfer_leadership", offer):
+            for _ in range(int(LATELY_SECONDS)):
+                for machine in scene.site.machines:
+                    set_turn(machine, 0.2 * (group_id in led_by(machine)))
+                await asyncio.sleep(1.0)
+        # Followers still depose each slow leader, and the preferred one gets it back from one that is no quicker.
+        assert max(offers.count(NodeId(one.node_id)) for one in scene.site.others(preferred)) == 1, offers
 
     play(act)
