@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from quorumlog.chaos.sim.node import SimNode
@@ -105,12 +106,7 @@ class Atlas:
 
     def configurations(self) -> Iterator[tuple[int, Configuration]]:
         """Every configuration that any replica goes by, or went by when its process ended, behind its group."""
-        for node in self.world.nodes.values():
-            if node.broker is not None:
-                for group_id, replica in node.broker.multi.replicas.items():
-                    yield group_id, replica.raft.configuration
-            else:
-                yield from node.configurations.items()
+        return chain.from_iterable(map(_configurations_of, self.world.nodes.values()))
 
     def is_quorum(self, nodes: Collection[int]) -> bool:
         """Whether these nodes, without those that are hurt, are a majority of all voters of every group."""
@@ -127,10 +123,10 @@ class Atlas:
         replicas = broker.multi.replicas
         if any(replica.stopped is not None or not replica.counting for replica in replicas.values()):
             return False
-        for other in self.world.brokers().values():
-            for group_id, replica in other.multi.replicas.items():
-                if node.node_id in replica.raft.configuration.replicas and group_id not in replicas:
-                    return False
+        staying = (other for other in self.world.nodes.values() if not other.dead)
+        for group_id, configuration in chain.from_iterable(map(_configurations_of, staying)):
+            if node.node_id in configuration.replicas and group_id not in replicas:
+                return False
         if node.storage.spoilt or any(flip.node is node and flip.is_there for flip in self.flips):
             return False
         return not any(replica.log.damaged for replica in replicas.values())
@@ -140,6 +136,14 @@ class Atlas:
         peers = [one for one in self.world.nodes.values() if one.running and one is not node]
         refusals = [one.greeting.refuse(node.hello(one), one.broker) for one in peers]
         return None in refusals and not any(refusal is not None and refusal.older_copy for refusal in refusals)
+
+
+def _configurations_of(node: SimNode) -> Iterator[tuple[int, Configuration]]:
+    if node.broker is not None:
+        for group_id, replica in node.broker.multi.replicas.items():
+            yield group_id, replica.raft.configuration
+    else:
+        yield from node.configurations.items()
 
 
 def is_minority(hurt: Collection[int], voters: Collection[int]) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from quorumlog.chaos.sim import operators
+from quorumlog.chaos.sim.admission import Admission
 from quorumlog.chaos.sim.atlas import Atlas
 from quorumlog.chaos.sim.channel import CLIENTS, Channel
 from quorumlog.chaos.sim.failures import Violation
@@ -28,7 +29,7 @@ from quorumlog.node.storage.watermark import WATERMARK_NAME
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from tests.simulation.scenes import FAST, acked, batch, find_replica, leader, others, produce, replica_of, values_on
-from tests.simulation.test_moving import drain
+from tests.simulation.test_moving import decider, drain, hosts, reassign
 from tests.simulation.test_quarantine import lose_identity
 
 TERM_BYTE = 26
@@ -158,6 +159,28 @@ def test_no_second_disk_is_robbed_while_an_older_copy_takes_itself_for_whole() -
     world.heal()
     world.run(5.0)
     assert atlas.may_hurt(second)
+
+
+def test_a_wiped_voter_is_not_whole_because_those_who_know_that_it_votes_are_down() -> None:
+    world = World(1, nodes=5, pace=FAST, groups_partitions=1)
+    Admission(world)
+    world.found()
+    create_topic(world, "t", 1)
+    wiped, *rest = (world.nodes[node_id] for node_id in hosts(world))
+    new = next(node for node in others(world, decider(world)) if node.node_id not in hosts(world))
+    atlas = Atlas(world)
+    world.run(1.0)
+    new.stop()  # so the move does not end
+    reassign(world, [node.node_id for node in (*rest, new)])
+    atlas.hurt_now(wiped)
+    lose_identity(world, wiped)
+    world.run(10.0)
+    assert find_replica(wiped) is None, "the scene needs a voter that is not to get its replica again"
+    assert not atlas.may_hurt(rest[0])
+
+    for node in rest:
+        node.crash()
+    assert not atlas.may_hurt(rest[0])
 
 
 def test_a_match_may_fall_where_a_new_session_begins_and_its_stream_breaks_before_one_turn() -> None:
