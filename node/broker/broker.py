@@ -511,7 +511,7 @@ class Broker(ReplicaHooks):
         for replica in replicas:
             group = self.catalogue.group(replica.group_id)
             if group is not None and group.replicas[0] == self.node_id:
-                # The preferred leader does not wait for a timeout: all replicas are new, nobody leads.
+                # The preferred leader of a new group waits for no timeout. One placed later may not campaign.
                 replica.raft.campaign()
                 preferred.append(replica)
         self._campaign_again(preferred, CAMPAIGN_AGAIN_SECONDS + len(preferred) * CAMPAIGN_AGAIN_PER_GROUP_SECONDS)

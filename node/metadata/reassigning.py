@@ -141,8 +141,8 @@ def _refuse_nodes(
 
 
 def balance(catalogue: CatalogueState, unfit: Collection[int] = (), steps_max: int | None = None) -> Plan:
-    """Decide how to even each topic out, and all together. Partitions that move already are left alone,
-    and so are those that lack a replica: these need a copy more, not one in the place of another.
+    """Decide how to even each topic out, and the totals as far as that allows. Partitions that move already are left
+    alone, and so are those that lack a replica: these need a copy more, not one in the place of another.
 
     `steps_max`: only the beginning of that, in which no more replicas are copied; None: all of it.
     """

@@ -81,7 +81,8 @@ class Partition:
     recovered, so a forgotten wish may have taken it to any node. `settled_era`: that of the leader that has reported
     last; what it said does not hold for a group that was recovered since. `settled_at_index`: of the entry with that
     report; replicas that were placed before it voted then, later ones did not. `lost_leader`: the node that was the
-    preferred leader until it lost its data folder; 0 when there is none, and once no replica is missing.
+    preferred leader until it lost its data folder; 0 when there is none, and after a change that leaves no
+    replica missing.
     """
 
     partition: int

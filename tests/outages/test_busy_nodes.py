@@ -176,7 +176,7 @@ def test_it_soon_leads_again_after_a_restart_that_has_cured_it() -> None:
     play(act)
 
 
-def test_a_partition_that_makes_whoever_leads_it_slow_is_offered_to_each_of_the_others_once() -> None:
+def test_a_partition_that_makes_whoever_leads_it_slow_is_offered_to_no_other_node_twice() -> None:
     async def act(scene: Scene) -> None:
         preferred = scene.leader()
         group_id = broker_of(preferred).catalogue.topics["t"].partitions[0].group_id
