@@ -8,9 +8,15 @@ import contextlib
 import threading
 import weakref
 from contextlib import AbstractContextManager
+from math import inf
 from typing import Protocol, cast
 
+from quorumlog.clock import monotonic
 from quorumlog.errors import InvalidRequest
+
+SIGNAL_SECONDS = 0.1
+"""No sleep is longer. A signal that comes just before a thread sleeps, or to another thread, does not wake it: Python
+notes it, and runs its handler only when the main thread goes on."""
 
 
 class Lock(AbstractContextManager[bool], Protocol):
@@ -57,7 +63,11 @@ class Latch:
 
     def wait(self, timeout: float | None) -> bool:
         """Wait, for `timeout` seconds at most (None: no limit), and return whether it was opened. Once only."""
-        return self._lock.acquire(timeout=-1 if timeout is None else max(0.0, timeout))
+        until = inf if timeout is None else monotonic() + timeout
+        while (left := until - monotonic()) > SIGNAL_SECONDS:
+            if self._lock.acquire(timeout=SIGNAL_SECONDS):
+                return True
+        return self._lock.acquire(timeout=max(0.0, left))
 
 
 def interrupted() -> InvalidRequest:

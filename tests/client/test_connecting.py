@@ -257,6 +257,23 @@ def test_ctrl_c_ends_every_wait(cluster: FakeCluster, wait: str) -> None:
             child.kill()
 
 
+def test_ctrl_c_ends_a_wait_that_it_did_not_interrupt(cluster: FakeCluster) -> None:
+    """As one that comes in the microseconds before the thread sleeps: it is noted, and wakes nobody."""
+    cluster.create("full", 1)
+    cluster.hold_acks = asyncio.Event()
+    program = textwrap.dedent(f"""
+        import _thread, os, quorumlog, threading
+        producer = quorumlog.connect({cluster.bootstrap!r}).producer()
+        producer.send("full", b"v")
+        try:
+            threading.Timer(0.3, _thread.interrupt_main).start()
+            producer.flush()
+        except KeyboardInterrupt:
+            os._exit(0)
+    """)
+    subprocess.run([sys.executable, "-c", program], timeout=30, check=True)
+
+
 def test_leaving_the_contexts_by_ctrl_c_takes_no_minute(cluster: FakeCluster) -> None:
     cluster.create("full", 1)
     cluster.hold_acks = asyncio.Event()
