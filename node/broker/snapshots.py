@@ -22,7 +22,7 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.crc32c import crc32c
-from quorumlog.raft import NodeId, ProgressState, StepError, Term
+from quorumlog.raft import NO_NODE, NodeId, ProgressState, StepError, Term
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +39,10 @@ RESEND_SECONDS: Final = 1.0
 
 TURN_SECONDS: Final = 30.0
 """A peer that lives keeps its turn for as long without an answer: a question waits behind all else on the bulk lane."""
+
+LEADERLESS_SECONDS: Final = 60.0
+"""A replica without a leader keeps its pieces for as long: the next one may go on with them, but a learner that was
+dropped gets none. The time since the last piece would not tell, for the throttle may hold one back for minutes."""
 
 HAND_OVER_SECONDS: Final = 15.0
 """A group is handed over no more often for want of a snapshot: where no replica can read what its log begins with, it
@@ -88,6 +92,7 @@ class Snapshots:
         self._bytes_per_second = bytes_per_second
         self._sending: dict[tuple[int, int], _Sending] = {}
         self._receiving: dict[int, IncomingSnapshot] = {}
+        self._leaderless_since: dict[int, float] = {}  # of groups in `_receiving`
         self._handed_over: dict[int, float] = {}  # when, because its first fold could not be read
         self.chunk_size_bytes = CHUNK_SIZE_BYTES
         self._free_at = 0.0  # when the throttle lets the next chunk leave
@@ -116,10 +121,7 @@ class Snapshots:
         """Begin, go on, ask again, and let go of what is not needed any more."""
         for key in [key for key, sending in self._sending.items() if not sending.needed]:
             del self._sending[key]
-        for group_id, receiving in list(self._receiving.items()):
-            replica = self._multi.replicas.get(group_id)
-            if replica is None or receiving.index <= replica.raft.commit_index:  # another leader had the entries
-                del self._receiving[group_id]
+        self._forget_pieces(now)
         queues: defaultdict[int, list[_Sending]] = defaultdict(list)
         for sending in self._sending.values():
             queues[sending.peer].append(sending)
@@ -246,6 +248,20 @@ class Snapshots:
             self._answer(sender, chunk, 0, refused=True)
             return
         self._answer(sender, chunk, receiving.position)
+
+    def _forget_pieces(self, now: float) -> None:
+        """Let go of the snapshots of which the rest will not come."""
+        since, self._leaderless_since = self._leaderless_since, {}
+        for group_id, receiving in list(self._receiving.items()):
+            replica = self._multi.replicas.get(group_id)
+            if (
+                replica is None
+                or receiving.index <= replica.raft.commit_index  # another leader had the entries
+                or now >= since.get(group_id, now) + LEADERLESS_SECONDS
+            ):
+                del self._receiving[group_id]
+            elif replica.raft.leader_id == NO_NODE:
+                self._leaderless_since[group_id] = since.get(group_id, now)
 
     def _install(self, replica: Replica, sender: int, received: IncomingSnapshot, term: Term) -> bool:
         snapshot = received.read(replica.group_id)

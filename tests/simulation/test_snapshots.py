@@ -171,6 +171,32 @@ def test_the_pieces_of_one_that_entries_have_overtaken_are_let_go(small: None) -
     assert not snapshots._receiving
 
 
+def test_the_pieces_for_a_learner_that_was_dropped_are_let_go(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seed 3228: its replica stays until the group has arrived, and that may wait for a dead node."""
+    monkeypatch.setattr(snapshots, "LEADERLESS_SECONDS", 5.0)
+    world = founded(make=partial(World, nodes=5))
+    create_topic(world, "t", 1, CONFIGS, replicas=3)
+    node = leader(world)
+    for number in range(40):
+        acked(world, produce(node, batch([b"%03d" % number * 20])))
+    world.run(2.0)
+    voters = sorted(replica_of(node).voters, key=lambda voter: voter != node.node_id)  # the first is to lead
+    learner, dead = (one for one in world.nodes.values() if one.node_id not in voters)
+    assert node.broker is not None
+    assert learner.broker is not None
+    receiver = learner.broker.snapshots
+    node.broker.snapshots._bytes_per_second = PIECE / 100.0
+    reassign(world, [*voters, learner.node_id])
+    world.run(12.0)
+    assert receiver._receiving[replica_of(node).group_id].position == PIECE, "a slow leader is waited for"
+
+    reassign(world, [*voters, dead.node_id])
+    dead.crash()
+    world.run(12.0)
+    assert find_replica(learner) is not None
+    assert not receiver._receiving
+
+
 def test_its_pace_is_bounded(small: None) -> None:
     world, node, dead = behind()
     sent = pieces_sent(node)
