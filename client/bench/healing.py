@@ -18,6 +18,8 @@ from quorumlog.dev_cluster import DevCluster
 MEGABYTE = 10**6
 SECONDS_PER_GIGABYTE_MAX = 600.0
 """After as long it is given up."""
+REST_PER_LOOK = 5.0
+"""Times as long as a look has taken: with many partitions, telling their status keeps nodes from healing them."""
 KEPT = ("node.toml", "node.log")
 """What is no data in a node's folder."""
 TABLE_SUFFIXES = (".sst", ".log")
@@ -85,10 +87,13 @@ async def healing(cluster: DevCluster, settings: Settings, megabytes: int, harm:
         within = max(1.0, size_bytes / MEGABYTE / 1000) * SECONDS_PER_GIGABYTE_MAX
         supervising = asyncio.create_task(_supervise(cluster, victim))
         whole = Wholeness(topic, len(cluster.nodes))
+        look_seconds = 0.0
         try:
             while whole.since is None or (harm == "flip" and not whole.read_through):
-                await until_next_look(began, within)
+                await until_next_look(began, within, max(LOOK_SECONDS, REST_PER_LOOK * look_seconds))
+                asked = monotonic()
                 whole.look(await client.cluster.status(), monotonic())
+                look_seconds = monotonic() - asked
         finally:
             supervising.cancel()
         return Healed(harm, size_bytes, whole.since - began, monotonic() - began, settings)
