@@ -209,6 +209,8 @@ class Broker(ReplicaHooks):
         self.placing = Placing(
             catalogue=self.catalogue,
             cluster=self.cluster,
+            clock=clock,
+            timers=timers,
             unfit=self.admin.unfit_to_vote,
             full=self.admin.full,
             is_led=lambda group_id: self.directory.leader_of(group_id) is not None,
@@ -287,6 +289,8 @@ class Broker(ReplicaHooks):
             multi=self.multi,
             catalogue=self.catalogue,
             cluster=self.cluster,
+            clock=clock,
+            timers=timers,
             full=self.admin.full,
         )
         self.claims = StartClaims(
@@ -499,6 +503,8 @@ class Broker(ReplicaHooks):
     def _on_catalogue(self, index: int, change: CatalogueChange) -> None:
         self._on_born(self.hosting.on_applied(index, change.born))
         self._on_gone(self.hosting.on_removed((*change.removed, *change.moved)))
+        self.movements.on_moved(change.moved)
+        self.placing.on_moved(change.moved)
         if change.born or change.removed:
             self.groups.on_catalogue_changed()
         if change.node is not None:

@@ -8,19 +8,23 @@ has committed under a configuration that is the wish, `__cluster` is told, and w
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from quorumlog.node.broker.cluster import ClusterGroup, Outcome
 from quorumlog.node.broker.hosting import era_of
+from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, HostedGroup, Partition, hosted_group
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
+from quorumlog.node.timers import Timers
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.raft import Configuration, ConfigurationRefused, NodeId, NotLeader, Term
 
 MOVE_SECONDS: Final = 0.2
+FIRST_LOOK_SECONDS: Final = 0.005
+"""After a new wish. A group with little to copy needs a few round trips for a step, and others wait for its place."""
 REPORT_SECONDS: Final = 5.0
 REPORTED_AT_ONCE_MAX: Final = 1024
 """Groups in one report."""
@@ -41,12 +45,16 @@ class Movements:
         multi: MultiRaft,
         catalogue: Catalogue,
         cluster: ClusterGroup,
+        clock: Clock,
+        timers: Timers,
         full: Callable[[], Collection[int]],
     ) -> None:
         self._incarnation = incarnation
         self._multi = multi
         self._catalogue = catalogue
         self._cluster = cluster
+        self._clock = clock
+        self._timers = timers
         self._full = full
         self._next_round = 0.0
         self._reporting = False
@@ -65,9 +73,32 @@ class Movements:
         if now < self._next_round:
             return
         self._next_round = now + MOVE_SECONDS
+        for group_id in self._at_rest.keys() - self._multi.replicas.keys():
+            del self._at_rest[group_id]
+        self._look(self._multi.replicas.values())
+
+    def on_moved(self, groups: Iterable[HostedGroup]) -> None:
+        """Take notice of groups whose wish has changed, or is reached."""
+        self._follow([group.group_id for group in groups], FIRST_LOOK_SECONDS)
+
+    def _follow(self, group_ids: Iterable[int], pause_seconds: float) -> None:
+        """Look at those that are led here and on their way after ever longer pauses, until rounds come as often."""
+
+        def look() -> None:
+            self._look(replica for replica in map(self._multi.replicas.get, moving) if replica is not None)
+            self._follow(moving, 1.5 * pause_seconds)
+
+        if pause_seconds < MOVE_SECONDS and (moving := list(filter(self._leads_moving, group_ids))):
+            self._timers.at(self._clock.now() + pause_seconds, look)
+
+    def _leads_moving(self, group_id: int) -> bool:
+        replica, found = self._multi.replicas.get(group_id), self._catalogue.partition_of(group_id)
+        return replica is not None and replica.leads and found is not None and not found[1].settled
+
+    def _look(self, replicas: Iterable[Replica]) -> None:
         settled: list[tuple[Replica, HostedGroup]] = []
-        rested, self._at_rest = self._at_rest, {}
-        for replica in self._multi.replicas.values():
+        for replica in replicas:
+            rested = self._at_rest.pop(replica.group_id, None)
             if not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
             if replica.group_id == CLUSTER_GROUP_ID:
@@ -78,7 +109,7 @@ class Movements:
             if found is None:
                 continue
             state = found[1], replica.configuration, replica.raft.term
-            if rested.get(replica.group_id) == state:
+            if rested == state:
                 self._at_rest[replica.group_id] = state
                 continue
             group = hosted_group(*found)

@@ -11,17 +11,22 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from quorumlog.node.broker.cluster import ClusterGroup, Outcome
+from quorumlog.node.clock import Clock
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.topics import Partition, PlacedReplica
+from quorumlog.node.metadata.topics import HostedGroup, Partition, PlacedReplica
 from quorumlog.node.replica.replica import Replica
+from quorumlog.node.timers import Timers
 from quorumlog.proto import client_pb2, internal_pb2
 
 log = logging.getLogger(__name__)
 
 ROUND_SECONDS: Final = 0.25
-"""A group of little data has moved within half a second, and others wait for its place. To look through 3,000 of them
-takes 20 ms, and happens only when something has changed."""
+"""To look through 3,000 groups takes 20 ms, and happens only when something has changed."""
+
+REFILL_SECONDS: Final = 0.005
+REFILL_PER_GROUP_SECONDS: Final = 30e-6
+"""Before the place of a group that has arrived is given to another. The more there are, the dearer is a decision."""
 
 LEADERLESS_SECONDS: Final = 10.0
 """A group on its way of which no leader is known for so long gives up its place: its replicas may wait for an operator
@@ -45,6 +50,8 @@ class Placing:
         *,
         catalogue: Catalogue,
         cluster: ClusterGroup,
+        clock: Clock,
+        timers: Timers,
         unfit: Callable[[], Collection[int]],
         full: Callable[[], Collection[int]],
         is_led: Callable[[int], bool],
@@ -53,6 +60,8 @@ class Placing:
     ) -> None:
         self._catalogue = catalogue
         self._cluster = cluster
+        self._clock = clock
+        self._timers = timers
         self._unfit = unfit
         self._full = full
         self._is_led = is_led
@@ -60,6 +69,7 @@ class Placing:
         self._groups_max = groups_max
         self._next_round = 0.0
         self._proposed = False
+        self._refilling = False
         self._idle_at: tuple[int, frozenset[int], frozenset[int], frozenset[int]] | None = None
         """What there was nothing to do for: the index applied, unfit nodes, full ones, and groups that are stranded."""
         self._moving: set[int] = set()
@@ -68,7 +78,24 @@ class Placing:
 
     def tick(self, now: float) -> None:
         """Look, now and then, whether something is to be done; propose one thing at a time."""
-        if now < self._next_round or self._proposed or not self._cluster.takes_requests:
+        if now >= self._next_round:
+            self._look(now)
+
+    def on_moved(self, groups: Iterable[HostedGroup]) -> None:
+        """Take notice of groups whose wish has changed, or is reached: the next ones need not wait for a round."""
+        if self._refilling or not any(group.settled for group in groups) or not self._cluster.takes_requests:
+            return
+        self._refilling = True
+
+        def refill() -> None:
+            self._refilling = False
+            self._look(self._clock.now())
+
+        count = sum(len(topic.partitions) for topic in self._catalogue.topics.values())
+        self._timers.at(self._clock.now() + REFILL_SECONDS + count * REFILL_PER_GROUP_SECONDS, refill)
+
+    def _look(self, now: float) -> None:
+        if self._proposed or not self._cluster.takes_requests:
             return
         self._next_round = now + ROUND_SECONDS
         replica = self._cluster.replica

@@ -12,7 +12,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.movements import Movements
+from quorumlog.node.broker.movements import MOVE_SECONDS, Movements
 from quorumlog.node.broker.outbox import Lane, Packet
 from quorumlog.node.broker.placing import LEADERLESS_SECONDS
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, HostedGroup
@@ -271,7 +271,10 @@ def test_a_node_is_not_emptied_onto_one_that_is_down() -> None:
     assert len(led) == len(groups), "two of three were there all the time"
 
 
-def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_whoever_leads_next() -> None:
+def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_whoever_leads_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("quorumlog.node.broker.movements.FIRST_LOOK_SECONDS", MOVE_SECONDS)  # rounds alone
     world = world_of(5)
     settled(world)
     deciding = decider(world)
@@ -294,6 +297,7 @@ def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_who
     for node_id in (second, spare):
         world.cut |= {(deciding.node_id, node_id), (node_id, deciding.node_id)}
     reassign(world, [first, second, third])
+    assert replica_of(leading).configuration.version < wish, "nothing has moved"
     settled(world)
     replica_of(leading).raft.transfer_leadership(NodeId(second))
     leading.broker.multi.touch(replica_of(leading))

@@ -1,0 +1,40 @@
+"""How long a cluster takes to have all its replicas again, where there is nothing to copy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from quorumlog.node.metadata import reassigning
+from quorumlog.node.metadata.topics import Partition
+from tests.outages.scenes import Scene, broker_of, play
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110 - nothing else tells it
+        await asyncio.sleep(0.01)
+
+
+def is_wished_anew(partition: Partition) -> bool:
+    return partition.placement_version > 1 and len(partition.replicas) == 3
+
+
+def test_groups_that_are_soon_moved_do_not_make_the_next_ones_wait_for_a_round() -> None:
+    """Eight at a time, and each eight by rounds, a hundred took 9 s."""
+
+    async def act(scene: Scene) -> None:
+        await scene.client.topics.create("wide", partitions=100)
+        await asyncio.sleep(2.0)
+        deciding = scene.leader("__cluster")
+        wiped = scene.site.others(deciding)[0]
+        catalogue = broker_of(deciding).catalogue
+        wiped.kill()
+        await asyncio.sleep(1.0)
+        wiped.lose_disk()
+        wiped.start()
+        await until(lambda: any(map(is_wished_anew, catalogue.topics["wide"].partitions)))
+        async with asyncio.timeout(3.0):
+            await until(lambda: all(map(is_wished_anew, catalogue.topics["wide"].partitions)))
+            await until(lambda: not any(reassigning.moving(catalogue)))
+
+    play(act)
