@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from quorumlog.errors import Closed, InvalidRequest
-from quorumlog.locks import Latch, check_uninterrupted
+from quorumlog.locks import SIGNAL_SECONDS, Latch, check_uninterrupted
 from quorumlog.process import PROCESS, check_process
 
 _T = TypeVar("_T")
@@ -107,7 +107,8 @@ class Portal:
         if self._process != PROCESS.generation:
             return
         self._hand_over(self._stop)
-        self._thread.join()
+        while self._thread.is_alive():
+            self._thread.join(SIGNAL_SECONDS)
 
     def _stop(self) -> None:
         if not self._closed:  # a second stop would end what the first has begun

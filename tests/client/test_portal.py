@@ -1,5 +1,6 @@
 """Calls from a thread into the loop, and what an interrupt leaves behind."""
 
+import _thread
 import asyncio
 import contextlib
 import sys
@@ -243,3 +244,20 @@ def test_a_second_close_does_not_end_what_the_first_has_begun(portal: Portal) ->
     assert begun.wait(10)
     portal.close()
     assert (type(call.exception(10)), portal.loop.is_closed()) == (Closed, True)
+
+
+def test_ctrl_c_ends_the_wait_for_a_thread_that_a_callback_holds(portal: Portal) -> None:
+    """Also one that wakes nobody, as when it comes just before the wait."""
+    released, given_up = threading.Event(), threading.Event()
+
+    def hold() -> None:
+        if not released.wait(0.3):
+            _thread.interrupt_main()
+        if not released.wait(20):
+            given_up.set()
+
+    portal.loop.call_soon_threadsafe(hold)
+    with pytest.raises(KeyboardInterrupt):
+        portal.close()
+    released.set()
+    assert not given_up.is_set()
