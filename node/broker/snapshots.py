@@ -256,6 +256,7 @@ class Snapshots:
             replica = self._multi.replicas.get(group_id)
             if (
                 replica is None
+                or replica.stopped is not None
                 or receiving.index <= replica.raft.commit_index  # another leader had the entries
                 or now >= since.get(group_id, now) + LEADERLESS_SECONDS
             ):

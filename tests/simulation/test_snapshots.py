@@ -171,6 +171,18 @@ def test_the_pieces_of_one_that_entries_have_overtaken_are_let_go(small: None) -
     assert not snapshots._receiving
 
 
+def test_the_pieces_for_a_replica_that_has_stopped_are_let_go(small: None) -> None:
+    world, node, dead = behind()
+    sent = pieces_sent(node)
+    dead.start()
+    world.run_until(lambda: len(sent) == 6, 3.0, "no pieces are sent")
+    assert dead.broker is not None
+    assert dead.broker.snapshots._receiving
+    replica_of(dead).stop("an entry cannot be read")
+    world.run(1.0)
+    assert not dead.broker.snapshots._receiving
+
+
 def test_the_pieces_for_a_learner_that_was_dropped_are_let_go(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 3228: its replica stays until the group has arrived, and that may wait for a dead node."""
     monkeypatch.setattr(snapshots, "LEADERLESS_SECONDS", 5.0)
