@@ -518,13 +518,9 @@ def test_no_record_goes_that_may_still_be_read_here(monkeypatch: pytest.MonkeyPa
     assert replica.raft.first_index == 1
 
 
-@pytest.mark.parametrize("piece_bytes", [4 << 20, 100])
-def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_others_kept(
-    monkeypatch: pytest.MonkeyPatch, piece_bytes: int
-) -> None:
-    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", piece_bytes)
+def damaged_before_the_logs_of_the_others() -> tuple[World, SimNode, int]:
+    """A node that starts with a damaged entry of `__cluster`, which the others have folded; and how far it had come."""
     world = founded()
-    node = world.nodes[1]
     one = world.nodes[2]
     for number in range(5):
         create_topic(world, f"t{number}", 1)
@@ -538,6 +534,17 @@ def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_oth
         other.enter(other.broker.fold_all)
     world.run(2.0)
     one.start()
+    return world, one, applied
+
+
+@pytest.mark.parametrize("piece_bytes", [4 << 20, 100])
+def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_others_kept(
+    monkeypatch: pytest.MonkeyPatch, piece_bytes: int
+) -> None:
+    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", piece_bytes)
+    world, one, applied = damaged_before_the_logs_of_the_others()
+    node = world.nodes[1]
+    assert one.broker is not None
     replica = one.broker.multi.replicas[CLUSTER_GROUP_ID]
     assert node.broker is not None
     world.run_until(
@@ -551,6 +558,17 @@ def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_oth
     assert replica.machine.snapshot() == node.broker.multi.replicas[CLUSTER_GROUP_ID].machine.snapshot()
     assert leader(world, topic="t4") is not None
     assert one.broker.catalogue.topic("t4") is not None
+
+
+def test_the_pieces_of_that_state_are_let_go_when_the_replica_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", 100)
+    world, one, _ = damaged_before_the_logs_of_the_others()
+    broker = one.broker
+    assert broker is not None
+    world.run_until(lambda: bool(broker.mending._incoming), 10.0, "no piece comes")
+    broker.multi.replicas[CLUSTER_GROUP_ID].stop("an entry cannot be read")
+    world.run(2 * mending.ASK_SECONDS)
+    assert not broker.mending._incoming
 
 
 def damage_folds(monkeypatch: pytest.MonkeyPatch, group_id: int) -> None:
