@@ -69,7 +69,8 @@ def test_others_lead_in_its_place_and_records_are_acknowledged_as_soon_as_ever(t
         busy = scene.leader()
         set_turn(busy, turn_seconds)
         await keep_sending(scene, HANDED_OVER_SECONDS)
-        assert not led_by(busy)
+        # The others are asked: the busy node itself may hear many seconds later that they have taken over.
+        assert set().union(*map(led_by, scene.site.others(busy))) == terms(busy).keys()
         async with scene.client.producer() as producer:
             await (await producer.send("t", b"finds the leader", partition=0))
             async with asyncio.timeout(turn_seconds / 2):
@@ -122,14 +123,20 @@ def test_it_hands_over_a_partition_whose_last_records_it_always_hears_acknowledg
     play(act)
 
 
-def test_a_majority_that_is_busy_comes_to_keep_its_leaders() -> None:
+async def comes_to_lead_all_and_leads_on(scene: Scene, quick: Machine) -> None:
+    async with asyncio.timeout(60.0 + OFFER_AGAIN_SECONDS):  # a busy node wins some elections at first
+        while led_by(quick) != terms(quick).keys():
+            await keep_sending(scene, 1.0)
+    before = terms(quick)
+    await keep_sending(scene, 30.0)
+    assert terms(quick) == before
+
+
+def test_a_majority_that_is_busy_comes_to_be_led_by_the_quick_node_for_good() -> None:
     async def act(scene: Scene) -> None:
         for machine, seconds in zip(scene.site.machines, (0.0, 0.1, 0.11), strict=True):
             set_turn(machine, seconds)
-        await keep_sending(scene, HANDED_OVER_SECONDS)
-        before = terms(scene.site.machines[0])
-        await keep_sending(scene, 30.0)
-        assert terms(scene.site.machines[0]) == before
+        await comes_to_lead_all_and_leads_on(scene, scene.site.machines[0])
 
     play(act)
 
@@ -141,12 +148,7 @@ def test_a_leader_waits_for_a_busy_follower_once_the_other_one_is_dead() -> None
         set_turn(busy, 0.12)
         await keep_sending(scene, HANDED_OVER_SECONDS)
         dead.kill()
-        async with asyncio.timeout(60.0 + OFFER_AGAIN_SECONDS):  # the busy node wins some elections at first
-            while led_by(quick) != terms(quick).keys():
-                await keep_sending(scene, 1.0)
-        before = terms(quick)
-        await keep_sending(scene, 30.0)
-        assert terms(quick) == before
+        await comes_to_lead_all_and_leads_on(scene, quick)
 
     play(act)
 

@@ -130,10 +130,11 @@ def test_whoever_has_founded_the_cluster_finds_the_next_leader_too() -> None:
 
 def test_the_end_of_a_log_is_told_by_its_next_leader() -> None:
     async def act(scene: Scene) -> None:
-        await scene.send(1)
-        assert scene.leader("t", 1) is not scene.leader("__cluster"), "or asking about the topic would find it out"
-        with scene.fault("blocked", scene.leader("t", 1)):
-            assert await scene.client.offsets("t", timeout=SOON_SECONDS) == {0: 0, 1: 1}
+        # Not the leader of the metadata: asking about the topic would find that one out.
+        partition = next(one for one in (0, 1) if scene.leader("t", one) is not scene.leader("__cluster"))
+        await scene.send(partition)
+        with scene.fault("blocked", scene.leader("t", partition)):
+            assert await scene.client.offsets("t", timeout=SOON_SECONDS) == {0: 0, 1: 0} | {partition: 1}
 
     play(act)
 
