@@ -25,7 +25,7 @@ def frame_of(packets: Iterable[Packet], incarnation: bytes) -> peer_pb2.Frame:
         frame.unheard, frame.out_of_touch[:] = packet.unheard, packet.out_of_touch
         frame.lag_ms = packet.lag_ms
         for group_id, message in packet.raft:
-            frame.raft.append(_to_wire(group_id, message))
+            _add_message(frame, group_id, message)
         frame.forwarded.extend(packet.forwarded)
         frame.forwarded_results.extend(packet.forwarded_results)
         frame.coordination.extend(packet.coordination)
@@ -63,8 +63,9 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
     )
 
 
-def _to_wire(group_id: int, message: Message) -> peer_pb2.RaftMessage:
-    return peer_pb2.RaftMessage(
+def _add_message(frame: peer_pb2.Frame, group_id: int, message: Message) -> None:
+    # Made in its place: `append` would copy the entries twice more.
+    frame.raft.add(
         group_id=group_id,
         type=message.type,
         term=message.term,
