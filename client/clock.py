@@ -6,6 +6,10 @@ The cores take `now` as an argument, so that tests can let minutes pass without 
 import sys
 import time
 
+SIGNAL_SECONDS = 0.1
+"""No wait is longer. A signal that comes just before a thread sleeps, or to another thread, does not wake it: Python
+notes it, and runs its handler only when the main thread goes on."""
+
 
 def monotonic() -> float:
     """Return monotonic seconds; only differences mean something."""

@@ -11,12 +11,8 @@ from contextlib import AbstractContextManager
 from math import inf
 from typing import Protocol, cast
 
-from quorumlog.clock import monotonic
+from quorumlog.clock import SIGNAL_SECONDS, monotonic
 from quorumlog.errors import InvalidRequest
-
-SIGNAL_SECONDS = 0.1
-"""No sleep is longer. A signal that comes just before a thread sleeps, or to another thread, does not wake it: Python
-notes it, and runs its handler only when the main thread goes on."""
 
 
 class Lock(AbstractContextManager[bool], Protocol):

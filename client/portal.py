@@ -5,8 +5,9 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
+from quorumlog.clock import SIGNAL_SECONDS
 from quorumlog.errors import Closed, InvalidRequest
-from quorumlog.locks import SIGNAL_SECONDS, Latch, check_uninterrupted
+from quorumlog.locks import Latch, check_uninterrupted
 from quorumlog.process import PROCESS, check_process
 
 _T = TypeVar("_T")

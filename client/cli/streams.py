@@ -1,12 +1,14 @@
-"""Standard streams that are closed, or cannot be written to."""
+"""Standard streams that are closed, do not block, or cannot be written to."""
 
 import errno
 import io
 import os
+import select
 import sys
 from typing import Any, Literal, TextIO
 
 from quorumlog.cli.errors import CommandFailed
+from quorumlog.clock import SIGNAL_SECONDS
 
 
 def guard_streams() -> None:
@@ -17,6 +19,8 @@ def guard_streams() -> None:
     """
     if sys.stdin is None:
         sys.stdin = _null("r", os.O_WRONLY)
+    elif os.name == "posix":  # elsewhere `select` knows sockets only
+        sys.stdin = io.TextIOWrapper(io.BufferedReader(_Input(sys.stdin.fileno(), closefd=False)), sys.stdin.encoding)
     if sys.stdout is None:
         sys.stdout = _null("w", os.O_RDONLY)
     if sys.stderr is None:
@@ -34,6 +38,17 @@ def _null(mode: Literal["r", "w"], access: int) -> TextIO:
     return open(os.open(os.devnull, access), mode)
 
 
+class _Input(io.FileIO):
+    """Standard input that waits for more even where another program has left it non-blocking. `readline` would take
+    each pause for the end of the line, and then of all input."""
+
+    def readinto(self, buffer: Any, /) -> int:
+        while True:
+            ready, _, _ = select.select([self], [], [], SIGNAL_SECONDS)
+            if ready and (size_bytes := super().readinto(buffer)) is not None:
+                return size_bytes
+
+
 class _Output(io.FileIO):
     """Standard output that fails once, and by name. What follows is dropped: the interpreter flushes once more when it
     ends, and would complain."""
@@ -44,7 +59,10 @@ class _Output(io.FileIO):
         if self._failed:
             return memoryview(data).nbytes
         try:
-            return super().write(data)
+            size_bytes: int | None
+            while (size_bytes := super().write(data)) is None:  # it is full, and does not block
+                select.select([], [self], [], SIGNAL_SECONDS)
+            return size_bytes
         except BrokenPipeError:
             self._failed = True
             raise

@@ -6,7 +6,11 @@ import sys
 
 import pytest
 
+import quorumlog
+from tests.client.fake_cluster import FakeCluster
+
 SECONDS = 60.0
+PROGRAM = [sys.executable, "-m", "quorumlog"]
 HELP = ["-m", "quorumlog", "--help"]
 
 
@@ -58,3 +62,57 @@ sys.exit(main())
 def test_ctrl_c_while_the_program_is_loaded_ends_it_like_any_other(module: str) -> None:
     done = run("-c", CTRL_C_WHILE_IT_LOADS.replace("MODULE", repr(module)), "topic", "list", "-b", "127.0.0.1:1")
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
+
+
+CTRL_C_THAT_WAKES_NOBODY = """
+import _thread, sys, threading
+from quorumlog.cli import produce
+from quorumlog.cli.main import main
+
+def lines_of(source, read=produce.lines_of):
+    threading.Timer(0.3, _thread.interrupt_main).start()
+    return read(source)
+
+produce.lines_of = lines_of
+sys.exit(main())
+"""
+
+
+def test_ctrl_c_ends_a_wait_for_input_that_it_did_not_interrupt(cluster: FakeCluster) -> None:
+    """As one that comes in the microseconds before the read begins."""
+    command = [sys.executable, "-c", CTRL_C_THAT_WAKES_NOBODY, "produce", "t", "-b", cluster.bootstrap]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as program:
+        assert program.wait(SECONDS) == 130
+
+
+def test_a_pause_in_an_input_that_does_not_block_is_not_its_end(cluster: FakeCluster) -> None:
+    """Any program that has had the same pipe or terminal may have left it so."""
+    cluster.create("t", 1)
+    reading, writing = os.pipe2(os.O_NONBLOCK)
+    os.write(writing, b"one\ntw")
+    with (
+        open(reading, "rb") as stdin,
+        subprocess.Popen([*PROGRAM, "produce", "t", "-b", cluster.bootstrap], stdin=stdin) as program,
+        open(writing, "wb") as rest,
+        quorumlog.connect(cluster.bootstrap) as client,
+        client.consumer("t") as consumer,
+    ):
+        assert consumer.poll(timeout=SECONDS)
+        rest.write(b"o\nthree\n")
+    assert (program.returncode, cluster.values("t")) == (0, [b"one", b"two", b"three"])
+
+
+def test_an_output_that_does_not_block_is_waited_for_when_it_is_full(cluster: FakeCluster) -> None:
+    cluster.create("t", 1)
+    more_than_a_pipe_holds = b"x" * 900_000
+    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+        producer.send("t", more_than_a_pipe_holds)
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    with (
+        subprocess.Popen([*PROGRAM, "consume", "t", "-n", "1", "-b", cluster.bootstrap], stdout=writing) as program,
+        open(reading, "rb", buffering=0) as stdout,
+    ):
+        os.close(writing)
+        read_bytes = sum(map(len, iter(lambda: stdout.read(64), b"")))  # more slowly than it is written
+    assert (program.returncode, read_bytes) == (0, len(more_than_a_pipe_holds) + 1)
