@@ -228,9 +228,10 @@ class Shell:
 
     def step(self, message: Message) -> None:
         """Hands a message to the core; of a snapshot it keeps what the log will begin behind."""
-        if message.type is MessageType.SNAPSHOT:
-            self.snapshot_terms[message.index] = message.log_term
+        first_index = self.node.first_index
         self.node.step(message)
+        if message.type is MessageType.SNAPSHOT and self.node.first_index != first_index:  # it was taken
+            self.snapshot_terms[message.index] = message.log_term
 
     def compact(self, upto: int) -> None:
         self.node.compact(LogIndex(upto))

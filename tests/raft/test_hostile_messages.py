@@ -4,7 +4,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from quorumlog.raft import (
@@ -55,6 +55,7 @@ class Spoiled(NamedTuple):
     changes: list[tuple[str, Any]]
 
 
+SNAPSHOT, APPEND = Spoiled(MessageType.SNAPSHOT, []), Spoiled(MessageType.APPEND, [])
 CHANGES = st.one_of([st.tuples(st.just(name), values) for name, values in FIELDS.items()])
 SPOILED = st.builds(Spoiled, st.sampled_from([*MessageType, *[MessageType.APPEND] * 3]), st.lists(CHANGES, max_size=2))
 OWN_DOINGS = st.sampled_from(["tick", "campaign", "ready", "sync", "read", "propose"])
@@ -137,6 +138,7 @@ def assert_refused(shell: Shell, message: Message) -> None:
     st.booleans(),
     st.booleans(),
 )
+@example([SNAPSHOT, "ready", Spoiled(MessageType.VOTE, [("force", True)]), APPEND, "sync"], (1, 2, 3), True, False)
 def test_nonsense_is_refused_without_effect(
     actions: list[Message | Spoiled | str], voters: tuple[int, ...], counting: bool, elected: bool
 ) -> None:
@@ -151,7 +153,7 @@ def test_nonsense_is_refused_without_effect(
             )
             before = observable(shell)
             try:
-                shell.node.step(message)
+                shell.step(message)
             except StepError:
                 assert observable(shell) == before
         shell.node.check_invariants()
