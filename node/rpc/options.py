@@ -26,6 +26,7 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),  # no limit: after two, an idle stream would be pinged once a minute
     ("grpc.http2.ping_timeout_ms", 5_000),  # `keepalive_timeout_ms` changes nothing here: a minute it would be
+    ("grpc.enable_http_proxy", 0),  # one that the environment names is for the web, and knows no peer
     ("grpc.use_local_subchannel_pool", 1),
 )
 

@@ -9,6 +9,7 @@ import grpc
 import pytest
 
 from quorumlog.aio import channels
+from quorumlog.chaos import sight
 from quorumlog.node.rpc.options import CHANNEL_OPTIONS, SERVER_OPTIONS
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
@@ -51,6 +52,31 @@ def test_a_stream_on_which_nothing_is_said_is_pinged_and_stays_open(options: Opt
                 for _ in range(8):  # by itself a channel pauses for a minute after two, a server hangs up after three
                     await pings.acquire()
                 assert not call.done()
+        finally:
+            await server.stop(None)
+
+    asyncio.run(scene())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [CHANNEL_OPTIONS, channels._OPTIONS, sight.CHANNEL_OPTIONS],
+    ids=["of a node", "of a client", "of a run of chaos"],
+)
+def test_a_proxy_that_the_environment_names_for_the_web_is_passed_by(
+    options: Options, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("no_proxy", "no_grpc_proxy", "grpc_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:9")
+
+    async def scene() -> None:
+        server, port = await serve(Host())
+        try:
+            async with asyncio.timeout(20), grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) as channel:
+                call = PeerStub(channel).Stream()
+                await call.write(peer_pb2.Frame(hello=peer_pb2.Hello(node_id=2)))
+                assert isinstance(await call.read(), peer_pb2.HelloAnswer)
         finally:
             await server.stop(None)
 
