@@ -13,7 +13,7 @@ import grpc
 
 from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.rpc.convert import frame_of
-from quorumlog.node.rpc.options import CHANNEL_OPTIONS, HELLO_SECONDS
+from quorumlog.node.rpc.options import CHANNEL_OPTIONS, HELLO_SECONDS, PATIENT_PING_TIMEOUT_MS
 from quorumlog.node.rpc.window import Window
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
@@ -43,12 +43,12 @@ class _Lane:
         self._queue: deque[Packet] = deque()
         self._queue_bytes = 0
         self._news = asyncio.Event()  # a packet, a receipt, or the end of the stream
-        self._connected = False
+        self.connected = False
 
     def send(self, packet: Packet) -> None:
         """Queue a packet, or drop it because the lane is down or full."""
         full = len(self._queue) >= QUEUE_PACKETS_MAX or self._queue_bytes >= QUEUE_SIZE_BYTES_MAX
-        if full or not self._connected:
+        if full or not self.connected:
             return
         self._queue.append(packet)
         self._queue_bytes += packet.size_bytes
@@ -66,12 +66,12 @@ class _Lane:
                 # Whatever it was, a lane that ended here for good would part this node from its peer for good.
                 log.exception("stream %s to node %d broke", self._lane.value, self._link.node_id)
             finally:
-                was_connected, self._connected = self._connected, False
+                was_connected, self.connected = self.connected, False
                 self._queue.clear()
                 self._queue_bytes = 0
             if was_connected:
                 pause = RECONNECT_SECONDS_MIN
-                self._link.on_disconnected()
+                self._link.on_disconnected(self._lane)
             await asyncio.sleep(pause)
             pause = min(pause * 2, RECONNECT_SECONDS_MAX)
 
@@ -89,7 +89,7 @@ class _Lane:
                 return
             if not self._link.on_welcome(answer.welcome):
                 return
-            self._connected = True
+            self.connected = True
             window = Window()
             receipts = asyncio.create_task(self._read_receipts(call, window))
             try:
@@ -143,7 +143,8 @@ class PeerLink:
         self.node = node
         self.incarnation = owner.incarnation
         self._owner = owner
-        self._channels: dict[Lane, tuple[str, grpc.aio.Channel]] = {}
+        self._channels: dict[tuple[Lane, bool], tuple[str, grpc.aio.Channel]] = {}
+        self._bulk_broke_alone = False
         self._lanes = {lane: _Lane(self, lane) for lane in Lane}
         self._tasks: list[asyncio.Task[None]] = []
         self.refusal: peer_pb2.Refusal | None = None
@@ -172,9 +173,16 @@ class PeerLink:
         would wait behind all entries that the socket has taken, which are seconds on a full link.
         """
         address = self.node.peer_address
-        if lane not in self._channels or self._channels[lane][0] != address:
-            self._channels[lane] = address, grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
-        return self._channels[lane][1]
+        # A ping waits there too, so a frame that outlasts its timeout would be broken off each time. While the control
+        # lane holds, it is the link that is slow, not the peer that is gone.
+        patient = lane is Lane.BULK and self._bulk_broke_alone
+        kind = lane, patient
+        if kind not in self._channels or self._channels[kind][0] != address:
+            options = dict(CHANNEL_OPTIONS)
+            if patient:
+                options["grpc.http2.ping_timeout_ms"] = PATIENT_PING_TIMEOUT_MS
+            self._channels[kind] = address, grpc.aio.insecure_channel(address, options=tuple(options.items()))
+        return self._channels[kind][1]
 
     def hello(self, lane: Lane) -> peer_pb2.Hello:
         """The first words of a stream."""
@@ -218,8 +226,9 @@ class PeerLink:
             log.warning("node %d is not who it is taken for: %s", self.node_id, reason)
         self.stranger = reason
 
-    def on_disconnected(self) -> None:
+    def on_disconnected(self, lane: Lane) -> None:
         """A lane broke."""
+        self._bulk_broke_alone = lane is Lane.BULK and self._lanes[Lane.CONTROL].connected
         self._owner.on_down(self.node_id)
 
 

@@ -30,6 +30,9 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 
+PATIENT_PING_TIMEOUT_MS: Final = 120_000
+"""For a connection on which a ping may wait behind all that sockets take: 4 MB and more, here at 0.3 Mbit/s."""
+
 SERVER_OPTIONS: Final = (
     *_COMMON,
     # Two nodes on one port would share its connections in silence.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import math
 import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
@@ -15,6 +16,7 @@ import pytest
 from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.rpc.links import PeerLinks
+from quorumlog.node.rpc.options import CHANNEL_OPTIONS, SERVER_OPTIONS
 from quorumlog.node.rpc.peer_service import PeerService
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
@@ -33,7 +35,9 @@ async def serve(host: Host, options: Sequence[tuple[str, int]] = ()) -> tuple[gr
 
 
 @contextlib.asynccontextmanager
-async def relayed(port: int, passes: Callable[[bytes, int], bool]) -> AsyncIterator[str]:
+async def relayed(
+    port: int, passes: Callable[[bytes, int], bool], bytes_per_second: float = math.inf
+) -> AsyncIterator[str]:
     """An address in front of a port. `passes` sees each chunk, and how many bytes have come that way on its connection;
     once it says no, nothing more goes there."""
     writers: list[asyncio.StreamWriter] = []
@@ -45,6 +49,7 @@ async def relayed(port: int, passes: Callable[[bytes, int], bool]) -> AsyncItera
             size_bytes += len(chunk)
             if not passes(chunk, size_bytes):
                 return
+            await asyncio.sleep(len(chunk) / bytes_per_second)
             writer.write(chunk)
 
     async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -161,6 +166,36 @@ class Busy(Host):
         while not frames or correlation_id not in frames[-1]:
             frames.append([one.correlation_id for one in (await self.packets.get()).forwarded])
         return frames
+
+
+def test_a_frame_crosses_a_link_on_which_a_ping_waits_too_long_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    quick = dict(CHANNEL_OPTIONS) | {"grpc.keepalive_time_ms": 1000, "grpc.http2.ping_timeout_ms": 400}
+    monkeypatch.setattr("quorumlog.node.rpc.links.CHANNEL_OPTIONS", tuple(quick.items()))
+    frame = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(12 << 20))])
+
+    async def scene() -> None:
+        host = Busy()
+        allowing = dict(SERVER_OPTIONS) | {"grpc.http2.min_ping_interval_without_data_ms": 100}
+        server, port = await serve(host, tuple(allowing.items()))
+        reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+        links = links_of_node_2(reached)
+
+        async def send_on_every_stream() -> None:
+            await reached.get()
+            while await reached.get():
+                links.send(1, Lane.BULK, frame)
+
+        sending = asyncio.create_task(send_on_every_stream())
+        try:
+            async with asyncio.timeout(40), relayed(port, lambda *_: True, 2e6) as address:
+                links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=address)])
+                assert (await host.packets.get()).snapshot_chunks == frame.snapshot_chunks
+        finally:
+            sending.cancel()
+            await links.stop()
+            await server.stop(None)
+
+    asyncio.run(scene())
 
 
 def numbered(number: int) -> Packet:
