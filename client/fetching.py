@@ -341,7 +341,8 @@ class FetchCore:
     def failed(self, asked: Fetch | Lookup, error: QuorumlogError, now: float) -> None:
         """No answer came."""
         self._land(asked)
-        if isinstance(asked, Fetch) and isinstance(error, TimedOut):
+        # A connection may be given up before the fetch is: the answer to a ping waits behind the one to the fetch.
+        if isinstance(asked, Fetch) and (isinstance(error, TimedOut) or now - asked.asked_at > ANSWER_SECONDS):
             # Over a slow link the same answer would be late each time. Less alone would not do: a batch comes whole.
             self._slowness[asked.address] = min(SLOWNESS_MAX, 2 * asked.slowness)
         self._cache.forget_node(asked.address)

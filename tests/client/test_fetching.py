@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from quorumlog.cursor import Chunk, Cursor
-from quorumlog.errors import BatchCorrupt, Diverged, OffsetOutOfRange, TimedOut, UnknownTopic
+from quorumlog.errors import BatchCorrupt, ConnectionFailed, Diverged, OffsetOutOfRange, TimedOut, UnknownTopic
 from quorumlog.fetching import Fetch, FetchCore, FetchSettings, Reset
 from quorumlog.metadata import MetadataCache
 from quorumlog.proto import client_pb2 as pb
@@ -516,3 +516,19 @@ def test_a_start_at_the_end_is_at_its_stop_though_records_came_between_the_two_q
     look_up(consumer, start=5, stop=3)
     assert consumer.take() is None
     assert consumer.at_stop
+
+
+@pytest.mark.parametrize(("seconds", "less"), [(0.1, False), (10.0, True)])
+def test_less_is_asked_for_when_the_connection_broke_while_an_answer_was_long_in_coming(
+    seconds: float, less: bool
+) -> None:
+    """The answer to a ping waits behind it, and so the connection may be given up before the fetch is."""
+    cache = MetadataCache()
+    fetching = core(cache=cache)
+    fetching.add(TP, ID, Offset(0))
+    (first,) = fetching.fetches(0.0)
+    size_bytes = first.max_bytes
+    fetching.failed(first, ConnectionFailed("ping timeout", hint="", address=first.address, stage="tcp"), seconds)
+    core(cache=cache)
+    (second,) = fetching.fetches(100.0)
+    assert (second.max_bytes < size_bytes) == less
