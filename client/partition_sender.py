@@ -59,6 +59,8 @@ class Attempt:
     round: int
     first: bool
     """When it was sent, every batch before it was settled."""
+    sent_at: float
+    """In monotonic seconds."""
     held: bool = False
     """It waits for its connection: nothing of it has left this program."""
 
@@ -120,6 +122,11 @@ class PartitionSender:
         """Whether any record waits for its outcome."""
         return self.open is not None or bool(self.queue or self.retry or self.in_flight)
 
+    @property
+    def last_sent_at(self) -> float:
+        """When its last attempt began, in monotonic seconds; minus infinity before the first."""
+        return self._sent_at if self._sent_at < math.inf else -math.inf
+
     # -- sending
 
     def led_in(self, leader_epoch: int) -> None:
@@ -145,7 +152,9 @@ class PartitionSender:
             batch = self._next_new(now, linger=linger, batch_size=batch_size, idle=idle)
         if batch is None:
             return None
-        attempt = Attempt(self, batch, batch.attempts, self._round, first=not self._behind_unsettled(batch))
+        attempt = Attempt(
+            self, batch, batch.attempts, self._round, first=not self._behind_unsettled(batch), sent_at=now
+        )
         if not batch.maybe_appended:
             batch.sent_at = now
         batch.attempts += 1

@@ -20,6 +20,8 @@ from quorumlog.send_plan import too_large
 
 # A request of many batches stays below what nodes and proxies accept without being told; one batch always fits.
 REQUEST_BYTES = 2 << 20
+# What is in flight at first over a link that has been too slow; one batch always fits.
+WINDOW_BYTES_MIN = 32 << 10
 # Failed batches are kept for the error up to this size; beyond it only the records of a partition are counted.
 FAILED_BYTES = 16 << 20
 # What one takes beside its values: the error, its cause, and where these were raised.
@@ -66,6 +68,8 @@ class ProducerCore:
         self._senders: dict[tuple[bytes, int], PartitionSender] = {}
         self._busy: dict[PartitionSender, None] = {}
         self._requests: dict[str, int] = {}
+        self._windows: dict[str, int] = {}
+        """By address, the bytes in flight at which nothing more is sent; only where a link has been too slow."""
         self._size_limits: dict[str, int] = {}
         self._settled: list[PendingBatch] = []
         self._flushes: list[list[FailedBatch]] = []
@@ -221,10 +225,16 @@ class ProducerCore:
         idle = bool(self._flushes) or self._requests.get(address, 0) == 0
         attempts: list[Attempt] = []
         size = 0
+        room = self._windows.get(address, math.inf)
+        if room < math.inf:
+            room -= sum(attempt.batch.size_bytes for sender in senders for attempt in sender.in_flight.values())
+            senders.sort(key=lambda sender: sender.last_sent_at)  # there may be no room for all: they take turns
         # One batch per partition and round, so that a full one cannot keep the others of its leader waiting.
         while senders:
             remaining = []
             for sender in senders:
+                if room <= 0:
+                    break
                 enough = int(min(settings.batch_size, sender.batch_size_max))
                 attempt = sender.next_attempt(now, linger=settings.linger, batch_size=enough, idle=idle)
                 if attempt is None:
@@ -235,6 +245,7 @@ class ProducerCore:
                     attempts, size = [], 0
                 attempts.append(attempt)
                 size += attempt.batch.size_bytes
+                room -= attempt.batch.size_bytes
                 remaining.append(sender)
             senders = remaining
         if attempts:
@@ -270,6 +281,20 @@ class ProducerCore:
                 self._requests[address] = left
             else:
                 del self._requests[address]
+
+    def narrow(self, address: str) -> None:
+        """What was sent to `address` was lost after a long wait. Over a slow link the same would be late each time, so
+        little is sent from now on, and more as `widen` says: the slow start of TCP (RFC 5681, 3.1)."""
+        with self.lock:
+            self._windows[address] = WINDOW_BYTES_MIN
+
+    def widen(self, address: str, size_bytes: int) -> None:
+        """So much was answered quickly by `address`."""
+        with self.lock:
+            if address in self._windows:
+                self._windows[address] += size_bytes
+                if self._windows[address] > self.settings.buffer_memory:
+                    del self._windows[address]
 
     def appended(self, attempt: Attempt, base_offset: int, *, append_time_ms: int = 0, duplicate: bool = False) -> None:
         """The attempt was acknowledged; see `PartitionSender.appended`."""

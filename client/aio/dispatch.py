@@ -179,6 +179,9 @@ class Dispatcher:
 
     def _on_result(self, attempt: Attempt, result: pb.ProduceResult, address: str) -> None:
         self._cluster.heard(address)
+        # Twice as much in flight would take twice as long: still well within the time of a request, and of a ping.
+        if monotonic() - attempt.sent_at < REQUEST_SECONDS / 4:
+            self._core.widen(address, attempt.batch.size_bytes)
         if result.HasField("error") and result.error.code != pb.OK:
             self._on_error(attempt, result.error, address)
         else:
@@ -216,6 +219,8 @@ class Dispatcher:
         if not self._stopped:  # else the node has done nothing
             self._cluster.cache.forget_node(stream.address)
             self._cluster.note(stream.address, cause)
+        if lost and now - lost[0].sent_at > REQUEST_SECONDS / 2:
+            self._core.narrow(stream.address)
         for request in lost:
             self._core.request_done(stream.address)
             for attempt in request.attempts.values():

@@ -6,6 +6,7 @@ It has just enough of the contract for the client; what real nodes do is tested 
 # ruff: noqa: N802 - the names of calls are the contract's
 
 import asyncio
+import math
 import threading
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Self
@@ -48,6 +49,8 @@ class FakeCluster:
         self.hold_node = ""
         self.hold_topics: asyncio.Event | None = None
         self.fetch_seconds = 0.0
+        self.request_bytes_max = math.inf
+        """What is larger never arrives, as over a link that would take too long for it."""
         self.lost_answers = 0
         self.refuse: Callable[[pb.PartitionBatch], pb.Error | None] = lambda batch: None
         self.limits: dict[str, int] = {}
@@ -267,6 +270,8 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
     ) -> AsyncIterator[pb.ProduceResponse]:
         cluster = self.cluster
         async for request in requests:
+            if request.ByteSize() > cluster.request_bytes_max:
+                await asyncio.Event().wait()
             cluster.requests.append([part.batch.count for part in request.batches])
             results = [self.produce(request, index) for index in range(len(request.batches))]
             await self.answer(context)

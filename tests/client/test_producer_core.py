@@ -14,7 +14,7 @@ from quorumlog.errors import ConnectionFailed, DeliveryFailed, Fenced, NoLeader,
 from quorumlog.futures import SendFuture
 from quorumlog.partition_sender import Attempt
 from quorumlog.pending import PendingBatch
-from quorumlog.producer_core import FAILED_BATCH_BYTES, ProducerCore, ProducerSettings
+from quorumlog.producer_core import FAILED_BATCH_BYTES, WINDOW_BYTES_MIN, ProducerCore, ProducerSettings
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from tests.client.model_log import REMEMBERED_BATCHES, ModelPartition
@@ -245,3 +245,47 @@ def test_a_record_behind_a_back_off_is_looked_at_when_that_is_over() -> None:
     assert second is not None
     assert (first.done(), second.done()) == (True, False)
     assert core.next_wakeup(60.0) == 61.0
+
+
+def with_batches(partitions: int, batches: int, settings: ProducerSettings) -> ProducerCore:
+    """Each partition has so many batches to send, and each batch fills the narrowest window."""
+    core = ProducerCore(settings, 1, 0, random.Random(1))
+    for partition in range(partitions):
+        for _ in range(batches):
+            core.append("t", bytes(16), partition, bytes(WINDOW_BYTES_MIN), None, (), 0, now=0.0)
+    return core
+
+
+def sent(core: ProducerCore, now: float, address: str = "a") -> list[Attempt]:
+    return [attempt for _, attempts in core.poll(now, lambda sender: address) for attempt in attempts]
+
+
+def test_partitions_take_turns_on_a_link_that_has_room_for_one_batch() -> None:
+    core = with_batches(3, 2, ProducerSettings())
+    core.narrow("a")
+    turns = []
+    for now in range(1, 7):
+        (attempt,) = sent(core, now)
+        assert sent(core, now) == []
+        core.appended(attempt, now)
+        turns.append(attempt.sender.partition)
+    assert turns == [0, 1, 2, 0, 1, 2]
+
+
+def test_quick_answers_double_what_is_in_flight_until_the_link_is_like_any_other() -> None:
+    core = with_batches(30, 1, ProducerSettings(buffer_memory=31 * WINDOW_BYTES_MIN))
+    core.narrow("a")
+    counts = []
+    while attempts := sent(core, 1.0):
+        counts.append(len(attempts))
+        for attempt in attempts:
+            core.appended(attempt, 0)
+            core.widen("a", attempt.batch.size_bytes)
+    assert counts == [1, 2, 4, 8, 15]
+    assert not core._windows
+
+
+def test_a_slow_link_to_one_node_holds_back_nothing_for_another() -> None:
+    core = with_batches(3, 2, ProducerSettings())
+    core.narrow("a")
+    assert len(sent(core, 1.0, "b")) == 6

@@ -574,3 +574,15 @@ def test_a_closed_producer_says_so(cluster: FakeCluster) -> None:
         producer.close()
         with pytest.raises(quorumlog.Closed, match=r"client\.producer"):
             producer.send("orders", b"v")
+
+
+def test_records_go_over_a_link_that_is_too_slow_for_all_of_them_at_once(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorumlog.aio.dispatch.REQUEST_SECONDS", 0.25)
+    (partition,) = cluster.create("orders", 1)
+    cluster.request_bytes_max = 600_000
+    values = [bytes([number]) * 250_000 for number in range(5)]
+    with quorumlog.connect(cluster.bootstrap) as client, client.producer(delivery_timeout=20) as producer:
+        producer.send_many("orders", values)
+    assert partition.values() == values
