@@ -1,7 +1,7 @@
 """What the client believes about the cluster: topics, partitions, leaders, nodes. No network here; a belief may be
 wrong at any time."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from quorumlog.descriptions import ConfigEntry, PartitionDescription, TopicDescription
 from quorumlog.errors import QuorumlogError, from_wire
@@ -36,12 +36,13 @@ class MetadataCache:
     cluster_leader: str = ""
     version: int = 0
 
-    def update(self, response: pb.MetadataResponse) -> dict[str, QuorumlogError]:
-        """Take over an answer and return the topics it had errors for.
+    def update(self, response: pb.MetadataResponse, address: str = "") -> dict[str, QuorumlogError]:
+        """Take over the answer of the node at `address` and return the topics it had errors for.
 
         The node asked may lag behind. So a leader of an older epoch than the one believed in does not replace it, nor
         does another topic of the same name out of an older catalogue: it was deleted since. And a node that cannot tell
-        yet whether there is a topic changes nothing.
+        yet whether there is a topic changes nothing, nor does one that names no leader of what it has no replica of:
+        without the coordination plane it never knows one, and no node may know them all.
         """
         self.version += 1
         if response.cluster_id:
@@ -50,6 +51,7 @@ class MetadataCache:
             self.nodes = {node.node_id: node for node in response.nodes}
         if response.cluster_leader.address:
             self.cluster_leader = response.cluster_leader.address
+        asked = next((node.node_id for node in response.nodes if node.address == address), None)
         failed: dict[str, QuorumlogError] = {}
         for topic in response.topics:
             if topic.HasField("error") and topic.error.code != pb.OK:
@@ -57,10 +59,10 @@ class MetadataCache:
                 if not error.retriable:
                     self.topics.pop(topic.name, None)
             else:
-                self._update_topic(topic, response.catalogue_version)
+                self._update_topic(topic, response.catalogue_version, asked)
         return failed
 
-    def _update_topic(self, topic: pb.TopicMetadata, catalogue_version: int) -> None:
+    def _update_topic(self, topic: pb.TopicMetadata, catalogue_version: int, asked: int | None) -> None:
         known = self.topics.get(topic.name)
         if known is not None and known.topic_id != topic.topic_id:
             if catalogue_version < known.catalogue_version:
@@ -74,10 +76,26 @@ class MetadataCache:
             believed = known.leaders[number] if known is not None and number < len(known.leaders) else None
             if heard is not None and believed is not None and believed[1] > heard[1]:
                 heard = believed
+            if heard is None and asked is not None and asked not in partition.replicas:
+                heard = believed
             leaders[number] = heard
         if known is not None:
             catalogue_version = max(catalogue_version, known.catalogue_version)
         self.topics[topic.name] = Topic(topic.name, topic.topic_id, leaders, describe(topic), catalogue_version)
+
+    def description(self, topic: str) -> TopicDescription | None:
+        """Return a topic with the leaders believed in, whoever has named them; None where it is not known."""
+        known = self.topics.get(topic)
+        if known is None:
+            return None
+        node_ids = {node.address: node.node_id for node in self.nodes.values()}
+        partitions = []
+        for partition in known.description.partitions:
+            address, epoch = known.leaders[partition.partition] or ("", 0)
+            partitions.append(
+                replace(partition, leader=node_ids.get(address), leader_address=address, leader_epoch=epoch)
+            )
+        return replace(known.description, partitions=tuple(partitions))
 
     def leader(self, topic: str, partition: int) -> str | None:
         """Return the address of a partition's leader, None where it is not known."""

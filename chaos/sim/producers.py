@@ -79,7 +79,7 @@ class Metadata:
             done()
 
         def answered(response: pb.MetadataResponse) -> None:
-            self.failed = self.cache.update(response)
+            self.failed = self.cache.update(response, address)
             known = [self.cache.topics.get(topic) for topic in topics]
             complete = all(topic is not None and None not in topic.leaders for topic in known)
             self._failures = 0 if complete else self._failures + 1

@@ -87,8 +87,7 @@ class Topics:
         if validate_only:
             return describe(answer.topic)
         await self._wait_for_leaders(name, answer.topic.topic_id, deadline)
-        known = self._cluster.cache.topics.get(name)
-        return known.description if known is not None else describe(answer.topic)
+        return self._cluster.cache.description(name) or describe(answer.topic)
 
     async def _wait_for_leaders(self, name: str, topic_id: bytes, deadline: Deadline) -> None:
         """Wait until the topic and its leaders are known: what follows would otherwise wait for that."""

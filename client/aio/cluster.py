@@ -501,7 +501,7 @@ class Cluster:
                     hint=kind_of(pb.WRONG_CLUSTER).hint,
                     code="WRONG_CLUSTER",
                 )
-            failed = self.cache.update(response)
+            failed = self.cache.update(response, connection.address)
             self._adrift.discard(connection.address)
             if not response.cluster_leader.address:
                 self._adrift.add(connection.address)

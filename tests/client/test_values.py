@@ -145,6 +145,17 @@ def test_an_older_leader_does_not_replace_a_newer_one() -> None:
     assert cache.leader("t", 0) is None
 
 
+@pytest.mark.parametrize(("asked", "believed"), [("a:1", None), ("b:1", "a:1"), ("alias:1", None)])
+def test_that_nobody_leads_is_not_believed_of_a_node_without_a_replica(asked: str, believed: str | None) -> None:
+    cache = MetadataCache()
+    cache.update(metadata("a:1", 5))
+    nobody = metadata("", 0)
+    nobody.topics[0].partitions[0].replicas.append(1)
+    nobody.nodes.extend([pb.NodeInfo(node_id=1, address="a:1"), pb.NodeInfo(node_id=2, address="b:1")])
+    cache.update(nobody, asked)
+    assert cache.leader("t", 0) == believed
+
+
 def test_a_topic_created_again_begins_with_new_leaders() -> None:
     cache = MetadataCache()
     cache.update(metadata("a:1", 5))
