@@ -6,12 +6,12 @@ import asyncio
 import logging
 import random
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata import decisions
-from quorumlog.node.rpc.founding import identify_all, init_at
+from quorumlog.node.rpc.founding import descriptor_of, identify_all, init_at
 from quorumlog.node.storage.identity import Founder, Founding, FoundingRefused, save_identity
 from quorumlog.node.storage.opened import Opened
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
@@ -28,6 +28,28 @@ def wiped_fix(node_id: int) -> str:
         f"give it what its partitions lack; if its own data folder is still there, stop node {node_id} before that and "
         "start it with that folder (the one it last ran with: an older copy has forgotten what it promised since)"
     )
+
+
+def _refuse_claimed(
+    founders: Sequence[internal_pb2.NodeDescriptor], greeted: Mapping[int, Iterable[peer_pb2.Hello]]
+) -> client_pb2.Error | None:
+    """Why these nodes found no cluster: one that has the data may still be there. `greeted`: by whom each was.
+
+    A member that has fallen silent may only be restarting. Its word is void once it waits itself, among the founders.
+    """
+    waiting = {(node.node_id, node.peer_address) for node in founders}
+    for node_id, hellos in sorted(greeted.items()):
+        for hello in hellos:
+            if (hello.node_id, hello.peer_address) not in waiting:
+                return make_error(
+                    client_pb2.ALREADY_FOUNDED,
+                    f"node {hello.node_id} at {hello.peer_address} takes node {node_id} for a member of cluster "
+                    f"{hello.cluster_id.hex()}: a new cluster would be an empty one beside that",
+                    hint="a majority of its nodes admits a wiped one by itself; where none is left, go on from what "
+                    f"there is: quorumlog cluster recover --all -b {hello.address}; to give its data up instead, stop "
+                    "or wipe all its nodes, then restart those that wait, and found the cluster",
+                )
+    return None
 
 
 class FoundingDesk:
@@ -61,8 +83,8 @@ class FoundingDesk:
         """The founding record, once the node is a member."""
         self.wiped: str | None = None
         """Set while the node waits although a cluster knows it: that it does so under another incarnation."""
-        self.greeted_by: peer_pb2.Hello | None = None
-        """The last hello of a member of a cluster that came while the node waited."""
+        self.greeted_by: dict[int, peer_pb2.Hello] = {}
+        """By node id, the last hello of each member of a cluster that came while the node waited."""
 
     @property
     def cluster_id(self) -> bytes:
@@ -95,12 +117,16 @@ class FoundingDesk:
         answers = await identify_all(peers)
         if isinstance(answers, client_pb2.Error):
             return client_pb2.InitClusterResponse(error=answers)
-        first = min(answers, key=lambda node: node.node_id, default=self._descriptor)
+        founders = [self._descriptor, *map(descriptor_of, answers)]
+        greeted = {self._node_id: self.greeted_by.values(), **{one.node_id: one.greeted_by for one in answers}}
+        if (claimed := _refuse_claimed(founders, greeted)) is not None:
+            return client_pb2.InitClusterResponse(error=claimed)
+        first = min(founders, key=lambda node: node.node_id)
         if first.node_id < self._node_id:
             # One of them alone may begin, or calls at different nodes at the same time would found different clusters.
             return await init_at(first.client_address, request)
         record = decisions.founding(
-            [self._descriptor, *answers],
+            founders,
             cluster_id=request.cluster_id,
             rng=random.Random(secrets.randbits(64)),
             now_ms=self._clock.wall_ms(),

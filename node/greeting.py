@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from quorumlog.node.broker.broker import Broker
@@ -54,7 +55,7 @@ class Greeting:
             node_id=self.descriptor.node_id, incarnation=self.descriptor.incarnation, session_id=self.session_id
         )
 
-    def identify(self, cluster_id: bytes) -> peer_pb2.IdentifyResponse:
+    def identify(self, cluster_id: bytes, greeted_by: Iterable[peer_pb2.Hello]) -> peer_pb2.IdentifyResponse:
         """Who this node is, for founding; `cluster_id` is empty while it waits."""
         return peer_pb2.IdentifyResponse(
             node_id=self.descriptor.node_id,
@@ -64,6 +65,7 @@ class Greeting:
             client_address=self.descriptor.client_address,
             host=self.descriptor.host,
             rack=self.descriptor.rack,
+            greeted_by=greeted_by,
         )
 
     def refuse(self, hello: peer_pb2.Hello, broker: Broker | None) -> peer_pb2.Refusal | None:

@@ -58,8 +58,8 @@ def waiting_status(opened: Opened, desk: FoundingDesk) -> client_pb2.StatusRespo
     elif opened.state is NodeState.WIPED:
         severity, fix = client_pb2.PROBLEM, wiped_fix(identity.node_id)
         message = "it belongs to no cluster any more and waits: it was another incarnation before this start"
-    elif desk.greeted_by is not None:
-        hello = desk.greeted_by
+    elif desk.greeted_by:
+        hello = desk.greeted_by[min(desk.greeted_by)]
         message += f", but node {hello.node_id} of cluster {hello.cluster_id.hex()} takes it for one of its own"
         fix = "nothing at first: it is about to be handed the founding record; if it stays so, see the log of that node"
     else:

@@ -295,7 +295,7 @@ class NodeServer:
 
     def identify(self) -> peer_pb2.IdentifyResponse:
         """Who this node is, for founding."""
-        return self._greeting.identify(self._desk.cluster_id)
+        return self._greeting.identify(self._desk.cluster_id, self._desk.greeted_by.values())
 
     async def _on_waiting_peer(self, link: PeerLink) -> None:
         """A peer waits, although it is a member."""
@@ -307,7 +307,7 @@ class NodeServer:
     def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
         """Why a peer's stream is turned away; None when it is welcome."""
         if self._broker is None and hello.to_node_id == self.node_id:
-            self._desk.greeted_by = hello
+            self._desk.greeted_by[hello.node_id] = hello
         refusal = self._greeting.refuse(hello, self._broker)
         if refusal is None and self._acquaintances is not None and self._acquaintances.welcome(hello):
             self._on_nodes_changed()

@@ -639,6 +639,7 @@ class IdentifyResponse(_message.Message):
     CLIENT_ADDRESS_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     RACK_FIELD_NUMBER: _builtins.int
+    GREETED_BY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     incarnation: _builtins.bytes
     cluster_id: _builtins.bytes
@@ -647,6 +648,10 @@ class IdentifyResponse(_message.Message):
     client_address: _builtins.str
     host: _builtins.str
     rack: _builtins.str
+    @_builtins.property
+    def greeted_by(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hello]:
+        """while it waits: the last hello of each node that takes it for a member"""
+
     def __init__(
         self,
         *,
@@ -657,10 +662,11 @@ class IdentifyResponse(_message.Message):
         client_address: _builtins.str = ...,
         host: _builtins.str = ...,
         rack: _builtins.str = ...,
+        greeted_by: _abc.Iterable[Global___Hello] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "cluster_id", b"cluster_id", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "cluster_id", b"cluster_id", "greeted_by", b"greeted_by", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -215,7 +215,7 @@ class ClusterAdmin:
             timeout: for all of it.
 
         Raises:
-            Fatal: code ALREADY_FOUNDED where that has happened before.
+            Fatal: code ALREADY_FOUNDED where that has happened before, or a cluster takes one of them for a member.
         """
         if not nodes:
             raise InvalidRequest("no nodes to found a cluster from", hint="name each by its id and peer address")

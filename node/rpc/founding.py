@@ -19,18 +19,18 @@ CALL_SECONDS: Final = 5.0
 REASON_SECONDS: Final = 1.0
 
 
-async def identify_all(peers: Mapping[int, str]) -> list[internal_pb2.NodeDescriptor] | client_pb2.Error:
+async def identify_all(peers: Mapping[int, str]) -> list[peer_pb2.IdentifyResponse] | client_pb2.Error:
     """Ask the nodes at these peer addresses who they are; an error when one does not answer or is not free."""
     answers = await asyncio.gather(*(_identify(node_id, address) for node_id, address in peers.items()))
-    descriptors = []
+    free = []
     for answer in answers:
         if isinstance(answer, client_pb2.Error):
             return answer
-        descriptors.append(answer)
-    return descriptors
+        free.append(answer)
+    return free
 
 
-async def _identify(node_id: int, address: str) -> internal_pb2.NodeDescriptor | client_pb2.Error:
+async def _identify(node_id: int, address: str) -> peer_pb2.IdentifyResponse | client_pb2.Error:
     answer = await identify(address, f"node {node_id}")
     if isinstance(answer, client_pb2.Error):
         return answer
@@ -41,7 +41,7 @@ async def _identify(node_id: int, address: str) -> internal_pb2.NodeDescriptor |
         return make_error(
             client_pb2.ALREADY_FOUNDED, f"node {node_id} at {address} belongs to cluster {answer.cluster_id.hex()}"
         )
-    return descriptor_of(answer)
+    return answer
 
 
 async def identify(address: str, name: str) -> peer_pb2.IdentifyResponse | client_pb2.Error:

@@ -85,7 +85,7 @@ def test_a_node_that_nobody_knows_proposes_to_found_a_cluster() -> None:
 
 def test_a_node_that_members_greet_is_told_to_be_patient_instead() -> None:
     node = Waiting()
-    node.desk.greeted_by = peer_pb2.Hello(node_id=2, cluster_id=CLUSTER)
+    node.desk.greeted_by[2] = peer_pb2.Hello(node_id=2, cluster_id=CLUSTER)
     finding = node.finding()
     assert finding.severity == pb.INFO
     assert f"node 2 of cluster {CLUSTER.hex()} takes it for one of its own" in finding.message

@@ -1,0 +1,82 @@
+"""What operators are refused, and told, when they ask whole servers for the wrong thing."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from quorumlog.aio import Client
+from quorumlog.chaos.outages.machine import Machine
+from quorumlog.errors import Fatal
+from quorumlog.node.rpc.links import RECONNECT_SECONDS_MAX
+from tests.outages.scenes import Scene, broker_of, play
+
+
+async def wipe(*machines: Machine) -> None:
+    """Start them with empty disks, and let whoever else runs find that out."""
+    for machine in machines:
+        machine.kill()
+    await asyncio.sleep(1.0)
+    for machine in machines:
+        machine.lose_disk()
+        machine.start()
+    await asyncio.sleep(3 * RECONNECT_SECONDS_MAX)
+
+
+async def init(*machines: Machine) -> bytes:
+    async with Client(machines[0].config.client_address, "operator") as client:
+        return await client.cluster.init({one.node_id: one.config.peer_address for one in machines})
+
+
+def test_two_wiped_nodes_found_no_cluster_beside_the_one_that_has_the_data() -> None:
+    async def act(scene: Scene) -> None:
+        first, second, survivor = scene.site.machines
+        await wipe(first, second)
+        for founders in ([first, second], [second, first], [second]):
+            with pytest.raises(Fatal, match=r"node 3 at node3:7170 takes .* of cluster .*cluster recover --all"):
+                await init(*founders)
+        survivor.kill()
+        await asyncio.sleep(30.0)
+        with pytest.raises(Fatal, match="node 3 at node3:7170 takes"):
+            await init(first, second)
+
+    play(act)
+
+
+def test_a_node_that_nobody_knows_founds_no_cluster_with_one_that_is_claimed() -> None:
+    async def act(scene: Scene) -> None:
+        first, second, _ = scene.site.machines
+        new = scene.site.add()
+        await wipe(first, second)
+        with pytest.raises(Fatal, match="takes node 2 for a member"):
+            await init(new, second)
+
+    play(act)
+
+
+def test_nodes_that_were_all_wiped_one_after_another_found_a_new_cluster() -> None:
+    async def act(scene: Scene) -> None:
+        first, second, last = scene.site.machines
+        former = broker_of(last).founding.cluster_id
+        scene.site.watchers.clear()  # they take all that happens for the life of one cluster
+        await wipe(first, second)
+        await wipe(last)
+        assert await init(first, second, last) != former
+
+    play(act)
+
+
+def test_wiped_nodes_found_a_new_cluster_once_the_former_is_stopped_and_they_are_restarted() -> None:
+    async def act(scene: Scene) -> None:
+        first, second, last = scene.site.machines
+        former = broker_of(last).founding.cluster_id
+        scene.site.watchers.clear()  # they take all that happens for the life of one cluster
+        await wipe(first, second)
+        last.kill()
+        first.terminate()
+        second.terminate()
+        await asyncio.sleep(5.0)
+        assert await init(first, second) != former
+
+    play(act)
