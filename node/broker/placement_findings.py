@@ -7,7 +7,7 @@ from typing import Final
 
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.node.metadata.topics import CLUSTER_TOPIC, Partition, Topic
+from quorumlog.node.metadata.topics import CLUSTER_TOPIC, Partition, PlacedReplica, Topic
 from quorumlog.proto import client_pb2
 
 EXAMPLES_MAX: Final = 3
@@ -42,6 +42,8 @@ def placement_findings(
     yield from _draining(catalogue, moving, silent, full)
     yield from _single_voter(catalogue)
     yield from _lost(catalogue, moving)
+    stranded = [one for one in moving if _is_stranded(catalogue, one[1])]
+    yield from _stranded(stranded)
     yield from _out_of_reach(catalogue, silent)
     if in_doubt := [one for one in moving if one[1].in_doubt]:
         yield _finding(
@@ -74,8 +76,8 @@ def placement_findings(
             "or drain it",
         )
     going_on = [one for one in under_way if {*silent, *stalled}.isdisjoint(one[1].replicas) and not one[1].in_doubt]
-    if going_on:
-        yield _finding(client_pb2.INFO, "placement", f"on the way to other nodes: {_some(going_on)}", WAIT)
+    if arriving := [one for one in going_on if one not in stranded]:
+        yield _finding(client_pb2.INFO, "placement", f"on the way to other nodes: {_some(arriving)}", WAIT)
     missing = [one for one in moving if len(one[1].placed) < one[2] and one[1].settled and one not in going_on]
     if missing:
         yield _finding(
@@ -140,12 +142,7 @@ def _single_voter(catalogue: CatalogueState) -> Iterator[client_pb2.Finding]:
 def _lost(catalogue: CatalogueState, moving: Sequence[Found]) -> Iterator[client_pb2.Finding]:
     """Partitions with no replica on any node as it is now."""
     for node_id, node in sorted(catalogue.nodes.items()):
-        lost = [
-            one
-            for one in moving
-            if all(catalogue.nodes[replica.node_id].incarnation != replica.incarnation for replica in one[1].placed)
-            and one[1].placed[0].node_id == node_id
-        ]
+        lost = [one for one in moving if _are_wiped(catalogue, one[1].placed) and one[1].placed[0].node_id == node_id]
         if lost:
             yield _finding(
                 client_pb2.PROBLEM,
@@ -156,6 +153,29 @@ def _lost(catalogue: CatalogueState, moving: Sequence[Found]) -> Iterator[client
                 f"{node_id} --quarantine; else delete the topic if its records are not needed, or let the partition "
                 f"{GO_ON_EMPTY}",
             )
+
+
+def _are_wiped(catalogue: CatalogueState, replicas: Sequence[PlacedReplica]) -> bool:
+    return all(catalogue.nodes[one.node_id].incarnation != one.incarnation for one in replicas)
+
+
+def _is_stranded(catalogue: CatalogueState, partition: Partition) -> bool:
+    """Whether it shall move to nodes that nobody is left to fill. One that is in doubt may have copies anywhere."""
+    if not partition.leaving or partition.in_doubt or _are_wiped(catalogue, partition.placed):
+        return False
+    return _are_wiped(catalogue, partition.voted or partition.leaving)  # none has voted where it never settled
+
+
+def _stranded(stranded: Sequence[Found]) -> Iterator[client_pb2.Finding]:
+    for node_id in sorted({one[1].leaving[0].node_id for one in stranded}):
+        waiting = [one for one in stranded if one[1].leaving[0].node_id == node_id]
+        yield _finding(
+            client_pb2.PROBLEM,
+            f"node {node_id}",
+            f"it has lost its data folder, and no replica is left to move from: {_some(waiting)}",
+            "unless that has been done, go on with what has arrived, which may be nothing: quorumlog cluster recover "
+            f"TOPIC PARTITION; where its former database is in quarantine/, add --from {node_id} --quarantine",
+        )
 
 
 def _out_of_reach(catalogue: CatalogueState, silent: set[int]) -> Iterator[client_pb2.Finding]:

@@ -160,8 +160,7 @@ class Placing:
 
         if partition.in_doubt and not partition.leaving:
             return False  # most have nothing to copy, and of the others nobody knows where they come from
-        known = (*partition.placed, *partition.leaving)
-        voted = [one for one in known if one.placed_at_index < partition.settled_at_index]
+        voted = partition.voted
         new = [one for one in partition.placed if partition.in_doubt or one not in voted]
         if gone(new) or any(one.node_id in full for one in new):
             return False

@@ -107,6 +107,11 @@ class Partition:
         """Node ids of the wish, and of those that keep a replica until the group has settled there."""
         return {one.node_id for one in (*self.placed, *self.leaving)}
 
+    @property
+    def voted(self) -> tuple[PlacedReplica, ...]:
+        """Those that voted when the group settled last; the others are new to it."""
+        return tuple(one for one in (*self.placed, *self.leaving) if one.placed_at_index < self.settled_at_index)
+
     def may_be_on(self, node_id: int) -> bool:
         """Whether the group may have a replica on this node, under whichever incarnation."""
         return self.in_doubt or node_id in self.holders

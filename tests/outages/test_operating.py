@@ -10,6 +10,7 @@ from quorumlog.aio import Client
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.errors import Fatal
 from quorumlog.node.rpc.links import RECONNECT_SECONDS_MAX
+from quorumlog.records import TopicPartition
 from tests.outages.scenes import Scene, broker_of, play
 
 
@@ -78,5 +79,24 @@ def test_wiped_nodes_found_a_new_cluster_once_the_former_is_stopped_and_they_are
         second.terminate()
         await asyncio.sleep(5.0)
         assert await init(first, second) != former
+
+    play(act)
+
+
+def test_the_doctor_warns_of_a_lost_partition_from_its_move_until_it_is_recovered() -> None:
+    async def act(scene: Scene) -> None:
+        await scene.client.topics.create("single", partitions=1, replicas=1)
+        await asyncio.sleep(2.0)
+        holder = scene.leader("single")
+        await wipe(holder)
+        await asyncio.sleep(30.0)
+        heir = scene.site.others(holder)[0]
+        await scene.client.cluster.reassign({TopicPartition("single", 0): [heir.node_id]})
+        await asyncio.sleep(30.0)
+        (told,) = await scene.operator.diagnoses()
+        assert "single partition 0" in told
+        scene.site.watchers.clear()  # they know of no recoveries
+        await scene.client.cluster.recover("single", 0, accept_loss=True)
+        await scene.operator.await_health()
 
     play(act)

@@ -151,6 +151,27 @@ def test_the_loss_of_an_only_replica_is_a_problem() -> None:
     assert f"quorumlog cluster recover TOPIC PARTITION --from {holder} --quarantine" in problem.fix
 
 
+def test_an_only_replica_that_was_lost_stays_a_problem_on_its_way_to_another_node() -> None:
+    cluster = settled(3, 1)
+    holder = cluster.catalogue.topics["orders"].partitions[0].replicas[0]
+    good(cluster.wipe(holder, ANEW))
+    good(cluster.move(cluster.catalogue.topics["orders"].partitions[0], [holder % 3 + 1]))
+    (problem,) = [finding for finding in told(cluster) if "orders" in finding.message]
+    assert (problem.severity, problem.subject) == (pb.PROBLEM, f"node {holder}")
+    assert "quorumlog cluster recover TOPIC PARTITION" in problem.fix
+    assert "reassign" not in problem.fix, "that has been done"
+    cluster.report(cluster.catalogue.topics["orders"].partitions[0])
+    assert not [finding for finding in told(cluster) if "orders" in finding.message]
+
+
+def test_a_move_is_no_problem_while_replicas_are_left_to_copy_from() -> None:
+    cluster = settled(4, 3)
+    wiped, *left = cluster.catalogue.topics["orders"].partitions[0].replicas
+    good(cluster.wipe(wiped, ANEW))
+    good(cluster.move(cluster.catalogue.topics["orders"].partitions[0], sorted({1, 2, 3, 4} - {wiped, *left})))
+    assert [finding.severity for finding in told(cluster) if "orders" in finding.message] == [pb.INFO]
+
+
 def test_a_partition_with_all_replicas_on_silent_nodes_is_a_problem() -> None:
     cluster = settled(4, 2)
     holders = sorted(cluster.catalogue.topics["orders"].partitions[0].replicas)
