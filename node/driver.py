@@ -126,8 +126,17 @@ class Driver:
         if self._failed:
             return
         self._failed = True
+        then, source = "enters REPAIR, and takes what it lacks from the other nodes", ""
+        if refusal.votes_forgotten:
+            then = (
+                "has forgotten votes, so it moves all that it has to quarantine/, is admitted as a new incarnation, "
+                "and is filled from the other nodes"
+            )
+            source = " --quarantine"
         error = OlderCopy(
-            f"{refusal.message}: what it lacks is on the other nodes. Start it again, it takes everything from there"
+            f"{refusal.message}. Start it with the folder that it last ran with, if that is still there. Started again "
+            f"with this one, it {then}. A partition that has no other replica then waits for quorumlog cluster recover "
+            f"TOPIC PARTITION --from {self._opened.identity.node_id}{source}"
         )
 
         def on_marked(future: Future[None]) -> None:

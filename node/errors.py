@@ -24,7 +24,7 @@ class StorageFailed(StorageError):
 
 
 class OlderCopy(StorageError):
-    """Peers know that the data folder is an older copy of itself: the node exits, and its next start repairs it."""
+    """Peers know that the data folder is an older copy of itself: the node exits; its next start finds the loss."""
 
 
 class StorageCorrupt(StorageError):

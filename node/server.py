@@ -15,6 +15,7 @@ from typing import Final
 
 from quorumlog.node.admission import Admission
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.findings import findings_of_opening
 from quorumlog.node.broker.outbox import Packet
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config import NodeConfig
@@ -107,7 +108,7 @@ class NodeServer:
         """Open the data folder and serve. Raises NodeError: the message says what is wrong and what to do."""
         config = self.config
         opened = self._opened = await self._open()
-        for finding in opened.findings:
+        for finding in findings_of_opening(opened, f"node {config.node_id}"):
             log.warning("%s; %s", finding.message, finding.fix)
         await asyncio.to_thread(self._twins.drop_twins)
         await self._servers.answer_clients(config)

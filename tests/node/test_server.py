@@ -61,14 +61,38 @@ async def deciding(node: NodeServer) -> Broker:
     return node.broker
 
 
-async def found_to_be_an_older_copy(folder: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[NodeServer, NodeServer]:
+async def found_to_be_an_older_copy(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, *, votes_forgotten: bool = False
+) -> tuple[NodeServer, NodeServer]:
     """Return a node that has come back and is turned away for that, and the peer that does it."""
     node, peer = await started(1, folder), await started(2, folder)
     await found(node, peer)
     await node.stop()
-    refusal = peer_pb2.Refusal(message="it has held more", final=True, older_copy=True)
+    refusal = peer_pb2.Refusal(message="it has held more", final=True, older_copy=True, votes_forgotten=votes_forgotten)
     monkeypatch.setattr(peer, "refuse", lambda hello: refusal)
     return await started(1, folder), peer
+
+
+@pytest.mark.parametrize(
+    ("votes_forgotten", "then", "recover"),
+    [(False, "enters REPAIR", "--from 1"), (True, "moves all that it has to quarantine/", "--from 1 --quarantine")],
+)
+def test_an_older_copy_says_what_its_next_start_will_do(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, votes_forgotten: bool, then: str, recover: str
+) -> None:
+    async def main() -> str:
+        node, peer = await found_to_be_an_older_copy(tmp_path, monkeypatch, votes_forgotten=votes_forgotten)
+        error = await node.failed
+        await node.stop()
+        await peer.stop()
+        assert node._driver is not None
+        node._driver._opened.storage.close()
+        node._driver._opened.files.close()
+        return str(error)
+
+    said = asyncio.run(main())
+    assert then in said
+    assert said.endswith(f"quorumlog cluster recover TOPIC PARTITION {recover}")
 
 
 def test_nothing_is_written_to_an_older_copy_that_is_stopped_while_it_is_marked(

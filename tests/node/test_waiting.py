@@ -56,10 +56,10 @@ class SlowFiles(MemoryFileSystem):
 class Waiting:
     """Node 1, which waits on memory storage."""
 
-    def __init__(self, files: MemoryFileSystem | None = None) -> None:
+    def __init__(self, files: MemoryFileSystem | None = None, database: MemoryDatabase | None = None) -> None:
         files = files or MemoryFileSystem()
         rng = random.Random(7)
-        self.opened = open_node(files, MemoryDatabase(files, rng.randbytes), NodeId(1), rng.randbytes)
+        self.opened = open_node(files, database or MemoryDatabase(files, rng.randbytes), NodeId(1), rng.randbytes)
         self.began: list[internal_pb2.Founding] = []
         self.descriptor = descriptor(1, self.opened.identity.incarnation)
         self.desk = FoundingDesk(self.opened, self.descriptor, ManualClock(0.0), self._begin, lambda: False)
@@ -126,6 +126,23 @@ def test_a_node_whose_identity_is_damaged_has_a_problem_before_anyone_tells_it()
     assert finding.severity == pb.PROBLEM
     assert "it was another incarnation before this start" in finding.message
     assert "they admit it as a new incarnation by themselves" in finding.fix
+
+
+def test_an_older_copy_that_waits_is_told_one_way_back_and_that_its_disk_may_be_sound() -> None:
+    files = MemoryFileSystem()
+    database = MemoryDatabase(files, random.Random(8).randbytes)
+    first = Waiting(files, database)
+    assert first.take(record_of(first.descriptor)).accepted
+    first.opened.storage.sync()
+    first.opened.mark_as_older_copy(votes_forgotten=True)
+    first.opened.storage.close()
+    files.close()
+    node = Waiting(files, database)
+    opening, waiting = waiting_status(node.opened, node.desk).findings
+    assert "everything was moved to" in opening.message
+    assert "restored from a backup" in opening.message
+    assert opening.fix == "keep quarantine/ until every partition has all its replicas"
+    assert "they admit it as a new incarnation by themselves" in waiting.fix
 
 
 def test_a_founding_whose_caller_hangs_up_is_carried_to_its_end_before_the_next_is_looked_at() -> None:
