@@ -31,7 +31,7 @@ def node(parser: argparse.ArgumentParser) -> None:
 
 def dev(parser: argparse.ArgumentParser) -> None:
     """A local cluster in the foreground, each node a process of its own."""
-    parser.add_argument("--nodes", type=int, default=3, help="how many (default 3)")
+    parser.add_argument("--nodes", type=int, help="how many (default 3, or as DATA has it)")
     parser.add_argument(
         "--port", type=int, help="client port of the first node, 0 for free ones (default 7070, or as DATA has it)"
     )
@@ -107,7 +107,7 @@ async def _serve(config: NodeConfig) -> BaseException | None:
 
 def run_dev(arguments: argparse.Namespace) -> int:
     """Run a local cluster until it is interrupted; returns the exit code."""
-    if not 1 <= arguments.nodes <= 9:
+    if arguments.nodes is not None and not 1 <= arguments.nodes <= 9:
         print(f"quorumlog dev: --nodes {arguments.nodes} is not between 1 and 9", file=sys.stderr)
         return 2
     if arguments.port is not None and not 0 <= arguments.port <= 65_000:

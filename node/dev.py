@@ -20,6 +20,7 @@ from quorumlog.node.config import load_config, split_address
 from quorumlog.node.errors import NodeError
 from quorumlog.node.pidfile import serving_pid
 
+NODES: Final = 3
 CLIENT_PORT: Final = 7070
 PEER_PORT_DISTANCE: Final = 100
 READY_SECONDS: Final = 60.0
@@ -110,7 +111,12 @@ class DevCluster:
     """
 
     def __init__(
-        self, nodes: int, port: int | None, data: Path | None, say: Callable[[str], None], advise: Callable[[str], None]
+        self,
+        nodes: int | None,
+        port: int | None,
+        data: Path | None,
+        say: Callable[[str], None],
+        advise: Callable[[str], None],
     ) -> None:
         self._say = say
         self._advise = advise
@@ -118,9 +124,10 @@ class DevCluster:
         self._temporary = data is None
         self._ready = False
         self._data = Path(tempfile.mkdtemp(prefix="quorumlog-dev-")) if data is None else data.resolve()
-        folders = [self._data / f"node-{number}" for number in range(1, nodes + 1)]
-        ports = _kept_ports(self._data, folders, port) or _ports(nodes, CLIENT_PORT if port is None else port)
-        self._nodes = [_DevNode(number, folders[number - 1], *ports[number - 1]) for number in range(1, nodes + 1)]
+        self._nodes = _kept_nodes(self._data, nodes, port) or [
+            _DevNode(number, self._data / f"node-{number}", *ports)
+            for number, ports in enumerate(_ports(nodes or NODES, CLIENT_PORT if port is None else port), 1)
+        ]
 
     def run(self) -> int:
         """Run until SIGINT, SIGTERM or SIGHUP. Raises DevFailed when the cluster does not come up."""
@@ -145,9 +152,10 @@ class DevCluster:
                 node.start()
                 assert node.process is not None
                 self._say(f"node {node.node_id} pid {node.process.pid} {node.client_address}")
-            if await self._until_ready(stopping):
+            if members := await self._until_ready(stopping):
                 self._ready = True
-                self._say(f"ready {','.join(node.client_address for node in self._nodes)}")
+                self._say(f"ready {','.join(node.client_address for node in self._nodes if node.node_id in members)}")
+                self._advise_of_changes(members)
                 if self._temporary:
                     self._advise(f"Ctrl-C stops the cluster and deletes its data in {self._data}; --data DIR keeps it")
                 else:
@@ -156,6 +164,21 @@ class DevCluster:
         finally:
             await self._stop()
         return 0
+
+    def _advise_of_changes(self, members: set[int]) -> None:
+        """Tell where the nodes here are not the members of their cluster."""
+        for node in self._nodes:
+            if node.node_id not in members:
+                self._advise(
+                    f"node {node.node_id} is not a member of the cluster and serves nothing; if it was removed, delete "
+                    f"{node.folder} after Ctrl-C; if it waits: quorumlog cluster add {node.peer_address}"
+                )
+        for node_id in sorted(members - {node.node_id for node in self._nodes}):
+            self._advise(
+                f"node {node_id} is a member, but {self._data}/node-{node_id}/node.toml is not there, so it is not "
+                "started; to have it back, write that like the others, with its node_id, host and addresses, and start "
+                f"again; to do without it: quorumlog cluster drain {node_id}, then remove {node_id}"
+            )
 
     def _write_configs(self) -> None:
         """Write every node.toml that is not there, and none if one of them cannot be written. Raises DevFailed.
@@ -169,16 +192,18 @@ class DevCluster:
         for node in missing:
             node.adopt_config()
 
-    async def _until_ready(self, stopping: asyncio.Event) -> bool:
-        """Wait until every node serves and every group has a leader; False when interrupted."""
+    async def _until_ready(self, stopping: asyncio.Event) -> set[int]:
+        """Wait until every member here serves and its groups have leaders. Returns the ids of all members; none when
+        interrupted. Raises DevFailed.
+        """
         # Imported here, when the nodes are on their way: gRPC takes as long to load as they take to start.
-        from quorumlog.node.rpc.probe import found_cluster, is_serving
+        from quorumlog.node.rpc.probe import found_cluster, serves, statuses
         from quorumlog.proto import client_pb2
 
         deadline = self._clock.now() + READY_SECONDS
         founded = False
         addresses = [node.client_address for node in self._nodes]
-        members = [client_pb2.FoundingNode(node_id=node.node_id, address=node.peer_address) for node in self._nodes]
+        founders = [client_pb2.FoundingNode(node_id=node.node_id, address=node.peer_address) for node in self._nodes]
         while not stopping.is_set():
             for node in self._nodes:
                 status = node.exit_status()
@@ -187,14 +212,21 @@ class DevCluster:
                         f"node {node.node_id} ended ({status}): {node.last_words()}; other ports are chosen with "
                         f"--port, another folder with --data; its log is {node.log}"
                     )
-            if not founded:
-                founded = await found_cluster(addresses[0], members)
-            elif await is_serving(addresses):
-                return True
+            founded = founded or await found_cluster(addresses[0], founders)
+            told = await statuses(addresses) if founded else []
+            serving = {one.node_id: one for one in told if serves(one)}
+            # By the word of those that serve: a node that was removed may never hear of it.
+            members = {node.node_id for one in serving.values() for node in one.nodes}
+            if members and all(node.node_id in serving for node in self._nodes if node.node_id in members):
+                return members
             if self._clock.now() >= deadline:
-                raise DevFailed(f"the cluster is not ready after {READY_SECONDS:g} s; see {self._data}/node-*/node.log")
+                problems = (found for one in told for found in one.findings if found.severity == client_pb2.PROBLEM)
+                cause = next((f": {found.subject}: {found.message}; {found.fix}" for found in problems), "")
+                raise DevFailed(
+                    f"the cluster is not ready after {READY_SECONDS:g} s{cause}; see {self._data}/node-*/node.log"
+                )
             await asyncio.sleep(POLL_SECONDS)
-        return False
+        return set()
 
     async def _watch(self, stopping: asyncio.Event) -> None:
         """Say when a node ends. It is never started again from here: whoever killed it wants to see what happens."""
@@ -261,30 +293,32 @@ def _signal(pid: int, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
-def _kept_ports(data: Path, folders: list[Path], port: int | None) -> list[tuple[int, int]] | None:
-    """The ports of a cluster that is there already: its nodes know each other by them. None when there is none.
+def _kept_nodes(data: Path, count: int | None, port: int | None) -> list[_DevNode]:
+    """The nodes of a cluster that is there already, with the ports by which they know each other.
 
-    Raises DevFailed when it has another number of nodes, or other ports than `port` asks for.
+    Raises DevFailed when they are not `count`, or have other ports than `port` asks for.
     """
-    count = len(list(data.glob("node-*/node.toml")))
-    if count == 0:
-        return None
-    if count != len(folders):
-        raise DevFailed(
-            f"{data} holds {count} nodes, --nodes says {len(folders)}: a cluster keeps the nodes it was founded with; "
-            "use the same number, or another --data"
-        )
-    ports = []
-    for folder in folders:
-        config = load_config(folder / "node.toml")
+    nodes = []
+    for path in sorted(data.glob("node-[1-9]/node.toml")):
+        config = load_config(path)
         client = split_address(config.client_address, "client_address")[1]
-        ports.append((client, split_address(config.peer_address, "peer_address")[1]))
-    if port and port != ports[0][0]:
+        nodes.append(
+            _DevNode(config.node_id, path.parent, client, split_address(config.peer_address, "peer_address")[1])
+        )
+    if not nodes:
+        return []
+    if count is not None and count != len(nodes):
         raise DevFailed(
-            f"the nodes in {data} listen from port {ports[0][0]} on and know each other there, --port says {port}: "
+            f"{data} holds {len(nodes)} nodes, --nodes says {count}: leave --nodes out to start those that are there, "
+            "or use another --data"
+        )
+    first_port = split_address(nodes[0].client_address, "client_address")[1] - (nodes[0].node_id - 1)
+    if port and port != first_port:
+        raise DevFailed(
+            f"the nodes in {data} listen from port {first_port} on and know each other there, --port says {port}: "
             "leave --port out, or use another --data"
         )
-    return ports
+    return nodes
 
 
 def _ports(nodes: int, port: int) -> list[tuple[int, int]]:

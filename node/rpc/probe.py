@@ -25,17 +25,21 @@ async def found_cluster(address: str, nodes: Sequence[client_pb2.FoundingNode]) 
     return True
 
 
-async def is_serving(addresses: Sequence[str]) -> bool:
-    """Whether every node is a member and knows a leader for each of its groups."""
-    return all(await asyncio.gather(*(_serves(address) for address in addresses)))
+async def statuses(addresses: Sequence[str]) -> list[client_pb2.StatusResponse]:
+    """What the nodes at these client addresses say of themselves, those that answer."""
+    return [status for status in await asyncio.gather(*map(_status, addresses)) if status is not None]
 
 
-async def _serves(address: str) -> bool:
+async def _status(address: str) -> client_pb2.StatusResponse | None:
     try:
         async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
-            status = await AdminStub(channel).Status(client_pb2.StatusRequest(), timeout=CALL_SECONDS)
+            return await AdminStub(channel).Status(client_pb2.StatusRequest(), timeout=CALL_SECONDS)
     except grpc.aio.AioRpcError:
-        return False
+        return None
+
+
+def serves(status: client_pb2.StatusResponse) -> bool:
+    """Whether a node is a member and knows a leader for each of its groups."""
     return (
         status.state in ("member", "repair")
         and len(status.nodes) > 0

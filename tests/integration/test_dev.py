@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -14,6 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub
 from tests.integration.cluster import eventually, free_ports
@@ -157,6 +160,29 @@ def test_dev_starts_again_from_its_data(make_dev: MakeDev, tmp_path: Path) -> No
     assert after is not None
     assert before.cluster_id == after.cluster_id, "founded once"
     assert second.interrupt() == 0
+
+
+def test_dev_starts_again_without_a_node_that_was_removed_or_deleted(make_dev: MakeDev, tmp_path: Path) -> None:
+    def remove() -> bool:
+        with contextlib.suppress(quorumlog.InvalidRequest):  # until it is empty
+            client.cluster.remove(1)
+            return True
+        return False
+
+    first = make_dev("--port", 0, "--nodes", 4, "--data", tmp_path)
+    with quorumlog.connect(first.until_ready(4)) as client:
+        client.cluster.drain(1)
+        eventually("node 1 is removed", remove)
+    assert first.interrupt() == 0
+    shutil.rmtree(tmp_path / "node-3")
+
+    second = make_dev("--data", tmp_path)
+    assert [second.line().partition(" pid ")[0] for _ in range(3)] == ["node 1", "node 2", "node 4"]
+    assert second.line() == f"ready {first.nodes[2][1]},{first.nodes[4][1]}"
+    assert second.interrupt() == 0
+    _, advice = second.process.communicate()
+    assert f"node 1 is not a member of the cluster and serves nothing; if it was removed, delete {tmp_path}" in advice
+    assert f"node 3 is a member, but {tmp_path / 'node-3' / 'node.toml'} is not there" in advice
 
 
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda one: one.name)
