@@ -61,10 +61,17 @@ def findings_of_opening(opened: Opened, subject: str) -> Iterator[client_pb2.Fin
         yield client_pb2.Finding(severity=_SEVERITIES[finding.severity], subject=subject, message=message, fix=fix)
 
 
-def has_forgotten(replica: Replica, opened: Opened) -> bool:
+def has_forgotten(replica: Replica, opened: Opened, catalogue: Catalogue) -> bool:
     """Whether a replica is in REPAIR for what it has forgotten, and not only because it is new here and fills up."""
-    born_later = not replica.descriptor.voters
-    return not replica.counting and not (born_later and opened.state is not NodeState.REPAIR)
+    if replica.counting:
+        return False
+    if replica.descriptor.voters:  # it came with its group
+        return True
+    if opened.state is not NodeState.REPAIR:
+        return False
+    # That is what the start has found, and stays so when the repair is long over.
+    found = catalogue.partition_of(replica.group_id)
+    return found is None or any(one.node_id == replica.node_id for one in found[1].voted)
 
 
 class Findings:
@@ -124,7 +131,7 @@ class Findings:
         Args:
             speaking: nodes that are not silent, although no member is heard from them.
         """
-        in_repair = any(has_forgotten(one, self._opened) for one in self._multi.replicas.values())
+        in_repair = any(has_forgotten(one, self._opened, self._catalogue) for one in self._multi.replicas.values())
         for finding in findings_of_opening(self._opened, self._me):
             if self._opened.state is NodeState.WIPED:
                 # It is about who this node was. As a member, which it is if anybody looks here, it was admitted anew.
@@ -187,7 +194,7 @@ class Findings:
                 REPAIR_FIX,
             )
         # One that was placed after its group began is merely not full yet.
-        forgetful = [one for one in replicas if has_forgotten(one, self._opened)]
+        forgetful = [one for one in replicas if has_forgotten(one, self._opened, self._catalogue)]
         repaired = [one for one in forgetful if one.group_id not in self._hosting.lost]
         if repaired:
             yield _problem(

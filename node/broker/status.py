@@ -94,7 +94,8 @@ class StatusPath:
     def _state(self) -> str:
         if self._gate.stopping:
             return "stopping"
-        if any(has_forgotten(replica, self._opened) for replica in self._multi.replicas.values()):
+        catalogue = self._directory.catalogue
+        if any(has_forgotten(replica, self._opened, catalogue) for replica in self._multi.replicas.values()):
             return "repair"
         cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)
         if cluster is None or not cluster.counting:

@@ -11,6 +11,7 @@ from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.leadership import BALANCE_SECONDS
+from quorumlog.node.broker.movements import Movements
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.storage import group_log, salvage
 from quorumlog.node.storage.interface import Family, RecoveryMode
@@ -37,7 +38,16 @@ from tests.simulation.scenes import (
     with_topic,
 )
 from tests.simulation.test_mending import RECORDS, damaged, flip, fold_often
-from tests.simulation.test_moving import GROUPS_MAX, decider, drain, reassign, with_more_partitions_than_move_at_once
+from tests.simulation.test_moving import (
+    GROUPS_MAX,
+    decider,
+    drain,
+    group_of,
+    reassign,
+    settled,
+    with_more_partitions_than_move_at_once,
+    world_of,
+)
 
 
 def lose_database(node: SimNode, *, disk_hangs: bool = False) -> None:
@@ -78,6 +88,49 @@ def test_a_node_that_lost_its_database_is_whole_again_without_a_hand() -> None:
     third.crash()
     acked(world, produce(leader(world), batch([b"b"])))
     assert values_on(world, lossy)[:1] == [b"a"]
+
+
+def told_of_repair(node: SimNode) -> list[str]:
+    assert node.broker is not None
+    return [one.message for one in node.broker.findings.look() if "are in repair" in one.message]
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_a_repair_that_is_over_is_not_told_again_for_a_new_replica_that_waits(
+    monkeypatch: pytest.MonkeyPatch, restarted: bool
+) -> None:
+    world = world_of(4)
+    settled(world)
+    holders = group_of(world).replicas
+    (lossy,) = (node for node in world.nodes.values() if node.node_id not in holders)
+    lose_database(lossy)
+    world.run_until(lambda: bool(told_of_repair(lossy)), 5.0, "no repair begins")
+    world.run(5.0)
+    assert in_repair(lossy) == []
+    monkeypatch.setattr(Movements, "_move", lambda *_: False)
+    reassign(world, [*holders[:2], lossy.node_id])
+    world.run(1.0)
+    if restarted:
+        lossy.stop()
+        lossy.start()
+        world.run(1.0)
+    assert in_repair(lossy) == [group_of(world).group_id]
+    assert told_of_repair(lossy) == []
+    assert lossy.broker is not None
+    assert lossy.broker.reporting.status().state == "member"
+
+
+def test_a_replica_that_came_later_and_has_voted_is_told_of_while_it_is_in_repair() -> None:
+    world = world_of(4)
+    settled(world)
+    (lossy,) = (node for node in world.nodes.values() if node.node_id not in group_of(world).replicas)
+    source = leader(world)
+    reassign(world, [source.node_id, lossy.node_id])
+    settled(world)
+    lose_database(lossy)  # and of two voters no majority is left to repair it
+    world.run(5.0)
+    (told,) = told_of_repair(lossy)
+    assert told.endswith("t partition 0")
 
 
 def test_what_it_takes_before_that_is_durable_makes_no_majority() -> None:
