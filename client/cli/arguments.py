@@ -6,8 +6,9 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal
+from typing import Any, Literal
 
+from quorumlog.aio.cluster import Deadline
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.waiting import Waiting
 from quorumlog.sync import Client, connect
@@ -33,11 +34,27 @@ def add_output(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def add_common(parser: argparse.ArgumentParser) -> None:
-    """Add what every command that asks the cluster once has."""
+class _Timeout(argparse.Action):
+    """One that is given is for the whole command, from now on. The default is for each answer: moves take hours."""
+
+    def __call__(self, _: argparse.ArgumentParser, arguments: argparse.Namespace, seconds: Any, *__: object) -> None:
+        arguments.timeout, arguments.deadline = seconds, Deadline(seconds)
+
+
+def add_common(parser: argparse.ArgumentParser, *, waits: bool = False) -> None:
+    """Add what every command that asks the cluster has. `waits`: it asks until something is done, or its `deadline`."""
     add_bootstrap(parser)
     add_output(parser)
-    parser.add_argument("--timeout", type=duration, default=30.0, metavar="SECONDS", help="give up then (default 30)")
+    default = ": 30 for each answer, no limit for the whole" if waits else " 30"
+    parser.add_argument(
+        "--timeout",
+        action=_Timeout,
+        type=duration,
+        default=30.0,
+        metavar="SECONDS",
+        help=f"give up then (default{default})",
+    )
+    parser.set_defaults(deadline=Deadline(None))
 
 
 def open_client(arguments: argparse.Namespace) -> Client:

@@ -25,6 +25,8 @@ from quorumlog.sync import Client
 from quorumlog.waiting import Wait
 
 POLL_SECONDS = 0.25
+LAST_LOOK_SECONDS = 1.0
+"""A look just before the deadline is given as long: a node that is given no time would seem not to answer."""
 STALLED_SECONDS = 10.0
 """A wait that has got no further for so long is told of."""
 AT_ONCE = 8
@@ -98,7 +100,7 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         verb.add_argument("-d", "--dry-run", action="store_true", help="say what would be done, and do nothing")
         if verb is not remove:
             verb.add_argument("--no-wait", action="store_true", help="return once it is written down")
-        add_common(verb)
+        add_common(verb, waits=verb is not remove)
 
 
 def run_add(arguments: argparse.Namespace) -> int:
@@ -106,7 +108,7 @@ def run_add(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
         node = client.cluster.add(arguments.address, validate_only=arguments.dry_run, timeout=arguments.timeout)
         if not arguments.dry_run and not arguments.no_wait:
-            _wait(lambda: _serves(client, node.node_id, arguments.timeout))
+            _wait(partial(_serves, client, node.node_id), arguments)
     if arguments.output == "json":
         print_json({"node_id": node.node_id, "address": node.address, "host": node.host, "rack": node.rack or None})
     else:
@@ -245,7 +247,7 @@ def run_drain(arguments: argparse.Namespace) -> int:
         )
         waits = not (arguments.dry_run or arguments.no_wait or arguments.end)
         if waits:
-            _wait(lambda: _left(_of_node(client.cluster.moving(timeout=arguments.timeout), node_id)))
+            _wait_for_moves(client, lambda one: node_id in (*one.replicas, *one.leaving), arguments)
             nodes = client.cluster.status(timeout=arguments.timeout).nodes
             if any(node.node_id == node_id and not node.draining for node in nodes):
                 raise CommandFailed(f"the drain of node {node_id} was ended meanwhile", "it may still hold replicas")
@@ -277,9 +279,9 @@ def run_reassign(arguments: argparse.Namespace) -> int:
             begun.extend(slice_)
             if not waited:
                 break
-            _wait_until_moved(client, {(change.topic, change.partition) for change in slice_}, arguments.timeout)
+            _wait_until_moved(client, {(change.topic, change.partition) for change in slice_}, arguments)
         if waited and placements is not None:
-            _wait_until_moved(client, set(placements), arguments.timeout)  # some may have been on their way before
+            _wait_until_moved(client, set(placements), arguments)  # some may have been on their way before
             if elsewhere := client.cluster.reassign(placements, validate_only=True, timeout=arguments.timeout):
                 one = elsewhere[0]
                 raise CommandFailed(
@@ -322,7 +324,7 @@ def _balancing(client: Client, arguments: argparse.Namespace) -> Callable[[], Se
         if (begun := balance()) or whole:
             return begun
         # What was on its way before has been left alone. It is waited for last, as it may never get there.
-        _wait(lambda: _left([one for one in client.cluster.moving(timeout=arguments.timeout) if not one.settled]))
+        _wait_for_moves(client, lambda one: not one.settled, arguments)
         return balance()
 
     return begin
@@ -418,18 +420,23 @@ def _nodes(text: str) -> tuple[int, ...]:
 # ------------------------------------------------------------------------------------------------------------- waiting
 
 
-def _wait(what_is_left: Callable[[], str]) -> None:
-    """Ask again and again until nothing is left, and show what is. A call that fails for a while is tried again, and
-    its cause told."""
+def _wait(what_is_left: Callable[[float], str], arguments: argparse.Namespace) -> None:
+    """Ask again and again, each time for so many seconds, until nothing is left, and show what is. A call that fails
+    for a while is tried again, and its cause told.
+
+    Raises:
+        CommandFailed: `--timeout` was given, and is over.
+    """
     progress, say = Progress(), Waiting()
     before, since = "", monotonic()
     try:
         while True:
             try:
-                left = what_is_left()
+                left = what_is_left(max(arguments.deadline.remaining(arguments.timeout), LAST_LOOK_SECONDS))
             except QuorumlogError as error:
                 if not error.retriable:
                     raise
+                left = error.message
                 say(Wait(error, PATIENCE_SECONDS, hopeless=False))  # nodes that are all down may be started again
             else:
                 if not left:
@@ -440,21 +447,23 @@ def _wait(what_is_left: Callable[[], str]) -> None:
                     hint = "copying takes its time; quorumlog doctor says whether something is in the way"
                     say(Wait(NotYetAvailable(left, hint=hint), PATIENCE_SECONDS, hopeless=False))
                 progress.show(left)
+            if arguments.deadline.passed:
+                raise CommandFailed(
+                    f"not done within {arguments.timeout:g} s: {left}",
+                    "what was begun goes on; run the command again for the rest, with more time or without --timeout; "
+                    "quorumlog doctor says whether something is in the way",
+                )
             sleep(POLL_SECONDS)
     finally:
         progress.clear()
 
 
-def _wait_until_moved(client: Client, named: set[tuple[str, int]], timeout: float) -> None:
-    def left() -> str:
-        moving = client.cluster.moving(timeout=timeout)
-        return _left([one for one in moving if (one.topic, one.partition) in named and not one.settled])
-
-    _wait(left)
+def _wait_for_moves(client: Client, awaited: Callable[[MovingPartition], bool], arguments: argparse.Namespace) -> None:
+    _wait(lambda seconds: _left([one for one in client.cluster.moving(timeout=seconds) if awaited(one)]), arguments)
 
 
-def _of_node(moving: Sequence[MovingPartition], node_id: int) -> list[MovingPartition]:
-    return [one for one in moving if node_id in (*one.replicas, *one.leaving)]
+def _wait_until_moved(client: Client, named: set[tuple[str, int]], arguments: argparse.Namespace) -> None:
+    _wait_for_moves(client, lambda one: (one.topic, one.partition) in named and not one.settled, arguments)
 
 
 def _left(moving: Sequence[MovingPartition]) -> str:

@@ -4,13 +4,14 @@ import asyncio
 import json
 import random
 import sys
+from argparse import Namespace
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from quorumlog.aio.channels import Connection
-from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.cli import cluster as cluster_verbs
 from quorumlog.cli import members, topic
 from quorumlog.cli.main import main
@@ -90,7 +91,10 @@ def test_a_wait_for_moves_goes_on_though_no_node_answers_and_says_so(
 ) -> None:
     nobody = ConnectionFailed("cannot connect to a:1", hint="start the node", address="a:1", stage="tcp", refused=True)
     monkeypatch.setattr(members, "POLL_SECONDS", 0.0)
-    members._wait(Mock(side_effect=[nobody, nobody, "waiting for orders[0]", ""]))
+    members._wait(
+        Mock(side_effect=[nobody, nobody, "waiting for orders[0]", ""]),
+        Namespace(timeout=30.0, deadline=Deadline(None)),
+    )
     assert capsys.readouterr().err == "quorumlog: waiting: cannot connect to a:1 (start the node)\n"
 
 
@@ -135,6 +139,7 @@ ON_ITS_WAY = MovingPartition("orders", 0, replicas=(3,), leaving=(4,), replicas_
 def admin(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
     """The `client.cluster` of commands, at which a partition is on its way when they ask for the first three times."""
     client = MagicMock()
+    client.__exit__.return_value = False
     monkeypatch.setattr(members, "open_client", lambda arguments: client)
     monkeypatch.setattr(members, "POLL_SECONDS", 0.0)
     cluster: MagicMock = client.__enter__().cluster
@@ -151,6 +156,42 @@ def test_a_move_that_gets_no_further_is_told_of_once_also_where_nobody_watches_t
     (told,) = capsys.readouterr().err.splitlines()
     assert told.startswith("quorumlog: waiting: not yet moved: orders[0] (")
     assert "quorumlog doctor" in told
+
+
+@pytest.mark.parametrize(
+    ("command", "left"),
+    [
+        ("drain 4", "not yet moved: orders[0]"),
+        ("reassign orders 0 --to 3", "not yet moved: orders[0]"),
+        ("reassign --balance", "not yet moved: orders[0]"),
+        ("add a:1", "node 4: joining"),
+    ],
+)
+def test_a_command_gives_up_at_its_timeout_and_says_what_is_left(
+    admin: MagicMock, capsys: pytest.CaptureFixture[str], command: str, left: str
+) -> None:
+    admin.balance.return_value = ()
+    admin.add.return_value.node_id = 4
+    admin.status.side_effect = [SimpleNamespace(nodes=[SimpleNamespace(node_id=4, state="joining")])]
+    assert main(["cluster", *command.split(), "--timeout", "1e-9"]) == 1
+    said, hint = capsys.readouterr().err.splitlines()
+    assert said == f"quorumlog: not done within 1e-09 s: {left}"
+    assert hint.startswith("hint: what was begun goes on")
+
+
+def test_a_command_gives_up_at_its_timeout_though_no_node_answers(
+    admin: MagicMock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    admin.moving.side_effect = [NoLeader("nobody leads __cluster[0]")]
+    assert main(["cluster", "drain", "4", "--timeout", "1e-9"]) == 1
+    assert "not done within 1e-09 s: nobody leads __cluster[0]" in capsys.readouterr().err
+
+
+def test_without_a_timeout_a_move_is_waited_for_however_long_it_takes(
+    admin: MagicMock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorumlog.aio.cluster.monotonic", lambda: 3600.0 * admin.moving.call_count)
+    assert main(["cluster", "drain", "4"]) == 0
 
 
 def test_a_move_that_is_asked_for_again_is_waited_for_again(admin: MagicMock) -> None:
