@@ -132,8 +132,10 @@ def run_remove(arguments: argparse.Namespace) -> int:
         client.cluster.remove(arguments.node, validate_only=arguments.dry_run, timeout=arguments.timeout)
     if arguments.output == "json":
         print_json({"node_id": arguments.node, "removed": not arguments.dry_run})
+    elif arguments.dry_run:
+        print(f"node {arguments.node} can be removed; nothing was done")
     else:
-        print(f"node {arguments.node} {'can be' if arguments.dry_run else 'was'} removed; stop it, it is not needed")
+        print(f"node {arguments.node} was removed; stop it, it is not needed")
     return 0
 
 

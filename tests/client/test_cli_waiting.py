@@ -236,3 +236,10 @@ def test_a_partition_that_has_turned_back_is_not_said_to_have_moved(
     assert main(["cluster", "reassign", "orders", "0", "--to", "3"]) == 1
     said = capsys.readouterr()
     assert (said.out, said.err.splitlines()[0]) == ("", "quorumlog: orders[0] has settled on nodes 4, not on 3")
+
+
+def test_only_a_node_that_was_removed_is_to_be_stopped(admin: MagicMock, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["cluster", "remove", "4", "--dry-run"]) == 0
+    assert capsys.readouterr().out == "node 4 can be removed; nothing was done\n"
+    assert main(["cluster", "remove", "4"]) == 0
+    assert capsys.readouterr().out == "node 4 was removed; stop it, it is not needed\n"

@@ -294,7 +294,7 @@ def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluste
     assert {TOPIC} < {change["topic"] for change in drained["changes"]}
     table = program.lines("cluster", "status")
     assert any("member, draining" in line for line in table)
-    assert program.lines("cluster", "remove", 3, "--dry-run") == ["node 3 can be removed; stop it, it is not needed"]
+    assert program.lines("cluster", "remove", 3, "--dry-run") == ["node 3 can be removed; nothing was done"]
     program.run("cluster", "remove", 3)
     assert [node["node_id"] for node in program.json("cluster", "status")["nodes"]] == [1, 2]
     assert "not a member" in program.run("cluster", "drain", 3, code=1).stderr
