@@ -380,8 +380,14 @@ class ClusterAdmin:
         nothing.
 
         Raises:
+            InvalidRequest: the topic is `__cluster`.
             QuorumlogError: it did not take over within `timeout`; the message says who leads.
         """
+        if topic == CLUSTER.topic:
+            raise InvalidRequest(
+                f"the leader of the metadata group {topic} is not chosen by hand",
+                hint="its voters elect one; restart the node that leads it, and it hands over to another",
+            )
         deadline = Deadline(limit("timeout", timeout))
         await self._cluster.topic(topic, deadline.left())
         request = pb.TransferLeadershipRequest(

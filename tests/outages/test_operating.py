@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog.aio import Client
 from quorumlog.chaos.outages.machine import Machine
-from quorumlog.errors import Fatal
+from quorumlog.errors import Fatal, InvalidRequest
 from quorumlog.node.rpc.links import RECONNECT_SECONDS_MAX
 from quorumlog.records import TopicPartition
 from tests.outages.scenes import Scene, broker_of, play
@@ -98,5 +98,14 @@ def test_the_doctor_warns_of_a_lost_partition_from_its_move_until_it_is_recovere
         scene.site.watchers.clear()  # they know of no recoveries
         await scene.client.cluster.recover("single", 0, accept_loss=True)
         await scene.operator.await_health()
+
+    play(act)
+
+
+def test_the_metadata_group_is_not_said_to_be_missing_when_its_leader_is_to_be_chosen() -> None:
+    async def act(scene: Scene) -> None:
+        with pytest.raises(InvalidRequest, match=r"leader of the metadata group __cluster is not chosen by hand"):
+            await scene.client.cluster.transfer("__cluster", 0, 3)
+        await scene.client.cluster.transfer("__groups", 0, 3)
 
     play(act)
