@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
-from quorumlog.node.rpc.founding import descriptor_of, hand_over, identify, identify_through
+from quorumlog.node.rpc.founding import CALL_SECONDS, descriptor_of, hand_over, identify, identify_through
 from quorumlog.node.rpc.links import PeerLink
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
@@ -43,7 +43,8 @@ class Admission:
         broker = self._broker
         if not broker.cluster.takes_requests and broker.directory.leader_of(CLUSTER_GROUP_ID) is not None:
             return client_pb2.AddNodeResponse(error=broker.cluster.not_leader())
-        answer = await identify(request.address, "the node")
+        seconds = min(request.max_wait_ms / 1000, CALL_SECONDS) or CALL_SECONDS
+        answer = await identify(request.address, "the node", seconds)
         if isinstance(answer, client_pb2.Error):
             if not broker.cluster.takes_requests:  # it may be this node that reaches nobody: let another one try
                 answer = make_error(client_pb2.NOT_YET_AVAILABLE, answer.message, hint=answer.hint)

@@ -2101,18 +2101,22 @@ class AddNodeRequest(_message.Message):
 
     ADDRESS_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    MAX_WAIT_MS_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """peer address of the node that waits"""
     validate_only: _builtins.bool
+    max_wait_ms: _builtins.int
+    """for that node to answer, and at most as long again to see why not; 0, and at most: 5 s"""
     def __init__(
         self,
         *,
         address: _builtins.str = ...,
         validate_only: _builtins.bool = ...,
+        max_wait_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "max_wait_ms", b"max_wait_ms", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,6 +1,7 @@
 """What operators do with the cluster as a whole."""
 
 import asyncio
+import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -102,9 +103,11 @@ class ClusterAdmin:
             InvalidRequest: nothing waits there, or its node id is taken.
             NotYetAvailable: nothing answers there, and the cluster has no leader that could be sure of it.
         """
-        request = pb.AddNodeRequest(address=address, validate_only=validate_only)
 
         async def call(connection: Connection, seconds: float) -> pb.AddNodeResponse:
+            # The leader may wait twice as long, and must be through before this call: or it seems silent itself.
+            max_wait_ms = math.ceil(1000 * min(seconds / 3, ATTEMPT_SECONDS))
+            request = pb.AddNodeRequest(address=address, validate_only=validate_only, max_wait_ms=max_wait_ms)
             return await connection.admin.AddNode(request, timeout=seconds)
 
         node = (await self._cluster.ask_cluster_leader(call, limit("timeout", timeout))).node

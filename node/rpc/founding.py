@@ -44,17 +44,17 @@ async def _identify(node_id: int, address: str) -> peer_pb2.IdentifyResponse | c
     return answer
 
 
-async def identify(address: str, name: str) -> peer_pb2.IdentifyResponse | client_pb2.Error:
+async def identify(
+    address: str, name: str, seconds: float = CALL_SECONDS
+) -> peer_pb2.IdentifyResponse | client_pb2.Error:
     """Ask the node at a peer address who it is; an error, which calls it `name`, when it does not answer."""
     async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
         try:
-            return await PeerStub(channel).Identify(
-                peer_pb2.IdentifyRequest(), timeout=CALL_SECONDS, wait_for_ready=True
-            )
+            return await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=seconds, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
             return make_error(
                 client_pb2.INVALID_REQUEST,
-                f"{name} does not answer at its peer address {address}: {await _reason(channel, error)}",
+                f"{name} does not answer at its peer address {address}: {await _reason(channel, error, seconds)}",
                 hint="start it, and give peer addresses, not client addresses",
             )
 
@@ -79,13 +79,13 @@ def descriptor_of(answer: peer_pb2.IdentifyResponse) -> internal_pb2.NodeDescrip
     )
 
 
-async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError) -> str:
+async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seconds: float) -> str:
     """Say what is wrong with a node that did not answer. Patience hides it: a call that waits for a connection ends
     with nothing but its deadline, so one that does not wait is made to see why there is none.
     """
     if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         try:
-            await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=REASON_SECONDS)
+            await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=min(seconds, REASON_SECONDS))
         except grpc.aio.AioRpcError as error:
             failure = error
     details = failure.details() or failure.code().name
@@ -94,7 +94,7 @@ async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError) -> s
     if "refused" in details.lower():
         return "connection refused, so nothing listens there"
     if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return f"no answer within {CALL_SECONDS:g} s"
+        return f"no answer within {seconds:g} s"
     return details
 
 

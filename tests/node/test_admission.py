@@ -26,7 +26,7 @@ def test_a_former_member_cannot_be_added_with_the_data_that_it_had(
         lone.until(lambda: bool(outcomes))
         good(outcomes[0])
 
-    async def identify(address: str, name: str) -> peer_pb2.IdentifyResponse:
+    async def identify(address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
         assert (address, name) == ("node2:7170", "the node")
         return peer_pb2.IdentifyResponse(
             node_id=2, incarnation=incarnation(9), cluster_id=lone.broker.founding.cluster_id, peer_address=address
@@ -51,7 +51,7 @@ def test_a_node_that_may_have_missed_an_admission_calls_nobody_a_former_member(
     isolate(world, node)
     world.run(seconds)
 
-    async def identify(address: str, name: str) -> peer_pb2.IdentifyResponse:
+    async def identify(address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
         return peer_pb2.IdentifyResponse(node_id=4, incarnation=incarnation(9), cluster_id=world.founding.cluster_id)
 
     monkeypatch.setattr("quorumlog.node.admission.identify", identify)
@@ -64,7 +64,7 @@ def test_a_node_that_is_asked_to_add_itself_says_that_it_is_a_member(monkeypatch
     lone = LoneBroker()
     myself = lone.broker.catalogue.nodes[1]
 
-    async def identify(address: str, name: str) -> peer_pb2.IdentifyResponse:
+    async def identify(address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
         return peer_pb2.IdentifyResponse(
             node_id=1, incarnation=myself.incarnation, cluster_id=lone.broker.founding.cluster_id, peer_address=address
         )

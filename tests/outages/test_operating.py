@@ -109,3 +109,13 @@ def test_the_metadata_group_is_not_said_to_be_missing_when_its_leader_is_to_be_c
         await scene.client.cluster.transfer("__groups", 0, 3)
 
     play(act)
+
+
+@pytest.mark.parametrize("timeout", [1.0, 5.0, None])
+def test_a_wrong_address_is_blamed_and_not_the_leader_that_waits_for_it(timeout: float | None) -> None:
+    async def act(scene: Scene) -> None:
+        async with asyncio.timeout(60.0):
+            with pytest.raises(InvalidRequest, match="does not answer at its peer address node1:9"):
+                await scene.client.cluster.add("node1:9", timeout=timeout)
+
+    play(act)
