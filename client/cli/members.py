@@ -282,7 +282,7 @@ def run_reassign(arguments: argparse.Namespace) -> int:
             if not waited:
                 break
             _wait_until_moved(client, {(change.topic, change.partition) for change in slice_}, arguments)
-        if waited and placements is not None:
+        if waited and placements:
             _wait_until_moved(client, set(placements), arguments)  # some may have been on their way before
             if elsewhere := client.cluster.reassign(placements, validate_only=True, timeout=arguments.timeout):
                 one = elsewhere[0]
@@ -336,7 +336,7 @@ def _slices(
     client: Client, placements: Placements, arguments: argparse.Namespace
 ) -> Callable[[], Sequence[PlacementChange]]:
     """Each call begins with the next few; the first one with all when nobody waits for them."""
-    whole = client.cluster.reassign(placements, validate_only=True, timeout=arguments.timeout)
+    whole = client.cluster.reassign(placements, validate_only=True, timeout=arguments.timeout) if placements else ()
     rest = [TopicPartition(change.topic, change.partition) for change in whole]
 
     def begin() -> Sequence[PlacementChange]:
@@ -394,8 +394,6 @@ def read_plan(path: Path) -> Placements:
         if one in placements:
             raise UsageError(f"{path} names {one.topic}[{one.partition}] twice", "name each partition once")
         placements[one] = replicas
-    if not placements:
-        raise UsageError(f"{path} names no partition", hint)
     return placements
 
 

@@ -2,11 +2,14 @@
 
 import json
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 from quorumlog import TopicPartition
+from quorumlog.cli import members
 from quorumlog.cli.errors import UsageError
+from quorumlog.cli.main import main
 from quorumlog.cli.members import read_plan
 
 
@@ -33,7 +36,6 @@ def test_partitions_and_their_nodes_are_read(tmp_path: Path, plan: object) -> No
     ("plan", "said"),
     [
         ("{", "is not JSON"),
-        ([], "names no partition"),
         ({}, "is no plan"),
         (7, "is no plan"),
         ([7], "is no plan: 7"),
@@ -51,3 +53,17 @@ def test_what_is_no_plan_is_named(tmp_path: Path, plan: object, said: str) -> No
     assert said in refused.value.message
     assert str(path) in refused.value.message
     assert refused.value.hint
+
+
+def test_the_plan_for_a_cluster_that_is_even_is_taken_and_moves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    client = MagicMock()
+    monkeypatch.setattr(members, "open_client", lambda arguments: client)
+    cluster = client.__enter__().cluster
+    cluster.balance.return_value = ()
+    assert main(["cluster", "reassign", "--balance", "--dry-run", "--output", "json"]) == 0
+    path = written(tmp_path, capsys.readouterr().out)
+    assert main(["cluster", "reassign", "--file", str(path)]) == 0
+    assert capsys.readouterr().out == "nothing to move\n"
+    cluster.reassign.assert_not_called()
