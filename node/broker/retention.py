@@ -170,9 +170,10 @@ class Retention:
         self._multi.touch(replica)
 
     def _note_held(self, replica: Replica, slowest: int, match_index: int, wanted: int) -> None:
-        first = replica.log.first_index()
         self.held.pop(replica.group_id, None)
-        if slowest and wanted > match_index and wanted - first > 0:
+        # Where there is no fold to cut at, as in a log that has never had a record, nothing would go anyway.
+        since = max(match_index + 1, replica.log.first_index())
+        if slowest and any(since <= fold <= wanted for fold in replica.folds.indexes):
             self.held[replica.group_id] = Held(replica.group_id, slowest, match_index, replica.log.size_bytes)
 
     def _slowest(self, replica: Replica) -> tuple[int, int]:

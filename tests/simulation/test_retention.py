@@ -155,6 +155,19 @@ def test_a_replica_that_takes_nothing_is_not_waited_for_though_its_node_is_heard
     world.run_until(lambda: replica_of(stuck).applied == replica_of(node).applied, 10.0, "it does not catch up")
 
 
+def test_nothing_is_said_to_be_kept_for_a_replica_where_nothing_could_be_cut() -> None:
+    """A log that has never had a record is too old as a whole, but has no fold."""
+    world, _ = with_topic()
+    former = leader(world)
+    former.crash()
+    node = leader(world)  # its log has an entry for each term
+    former.hold_syncs()
+    former.start()
+    world.run(0.5)
+    assert node.broker is not None
+    assert [one.message for one in node.broker.findings.look() if "for its sake" in one.message] == []
+
+
 def test_a_follower_reads_what_it_serves_from_where_its_log_begins(small: None) -> None:
     world, _ = with_topic(configs=CONFIGS)
     node = leader(world)
