@@ -24,9 +24,15 @@ _W = TypeVar("_W", bound=str)
 
 
 def text(name: str, given: object, hint: str) -> str:
-    """Return `given` if it is a string, else raise InvalidRequest; `name` is what it was given for."""
+    """Return `given` if it is a string that can travel, else raise InvalidRequest; `name` is what it was given for."""
     if not isinstance(given, str):
         raise InvalidRequest(f"{name}={given!r} is of type {type(given).__name__}, not a string", hint=hint)
+    try:
+        given.encode()
+    except UnicodeEncodeError:
+        raise InvalidRequest(
+            f"{name}={given!r} is not valid Unicode: it holds half a surrogate pair", hint=hint
+        ) from None
     return given
 
 

@@ -19,6 +19,7 @@ from quorumlog.descriptions import (
 )
 from quorumlog.durations import Timeout, limit
 from quorumlog.errors import InvalidRequest, NotLeader, NotYetAvailable, Outcome, QuorumlogError
+from quorumlog.positions import text
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
 from quorumlog.status import moving_partitions, node_status, placement_changes, reach, unreachable
@@ -175,7 +176,9 @@ class ClusterAdmin:
             raise InvalidRequest("no partition is named", hint="name some, or use balance to even everything out")
         request = pb.ReassignRequest(
             placements=[
-                pb.PartitionPlacement(topic=one.topic, partition=one.partition, replicas=replicas)
+                pb.PartitionPlacement(
+                    topic=text("topic", one.topic, "give its name"), partition=one.partition, replicas=replicas
+                )
                 for one, replicas in placements.items()
             ],
             validate_only=validate_only,

@@ -32,6 +32,14 @@ def test_a_header_name_that_cannot_be_encoded_is_refused_at_once(cluster: FakeCl
             producer.send("orders", b"v", headers={HALF_A_PAIR: b"1"})
 
 
+def test_a_topic_name_that_cannot_be_encoded_is_refused_in_a_plan(cluster: FakeCluster) -> None:
+    with (
+        quorumlog.connect(cluster.bootstrap) as client,
+        pytest.raises(quorumlog.InvalidRequest, match=r"topic='caf\\udce9' is not valid Unicode"),
+    ):
+        client.cluster.reassign({quorumlog.TopicPartition(HALF_A_PAIR, 0): [1]})
+
+
 NO_OFFSETS = [(2**63, "at most 9223372036854775807"), (-1, "at least 0"), (10.0, "of type float"), ("7", "of type str")]
 
 
