@@ -261,8 +261,8 @@ class ClusterAdmin:
             timeout: for all of it.
 
         Raises:
-            InvalidRequest: the partition has a leader, or no replica of it answers; or `from_node` is needed, because
-                the replica that reaches furthest is damaged and another one is not.
+            InvalidRequest: the partition is not there or has a leader, or no replica of it answers; or `from_node` is
+                needed, because the replica that reaches furthest is damaged and another one is not.
             NotYetAvailable: `from_node`, or without that any node, is still opening its database.
         """
         deadline = Deadline(limit("timeout", timeout))
@@ -284,6 +284,8 @@ class ClusterAdmin:
         if best is None or not from_quarantine:
             best = _furthest(held).node if held else None
         if best is None:
+            # Not with what is left of the time: nodes that do not answer may have taken it all.
+            _refuse_unknown(place, await self._partitions(deadline.timeout))
             who = "no node that answers has a" if from_node is None else f"node {from_node} has no"
             raise InvalidRequest(f"{who} replica of {place}", hint=_without_replica(place))
         request = pb.RecoverRequest(
@@ -331,8 +333,8 @@ class ClusterAdmin:
         rest = [place for place in lost if place != CLUSTER]
         return first | dict(zip(rest, await asyncio.gather(*map(recover, rest)), strict=True))
 
-    async def _stalled(self, deadline: Deadline) -> dict[TopicPartition, list[_Held]]:
-        """Return what is left of each partition that may not elect, once every node has answered or is gone."""
+    async def _partitions(self, timeout: float | None) -> set[TopicPartition]:
+        """Return all that any one node knows of, the internal ones too. That takes no leader."""
 
         async def metadata(connection: Connection, seconds: float) -> pb.MetadataResponse:
             answer = await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
@@ -341,8 +343,12 @@ class ClusterAdmin:
                 answer.topics.extend(internal.topics)
             return answer
 
-        topics = (await self._cluster.ask_anyone(metadata, deadline.left())).topics
-        named = {CLUSTER, *(TopicPartition(topic.name, one.partition) for topic in topics for one in topic.partitions)}
+        topics = (await self._cluster.ask_anyone(metadata, timeout)).topics
+        return {CLUSTER, *(TopicPartition(topic.name, one.partition) for topic in topics for one in topic.partitions)}
+
+    async def _stalled(self, deadline: Deadline) -> dict[TopicPartition, list[_Held]]:
+        """Return what is left of each partition that may not elect, once every node has answered or is gone."""
+        named = await self._partitions(deadline.left())
         while True:
             # Not with what is left of the time: a node that is given none would seem not to answer.
             nodes = (await self.status(timeout=deadline.timeout)).nodes
@@ -427,6 +433,16 @@ def _refuse_led(place: TopicPartition, held: Sequence[_Held]) -> None:
                 f"{place} is led by node {node.node_id}: there is nothing to recover",
                 hint="quorumlog doctor says what heals by itself",
             )
+
+
+def _refuse_unknown(place: TopicPartition, known: set[TopicPartition]) -> None:
+    if place in known or known == {CLUSTER}:  # a node that knows of no topic at all cannot tell
+        return
+    count = sum(one.topic == place.topic for one in known)
+    why = f"topic {place.topic!r} has partitions 0 to {count - 1}" if count else f"no topic {place.topic!r} is known"
+    raise InvalidRequest(
+        f"there is no {place}: {why}", hint="quorumlog cluster recover --all lists what has lost its majority"
+    )
 
 
 def _starting(nodes: Sequence[NodeStatus]) -> NotYetAvailable | None:

@@ -119,3 +119,17 @@ def test_a_wrong_address_is_blamed_and_not_the_leader_that_waits_for_it(timeout:
                 await scene.client.cluster.add("node1:9", timeout=timeout)
 
     play(act)
+
+
+def test_a_partition_that_is_not_there_is_not_to_be_reassigned_for_its_recovery() -> None:
+    async def act(scene: Scene) -> None:
+        with pytest.raises(InvalidRequest, match=r"there is no t\[99\]: topic 't' has partitions 0 to 1"):
+            await scene.client.cluster.recover("t", 99)
+        for machine in scene.site.machines[1:]:
+            machine.kill()
+        with pytest.raises(InvalidRequest, match=r"there is no __groups\[16\]: .* has partitions 0 to 15"):
+            await scene.client.cluster.recover("__groups", 16, from_node=1)
+        with pytest.raises(InvalidRequest, match=r"there is no u\[0\]: no topic 'u' is known"):
+            await scene.client.cluster.recover("u", 0)
+
+    play(act)
