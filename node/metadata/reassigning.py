@@ -29,6 +29,8 @@ class Plan:
 
     groups: list[internal_pb2.GroupPlacement] = field(default_factory=list)
     changes: list[pb.PlacementChange] = field(default_factory=list)
+    filled_first: set[int] = field(default_factory=set)
+    """Groups that lack a replica, and keep those on drained nodes until they have it."""
 
     def add(self, topic: Topic, partition: Partition, replicas: Sequence[int], replicas_wanted: int = 0) -> None:
         """Add a partition. `replicas_wanted` 0: as many as before."""
@@ -206,7 +208,7 @@ def without_room(catalogue: CatalogueState, node_id: int, healing: Plan) -> Iter
     for topic, partition in _partitions(catalogue):
         stays = node_id in partition.replicas and partition.group_id not in leaving
         later = _earlier(catalogue, partition) or (partition.placement_version == 0 and not partition.settled)
-        if stays and not later:
+        if stays and not later and partition.group_id not in healing.filled_first:
             yield topic, partition
 
 
@@ -319,6 +321,7 @@ def heal(
             if holders := _leaving_holders(catalogue, partition, unfit):
                 plan.add(topic, partition, holders[:wanted])
             continue
+        drained = {node_id for node_id in partition.replicas if node_id in emptied}
         if earlier:
             for node_id in earlier:
                 layout.drop(number, node_id)
@@ -326,6 +329,9 @@ def heal(
             for node_id in _leaving_holders(catalogue, partition, unfit):
                 if (node_id not in unfit or node_id in only_full) and len(layout.sets[number]) < wanted:
                     layout.keep(number, node_id)
+        elif drained and drained.isdisjoint(unfit) and _may_be_filled(layout, catalogue, topic, partition, wanted):
+            # It needs a copy more, not one in the place of another: of two voters neither may lose its disk.
+            plan.filled_first.add(partition.group_id)
         else:
             _empty(layout, number, partition, catalogue, emptied, wanted)
             if partition.in_doubt:
@@ -339,6 +345,14 @@ def heal(
         if tuple(layout.sets[number]) != partition.replicas:
             plan.add(topic, partition, layout.sets[number], wanted if topic.internal else 0)
     return plan
+
+
+def _may_be_filled(layout: Layout, catalogue: CatalogueState, topic: Topic, partition: Partition, wanted: int) -> bool:
+    """Whether it lacks a replica and there is room for one, or may be once it has settled."""
+    if partition.in_doubt or len(partition.replicas) >= wanted:
+        return False
+    barred = _barred(catalogue, partition)
+    return not partition.settled or layout.best(topic.name, partition.replicas, barred) is not None
 
 
 def _empty(

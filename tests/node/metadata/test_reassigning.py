@@ -535,3 +535,42 @@ def test_a_partition_that_is_wanted_on_wiped_nodes_alone_does_not_hold_up_the_he
     settle(cluster)
     heal(cluster)
     assert len(cluster.catalogue.topics["kept"].partitions[0].replicas) == 4
+
+
+def short_of_one_and_drained(unfit: bool) -> tuple[Cluster, int, int]:
+    """Five nodes. Of the replicas of orders[0] one is lost, and its group has not settled without it; the node of
+    another is drained. Returns that node, and the third one."""
+    cluster = cluster_of(5, ("orders", 1, 3))
+    lost, drained, third = cluster.catalogue.topics["orders"].partitions[0].replicas
+    good(cluster.wipe(lost, ANEW))
+    command, _ = good(reassigning.drain(cluster.catalogue, drained, unfit=[drained] if unfit else []))
+    good(cluster.apply(drain_node=command))
+    return cluster, drained, third
+
+
+def wishes_for_orders(cluster: Cluster, *unfit: int) -> list[set[int]]:
+    """One after the other, until there is nothing to do; the first is decided before anything has settled."""
+    wishes = []
+    for _ in range(4):
+        plan = reassigning.heal(cluster.catalogue, unfit)
+        wishes += [set(change.after) for change in plan.changes if change.topic == "orders"]
+        if plan.groups:
+            carry_out(cluster, plan)
+        settle(cluster)
+    return wishes
+
+
+def test_a_partition_that_lacks_a_replica_gets_it_before_it_gives_up_one_on_a_drained_node() -> None:
+    """Else it has two voters for longer than it must, and one is on a disk that has yet to prove itself."""
+    cluster, drained, third = short_of_one_and_drained(unfit=False)
+    first, second = wishes_for_orders(cluster)
+    assert len(first) == len(second) == 3
+    assert first > {drained, third}
+    assert drained not in second
+
+
+def test_but_not_where_that_node_is_gone_for_the_group_would_not_settle() -> None:
+    cluster, drained, _ = short_of_one_and_drained(unfit=True)
+    wishes = wishes_for_orders(cluster, drained)
+    assert drained not in wishes[0]
+    assert len(wishes[-1]) == 3
