@@ -19,6 +19,9 @@ SETTLING_SECONDS: Final = 120.0
 
 LOOK_AGAIN_SECONDS: Final = 2.0
 
+STAMPED_AHEAD: Final = "a clock that was wrong has stamped"
+"""What the doctor rightly goes on saying where a node that had just started heard no other clock than a wrong one."""
+
 
 class Operator:
     """Knows no more than the client tells, but for which machine is broken."""
@@ -27,15 +30,18 @@ class Operator:
         self._site, self._client, self._patience, self._rng = site, client, patience, rng
         self.chores = [self._restart, self._cut_power, self._wipe, self._grow, self._reassign]
         """Each leaves every group with all its voters whole; moves may go on."""
+        self.expected: tuple[str, ...] = ()
+        """The beginnings of warnings that nothing cures."""
 
     async def found(self) -> None:
         """Found the cluster of the machines there are."""
         await self._client.cluster.init({one.node_id: one.config.peer_address for one in self._site.machines})
 
     async def diagnoses(self) -> list[str]:
-        """Return what `quorumlog doctor` warns of."""
+        """Return what `quorumlog doctor` warns of, unless it is expected."""
         found = judge(await examine([machine.config.client_address for machine in self._site.machines]))
-        return [f"{one.subject}: {one.message}" for one in found if one.severity != "INFO"]
+        warnings = (one for one in found if one.severity != "INFO" and not one.message.startswith(self.expected))
+        return [f"{one.subject}: {one.message}" for one in warnings]
 
     async def await_health(self) -> None:
         """Wait until the doctor has nothing to say, and nothing moves."""

@@ -13,7 +13,7 @@ from quorumlog.aio import connect
 from quorumlog.chaos.outages.disk import Disk
 from quorumlog.chaos.outages.faults import FAULTS
 from quorumlog.chaos.outages.machine import RESTART_SECONDS, Machine
-from quorumlog.chaos.outages.operators import Operator
+from quorumlog.chaos.outages.operators import STAMPED_AHEAD, Operator
 from quorumlog.chaos.outages.patience import PATIENCE_SECONDS, Patience
 from quorumlog.chaos.outages.process import Process
 from quorumlog.chaos.outages.programs import Programs
@@ -105,7 +105,9 @@ class Outage:
             await asyncio.sleep(seconds)
             await errand()
 
-        duties = (operator.replace, operator.restart_another)
-        errands = self.programs.errands + [partial(duty, victim) for duty in duties if rng.random() < 0.5]
+        duties = [duty for duty in (operator.replace, operator.restart_another) if rng.random() < 0.5]
+        if self.fault == "wrong_clock" and operator.restart_another in duties:
+            operator.expected = (STAMPED_AHEAD,)
+        errands = self.programs.errands + [partial(duty, victim) for duty in duties]
         work = [later(errand, rng.choice(ERRANDS_BEGIN_SECONDS) * rng.random()) for errand in errands]
         await asyncio.gather(asyncio.sleep(OUTAGE_SECONDS), *work)
