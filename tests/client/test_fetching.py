@@ -529,6 +529,6 @@ def test_less_is_asked_for_when_the_connection_broke_while_an_answer_was_long_in
     (first,) = fetching.fetches(0.0)
     size_bytes = first.max_bytes
     fetching.failed(first, ConnectionFailed("ping timeout", hint="", address=first.address, stage="tcp"), seconds)
-    core(cache=cache)
+    core(cache=cache)  # which names the leader again: it was forgotten
     (second,) = fetching.fetches(100.0)
     assert (second.max_bytes < size_bytes) == less

@@ -281,7 +281,7 @@ def test_dev_with_another_number_of_nodes_than_its_data(make_dev: MakeDev, tmp_p
         second = make_dev("--port", 0, "--nodes", nodes, "--data", tmp_path / "data")
         _, errors = second.process.communicate(timeout=60)
         assert second.process.returncode == 1
-        assert f"holds 1 nodes, --nodes says {nodes}" in errors
+        assert f"holds 1 nodes, --nodes says {nodes}: leave --nodes out" in errors
 
 
 def test_dev_on_other_ports_than_its_data(make_dev: MakeDev, tmp_path: Path) -> None:

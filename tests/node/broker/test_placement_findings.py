@@ -160,6 +160,7 @@ def test_an_only_replica_that_was_lost_stays_a_problem_on_its_way_to_another_nod
     assert (problem.severity, problem.subject) == (pb.PROBLEM, f"node {holder}")
     assert "quorumlog cluster recover TOPIC PARTITION" in problem.fix
     assert "reassign" not in problem.fix, "that has been done"
+    assert "no replica is left to move from: orders partition 0" in problem.message
     cluster.report(cluster.catalogue.topics["orders"].partitions[0])
     assert not [finding for finding in told(cluster) if "orders" in finding.message]
 
