@@ -156,7 +156,7 @@ def _lost(catalogue: CatalogueState, moving: Sequence[Found]) -> Iterator[client
 
 
 def _are_wiped(catalogue: CatalogueState, replicas: Sequence[PlacedReplica]) -> bool:
-    return all(catalogue.nodes[one.node_id].incarnation != one.incarnation for one in replicas)
+    return all(one.is_wiped(catalogue.nodes) for one in replicas)
 
 
 def _is_stranded(catalogue: CatalogueState, partition: Partition) -> bool:

@@ -156,7 +156,7 @@ class Placing:
 
         def gone(replicas: Iterable[PlacedReplica]) -> int:
             nodes = self._catalogue.nodes
-            return sum(one.node_id in unfit or nodes[one.node_id].incarnation != one.incarnation for one in replicas)
+            return sum(one.node_id in unfit or one.is_wiped(nodes) for one in replicas)
 
         if partition.in_doubt and not partition.leaving:
             return False  # most have nothing to copy, and of the others nobody knows where they come from

@@ -468,20 +468,20 @@ def _partitions(catalogue: CatalogueState) -> Iterator[tuple[Topic, Partition]]:
 
 def _earlier(catalogue: CatalogueState, partition: Partition) -> list[int]:
     """Nodes whose replica was placed under an incarnation that is no more."""
-    return [one.node_id for one in partition.placed if catalogue.nodes[one.node_id].incarnation != one.incarnation]
+    return [one.node_id for one in partition.placed if one.is_wiped(catalogue.nodes)]
 
 
 def _barred(catalogue: CatalogueState, partition: Partition) -> list[int]:
     """Nodes that may be placed again only when the group has settled without what they were before."""
     known = (*partition.placed, *partition.leaving)
-    return [one.node_id for one in known if catalogue.nodes[one.node_id].incarnation != one.incarnation]
+    return [one.node_id for one in known if one.is_wiped(catalogue.nodes)]
 
 
 def _leaving_holders(catalogue: CatalogueState, partition: Partition, unfit: Collection[int]) -> list[int]:
     """Nodes that were to give their replicas up and still have their data folders, the fit ones first. A full one has
     its copy all the same, and would delete it if it were left out.
     """
-    there = (one for one in partition.leaving if catalogue.nodes[one.node_id].incarnation == one.incarnation)
+    there = (one for one in partition.leaving if not one.is_wiped(catalogue.nodes))
     return sorted((one.node_id for one in there), key=lambda node_id: node_id in unfit)
 
 

@@ -69,6 +69,10 @@ class PlacedReplica:
     incarnation: bytes
     placed_at_index: int
 
+    def is_wiped(self, nodes: Mapping[int, Node]) -> bool:
+        """Whether it went with its data folder: the node is a member under another incarnation by now."""
+        return nodes[self.node_id].incarnation != self.incarnation
+
 
 @dataclass(frozen=True, slots=True)
 class Partition:

@@ -46,7 +46,7 @@ def changed(
 
 def _lost_leader(partition: Partition, nodes: Mapping[int, Node]) -> int:
     first = partition.placed[0]
-    return partition.lost_leader or (first.node_id if nodes[first.node_id].incarnation != first.incarnation else 0)
+    return partition.lost_leader or (first.node_id if first.is_wiped(nodes) else 0)
 
 
 def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, Node]) -> str | None:
@@ -55,11 +55,11 @@ def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, N
         return f"{list(replicas)} is not one replica each on at least one node"
     if strangers := [node_id for node_id in replicas if node_id not in nodes]:
         return f"{list(replicas)} names unknown nodes {strangers}"
-    founders_left = any(nodes[one.node_id].incarnation == one.incarnation for one in partition.placed)
+    founders_left = any(not one.is_wiped(nodes) for one in partition.placed)
     if partition.placement_version == 0 and not partition.settled and founders_left:
         return "its group has not yet committed for the first time, so it must stay where it was created"
     for one in (*partition.placed, *partition.leaving):
-        if one.node_id in replicas and nodes[one.node_id].incarnation != one.incarnation:
+        if one.node_id in replicas and one.is_wiped(nodes):
             return (
                 f"its group may still count on node {one.node_id} as it was before it lost its data folder "
                 f"(incarnation {one.incarnation.hex()}), and has to settle without that one first"
@@ -79,7 +79,7 @@ def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Parti
     rest = tuple(one for one in partition.placed if one not in gone)
     if not gone or not rest or partition.in_doubt or (partition.placement_version == 0 and not partition.settled):
         return None
-    if any(nodes[one.node_id].incarnation == one.incarnation for one in partition.leaving):
+    if any(not one.is_wiped(nodes) for one in partition.leaving):
         return None
     return replace(
         partition,
