@@ -1,5 +1,5 @@
 """The producer's core against the model log under virtual time: leader changes, lost answers, lost streams, late
-requests, limits of size that sink.
+requests, limits of size that sink, windows that narrow.
 
 Nothing acknowledged is lost or doubled, nothing reported as not appended is there, and the order of sending is the
 order of the log.
@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import pytest
 
+from quorumlog import producer_core
 from quorumlog.encoding import encode
 from quorumlog.errors import DeliveryFailed, Outcome, Retriable, from_wire
 from quorumlog.futures import SendFuture
@@ -30,9 +31,10 @@ NODES = ("node-1:7070", "node-2:7070", "node-3:7070")
 class Harness:
     """Two partitions on three nodes, one producer, one clock, and a network that loses and delays."""
 
-    def __init__(self, seed: int, *, delivery_timeout: float, loss: float) -> None:
+    def __init__(self, seed: int, *, delivery_timeout: float, loss: float, slow_links: bool = False) -> None:
         self.rng = random.Random(seed)
         self.loss = loss
+        self.slow_links = slow_links
         self.now = 0.0
         self.events: list[tuple[float, int, Callable[[], None]]] = []
         self.ticket = itertools.count()
@@ -79,13 +81,23 @@ class Harness:
         lost_on_the_way_back = fate < self.loss
         cause = Retriable("the stream broke")
 
+        def lose(attempt: Attempt) -> None:
+            if self.slow_links:
+                self.core.narrow(address)
+            self.core.lost(attempt, cause, self.now)
+
+        def hear(attempt: Attempt, error: pb.Error | None, offset: int, duplicate: bool) -> None:
+            if self.slow_links and self.rng.random() < 0.2:
+                self.core.widen(address, attempt.batch.size_bytes)
+            self.answer(attempt, error, offset, duplicate)
+
         def carry(attempt: Attempt, batch: pb.RecordBatch, number: int) -> None:
             def arrive() -> None:
                 self.on_the_way[attempt.sender.partition] -= 1
                 error, offset, duplicate = self.serve(address, attempt.sender.partition, batch, number)
                 if not lost_on_the_way_back:
                     back = self.rng.uniform(0.001, 0.02)
-                    self.at(back, lambda: settle(attempt, lambda: self.answer(attempt, error, offset, duplicate)))
+                    self.at(back, lambda: settle(attempt, lambda: hear(attempt, error, offset, duplicate)))
 
             delay = self.rng.uniform(0.001, 0.02)
             if self.loss * 0.8 < fate < self.loss:
@@ -94,7 +106,7 @@ class Harness:
                 self.on_the_way[attempt.sender.partition] += 1
                 self.at(delay, arrive)
             if lost_on_the_way_back:
-                self.at(0.2, lambda: settle(attempt, lambda: self.core.lost(attempt, cause, self.now)))
+                self.at(0.2, lambda: settle(attempt, lambda: lose(attempt)))
 
         for attempt, batch, number in wire:
             carry(attempt, batch, number)
@@ -207,6 +219,18 @@ def test_nothing_acknowledged_is_lost_or_doubled(block: int) -> None:
         assert harness.core.buffered_bytes == 0
         assert not harness.core.unsettled
     assert acknowledged > 500 < failed, "the faults were too mild or too harsh to show anything"
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_narrow_window_holds_no_record_back_for_good(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    print(f"seed {seed}")
+    monkeypatch.setattr(producer_core, "WINDOW_BYTES_MIN", 1)  # one batch, as small as they are here
+    harness = Harness(seed, delivery_timeout=900.0, loss=0.3, slow_links=True)
+    harness.run()
+    check(harness)
+    # What may be in the log cannot be sent anew, be the window what it may, once it is too large or the log forgot.
+    failures = {str(future.exception()) for _, _, future in harness.sent if future.exception() is not None}
+    assert [one for one in failures if "are allowed" not in one and "never heard of it" not in one] == []
 
 
 def test_without_faults_everything_is_acknowledged_in_order() -> None:
