@@ -28,8 +28,8 @@ LINE_SECONDS = 60.0
 class Dev:
     """The program in the foreground of a terminal of its own, and what it prints."""
 
-    def __init__(self, *arguments: object, prefix: Sequence[str] = ()) -> None:
-        program = "import sys; from quorumlog.cli.main import main; sys.exit(main())"
+    def __init__(self, *arguments: object, prefix: Sequence[str] = (), prelude: str = "") -> None:
+        program = f"{prelude}\nimport sys; from quorumlog.cli.main import main; sys.exit(main())"
         self.process = subprocess.Popen(
             [*prefix, sys.executable, "-c", program, "dev", *map(str, arguments)],
             stdout=subprocess.PIPE,
@@ -78,8 +78,8 @@ MakeDev = Callable[..., Dev]
 def make_dev() -> Iterator[MakeDev]:
     made: list[Dev] = []
 
-    def make(*arguments: object, prefix: Sequence[str] = ()) -> Dev:
-        made.append(Dev(*arguments, prefix=prefix))
+    def make(*arguments: object, prefix: Sequence[str] = (), prelude: str = "") -> Dev:
+        made.append(Dev(*arguments, prefix=prefix, prelude=prelude))
         return made[-1]
 
     yield make
@@ -183,6 +183,31 @@ def test_dev_starts_again_without_a_node_that_was_removed_or_deleted(make_dev: M
     _, advice = second.process.communicate()
     assert f"node 1 is not a member of the cluster and serves nothing; if it was removed, delete {tmp_path}" in advice
     assert f"node 3 is a member, but {tmp_path / 'node-3' / 'node.toml'} is not there" in advice
+
+
+def test_dev_that_does_not_get_ready_says_what_is_in_the_way(make_dev: MakeDev, tmp_path: Path) -> None:
+    def problem() -> pb.Finding | None:
+        told = status(first.nodes[1][1]) or pb.StatusResponse()
+        return next((found for found in told.findings if found.severity == pb.PROBLEM), None)
+
+    first = make_dev("--port", 0, "--nodes", 2, "--data", tmp_path)
+    first.until_ready(2)
+    assert first.interrupt() == 0
+    shutil.rmtree(tmp_path / "node-2")
+
+    late = tmp_path / "late"
+    clock_that_leaps = (
+        "import os; from quorumlog.node.dev import SystemClock\n"
+        f"SystemClock.now = lambda self: 1000.0 * os.path.exists({str(late)!r})"
+    )
+    second = make_dev("--data", tmp_path, prelude=clock_that_leaps)
+    eventually("node 1 knows what it lacks", problem)
+    late.touch()
+    _, said = second.process.communicate(timeout=LINE_SECONDS)
+    assert second.process.returncode == 1
+    assert "the cluster is not ready after 60 s: node 2: not heard of by node 1" in said
+    assert "start node 2 again" in said
+    assert f"see {tmp_path}/node-*/node.log" in said
 
 
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda one: one.name)
