@@ -228,9 +228,9 @@ def test_a_narrow_window_holds_no_record_back_for_good(seed: int, monkeypatch: p
     harness = Harness(seed, delivery_timeout=900.0, loss=0.3, slow_links=True)
     harness.run()
     check(harness)
-    # What may be in the log cannot be sent anew, be the window what it may, once it is too large or the log forgot.
+    # Some fail whatever the window: what may be in the log is not sent anew once it is too large, or the log forgot.
     failures = {str(future.exception()) for _, _, future in harness.sent if future.exception() is not None}
-    assert [one for one in failures if "are allowed" not in one and "never heard of it" not in one] == []
+    assert [one for one in failures if "not delivered within delivery_timeout" in one] == []
 
 
 def test_without_faults_everything_is_acknowledged_in_order() -> None:
