@@ -41,7 +41,6 @@ LOG_AHEAD_MS_MAX: Final = 3_600_000
 CHECK_DISK: Final = "check the disk (dmesg, smartctl)"
 KEEP_QUARANTINE: Final = "keep quarantine/ until every partition has all its replicas"
 
-_BELOW_WATERMARK: Final = "but had safely reached"
 _SEVERITIES: Final = {
     Severity.INFO: client_pb2.INFO,
     Severity.WARNING: client_pb2.WARNING,
@@ -52,13 +51,10 @@ _SEVERITIES: Final = {
 def findings_of_opening(opened: Opened, subject: str) -> Iterator[client_pb2.Finding]:
     """What opening the data folder has found, as it is told to operators."""
     for finding in opened.findings:
-        message = finding.message
-        if _BELOW_WATERMARK in message:
-            # Storage cannot tell a loss from the mark that an older copy has set itself, see witness.py.
-            message += " (a data folder that was restored from a backup reads so too, with nothing damaged)"
         # How a wiped node gets back in is not for storage to say: see `wiped_fix`.
         fix = KEEP_QUARANTINE if opened.state is NodeState.WIPED else finding.fix
-        yield client_pb2.Finding(severity=_SEVERITIES[finding.severity], subject=subject, message=message, fix=fix)
+        severity = _SEVERITIES[finding.severity]
+        yield client_pb2.Finding(severity=severity, subject=subject, message=finding.message, fix=fix)
 
 
 def has_forgotten(replica: Replica, opened: Opened, catalogue: Catalogue) -> bool:

@@ -139,7 +139,11 @@ class Judging:
         if mark.sequence == NOT_REACHED:
             return "the node stopped while it entered REPAIR, before the database had been given the votes"
         if sequence < mark.sequence:
-            return f"the database ends at sequence number {sequence}, but had safely reached {mark.sequence}"
+            # A loss cannot be told from the mark that an older copy has set itself, see broker/witness.py.
+            return (
+                f"the database ends at sequence number {sequence}, but had safely reached {mark.sequence} (a data "
+                "folder that was restored from a backup reads so too, with nothing damaged)"
+            )
         return None
 
     def _check_meta(self, storage: Storage) -> str | None:
