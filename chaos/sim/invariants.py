@@ -12,7 +12,8 @@ answers                 what is of an earlier term changes nothing and is told t
                         without a reason
 promises                whatever leaves a node - a vote, an acknowledgement that counts, a term - would survive its
                         power going
-monotone                terms and commit indexes within a process, matches within a session of a peer
+monotone                terms and commit indexes within a process, matches within a session of a peer that has not
+                        been in REPAIR in it
 serial changes          no configuration is appended before the one before it is committed
 equal state             replicas that have applied the same have the same state
 deduplication           a partition keeps of its producers what a dumb replay of all its entries gives
@@ -440,12 +441,12 @@ class Invariants(Watcher):
             progress = raft.progress(peer)
             if progress is None:
                 continue
-            # Who leaves the group and comes back is a new peer, as is one that opens a new session, and a replica
-            # that is born anew within one: it comes with another nonce.
-            epoch = leadership, node.heard.get(peer, 0), progress.nonce
+            # Who leaves the group and comes back is a new peer, as is one that opens a new session. Of one that has
+            # come with a nonce, the leader cannot know which replica a late answer is of: it believes the smaller.
+            epoch = leadership, node.heard.get(peer, 0)
             key = node.node_id, replica.group_id, peer
             before = self._matches.get(key)
-            if before is not None and before[0] == epoch and progress.match_index < before[1]:
+            if before is not None and before[0] == epoch and not progress.nonce and progress.match_index < before[1]:
                 what = f"the match of node {peer} falls from {before[1]} to {progress.match_index} within a session"
                 self._fail(replica.group_id, f"node {node.node_id}: {what}")
             self._matches[key] = epoch, progress.match_index
