@@ -108,5 +108,5 @@ def _enter_later_term(core: Core, message: Message) -> bool:
 def _leaves_asleep(core: Core, message: Message) -> bool:
     """The last heartbeat, come twice, and late answers to the heartbeats before it are no reason to wake up."""
     if core.role is Role.LEADER:
-        return message.type is M.HEARTBEAT_RESPONSE and message.last_index == core.log.last_index
+        return message.type is M.HEARTBEAT_RESPONSE and message.counting and message.last_index == core.log.last_index
     return message.type is M.HEARTBEAT and message.quiesce

@@ -85,7 +85,8 @@ def handle_heartbeat(core: Core, message: Message) -> None:
         # promised before.
         core.repair_target = max(core.repair_target, message.index)
         leave_repair(core)
-    if message.quiesce and core.commit_index == core.log.last_index:
+    # In repair it may be taken for the replica that was here before: its answer tells the leader otherwise.
+    if message.quiesce and core.counting and core.commit_index == core.log.last_index:
         if not core.quiesced:
             core.quiesced = True
             core.tracer.on_quiesced(True)

@@ -21,6 +21,7 @@ def check_invariants(core: Core) -> None:
         _require(core.commit_index <= log.last_index, "commit_index <= last_index")
     _require(0 <= core.durable_term <= core.term, "durable_term <= term")
     _require(core.counting == (core.nonce == 0), "a replica in repair has a nonce")
+    _require(core.counting or not core.quiesced, "a replica in repair is awake")
     _require(core.configuration is core.configurations.latest, "the latest configuration is in force")
     _require(core.configurations.latest_index <= log.last_index, "a configuration stands in the log")
     _require(core.configurations.rows[0].index < log.first_index, "the log begins with a configuration")

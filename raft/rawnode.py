@@ -39,6 +39,10 @@ class RawNode:
     takes entries, but neither campaigns nor votes, and its answers say so, until it has all that a leader had whose
     term was confirmed after that (`Ready.repaired`). Only there may `commit_index` and `applied` stand above the last
     entry. A replica born after its group, whose first row is a configuration without voters, begins like that.
+
+    Such a replica may take the place of another one without a new session. What is left of its log may name nobody
+    whom it could wake, so the group must not be at rest: the one before it has neither led it last, nor acknowledged
+    its last entry.
     """
 
     __slots__ = ("_core", "_role_seen", "_term_seen")
