@@ -10,6 +10,7 @@ from typing import Final
 
 from quorumlog.raft import LogIndex, Message, NotLeader, ProposalRefused
 from tests.mutants.searching import search
+from tests.raft.echoing_cluster import EchoingCluster
 from tests.raft.interrupted_cluster import InterruptedCluster
 from tests.raft.memory_shell import Shell
 from tests.raft.random_cluster import Frame, RandomCluster
@@ -72,9 +73,7 @@ class LivelyCluster(RandomCluster):
 
     def deliver(self, shell: Shell) -> None:
         if self.sent and not self.fifo and not self.healed and self.rng.random() < REPLAYED:
-            frame = self.rng.choice(self.sent)
-            if frame.message.to in self.shells and self.is_current(frame):
-                self.shells[frame.message.to].step(frame.message)
+            self.arrive(self.rng.choice(self.sent))
             return
         super().deliver(shell)
 
@@ -85,8 +84,7 @@ class LivelyCluster(RandomCluster):
             return
         old = [one for one in self.sent if one.message.to == leader.node_id and one.message.term < leader.node.term]
         for frame in old[-FLOOD:]:
-            if self.is_current(frame):
-                leader.step(frame.message)
+            self.arrive(frame)
 
     def read(self, shell: Shell) -> None:
         for one in list(self.shells.values()):
@@ -166,6 +164,7 @@ CLUSTERS: Final = (
     (ChangingCluster, 3000),
     (InstallingCluster, 3000),
     (InterruptedCluster, 60),
+    (EchoingCluster, 6),
 )
 """Each with its steps, which take them about as long."""
 

@@ -92,13 +92,17 @@ class Checks:
                 self.forget_match(node_id, peer)
             else:
                 term, match = self.matches_seen.get((node_id, peer), (node.term, 0))
-                stays = progress.match_index >= match or not progress.counting  # in repair it may have begun anew
-                assert term != node.term or stays, f"match of {peer} falls at {node_id}"
+                assert term != node.term or progress.match_index >= match, f"match of {peer} falls at {node_id}"
                 if (term, match) != (node.term, progress.match_index) or peer in self.repaired:
                     self.check_match(shell, peer, progress.match_index)
                 self.matches_seen[node_id, peer] = (node.term, progress.match_index)
                 assert progress.inflight_messages <= shell.config.inflight_messages_max
         self.check_changes_are_serial(shell)
+
+    def on_arrived(self, message: Message) -> None:
+        """An answer of a replica in repair may say that it has begun anew."""
+        if message.nonce:
+            self.forget_match(message.to, message.sender)
 
     def forget_match(self, leader: int, peer: int) -> None:
         """A new session, or a new start, of `peer`: its match index at `leader` may begin again."""

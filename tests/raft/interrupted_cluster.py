@@ -150,8 +150,7 @@ class InterruptedCluster(RandomCluster):
                 shell.sync()
         frames, self.network = self.network, []
         for frame in frames:
-            sender, to = frame.message.sender, frame.message.to
-            if sender in talking and to in talking and to in self.shells and self.is_current(frame):
-                self.shells[to].step(frame.message)
+            if frame.message.sender in talking and frame.message.to in talking:
+                self.arrive(frame)
         self.checks.watch()
         return bool(busy or frames)

@@ -55,10 +55,12 @@ class RandomCluster:
 
     A node's life is its incarnation, which changes when it loses everything, and its session. What an earlier
     incarnation sent or was sent is dropped by the shells; what an earlier session sent is dropped by whoever has heard
-    a later one. Where sessions are strict, every crash begins one and breaks off what was under way.
+    a later one. Where sessions are strict, every crash begins one and breaks off what was under way. A replica can
+    also begin anew within a session: then nothing tells its words from those of the one before it.
     """
 
     sizes: ClassVar[tuple[int, ...]] = (1, 3, 3, 3, 5)
+    damages: ClassVar[tuple[int, ...]] = (0, 1, 4)
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -68,12 +70,13 @@ class RandomCluster:
         self.duplication = self.rng.choice((0.0, 0.1, 0.5))
         self.fifo = self.rng.random() < 0.3
         self.strict_sessions = self.rng.random() < 0.5
-        self.damage = self.rng.choice((0, 1, 4))
+        self.damage = self.rng.choice(self.damages)
         self.changes = self.rng.choice((0, 1, 4, 8))
         self.network: list[Frame] = []
         self.cut: set[tuple[int, int]] = set()
         self.sessions = dict.fromkeys(self.nodes, 0)
         self.heard: dict[tuple[int, int], int] = {}
+        self.begun_anew: set[tuple[int, int]] = set()  # nodes, each with a session in which its replica did
         self.healed = False
         self.votes_files: dict[int, HardState] = {}
         self.proposed = 0
@@ -151,7 +154,12 @@ class RandomCluster:
             del self.network[place]
         if not self.healed and (self.rng.random() < self.loss or (message.sender, message.to) in self.cut):
             return
+        self.arrive(frame)
+
+    def arrive(self, frame: Frame) -> None:
+        message = frame.message
         if message.to in self.shells and self.is_current(frame):
+            self.checks.on_arrived(message)
             self.shells[message.to].step(message)
 
     def is_current(self, frame: Frame) -> bool:
@@ -162,14 +170,18 @@ class RandomCluster:
             return False
         if self.strict_sessions:
             return now == then
-        session, heard = frame.sender_life[1], self.heard.get((to, sender), 0)
-        if session > heard:
-            self.heard[to, sender] = session
-            self.reset_peer(to, sender)
-        return session >= heard
+        self.hear(to, sender, frame.sender_life[1])
+        return frame.sender_life[1] == self.heard.get((to, sender), 0)
+
+    def hear(self, node_id: int, peer: int, session: int) -> None:
+        if session > self.heard.get((node_id, peer), 0):
+            self.heard[node_id, peer] = session
+            self.reset_peer(node_id, peer)
 
     def knows(self, node_id: int, peer: int) -> bool:
-        """Whether a node has heard of the present session of another one."""
+        """Whether a node can tell the words of another one's present replica from all that came before."""
+        if (peer, self.sessions[peer]) in self.begun_anew:
+            return False
         return self.strict_sessions or self.heard.get((node_id, peer), 0) == self.sessions[peer]
 
     def reset_peer(self, node_id: int, peer: int) -> None:
@@ -206,9 +218,12 @@ class RandomCluster:
             return
 
     def crash(self, shell: Shell) -> None:
-        self.start(shell, new_session=self.strict_sessions)
+        self.start(shell)
+        if self.strict_sessions:
+            self.sessions[shell.node_id] += 1
+        self.tell_of(shell.node_id, reset=self.strict_sessions)
 
-    def start(self, shell: Shell, *, new_session: bool) -> None:
+    def start(self, shell: Shell) -> None:
         if shell.nonce:
             shell.nonce = self.rng.getrandbits(31) + 1
         shell.start()
@@ -216,9 +231,6 @@ class RandomCluster:
         for other in self.nodes:
             self.checks.forget_match(shell.node_id, other)
             self.heard.pop((shell.node_id, other), None)
-        if new_session:
-            self.sessions[shell.node_id] += 1
-        self.tell_of(shell.node_id, reset=new_session and self.strict_sessions)
 
     def tell_of(self, node_id: int, *, reset: bool) -> None:
         """The streams of a node broke; the others notice."""
@@ -255,7 +267,8 @@ class RandomCluster:
         node = shell.node
         for peer in node.configuration.replicas:
             progress = node.progress(peer)
-            wanted = progress is not None and (progress.needs_snapshot or self.rng.random() < 0.1)
+            unasked = not self.healed and self.rng.random() < 0.1  # it would wake a group that sleeps by mistake
+            wanted = progress is not None and (progress.needs_snapshot or unasked)
             at = self.rng.randint(shell.log.offset, node.applied) if node.applied >= shell.log.offset else 0
             if wanted and at:
                 self.send_snapshot(shell, peer, LogIndex(at))
@@ -334,8 +347,18 @@ class RandomCluster:
 
     def rebirth(self, node_id: int) -> None:
         self.rebirths += 1
-        self.sessions[node_id] += 1  # what its former self sent in this process is over as well
         self.make(node_id, NOBODY)
+        self.begin_anew(node_id)
+
+    def begin_anew(self, node_id: int) -> None:
+        """A replica has taken the place of another: in a new process, or in the same one and unnoticed."""
+        if self.rng.random() < 0.5:
+            self.begin_session(node_id)
+        else:
+            self.begun_anew.add((node_id, self.sessions[node_id]))
+
+    def begin_session(self, node_id: int) -> None:
+        self.sessions[node_id] += 1
         self.tell_of(node_id, reset=self.strict_sessions)
 
     def delete(self, shell: Shell) -> None:
@@ -382,7 +405,8 @@ class RandomCluster:
         lost |= {index: term for index, term in held.items() if not before.log.holds(index, term)}
         shell.disk, shell.disk_rows, shell.commit_index = before.log.copy(), before.rows, before.commit_index
         shell.nonce = 1
-        self.start(shell, new_session=True)
+        self.start(shell)
+        self.begin_anew(shell.node_id)
 
     def wipe(self, shell: Shell) -> None:
         """A node loses everything, its votes too. It may come back only as another incarnation, once it is let go."""
@@ -432,11 +456,14 @@ class RandomCluster:
                 marker = leader.node.last_index
             elif all(self.shells[one].node.applied >= marker for one in leader.node.configuration.replicas):
                 return round_number
-        states = [
-            (one.node_id, one.node.role.value, one.node.term, one.node.quiesced, one.node.counting, one.node.last_index)
+        raise AssertionError(f"not whole in {ROUNDS_TO_RECOVER} rounds after healing: {self.states()}")
+
+    def states(self) -> str:
+        return "; ".join(
+            f"{one.node_id} {one.node.role.value} in term {one.node.term}, applied {one.node.applied} of"
+            f" {one.node.last_index}{', asleep' * one.node.quiesced}{', in repair' * (not one.node.counting)}"
             for one in self.shells.values()
-        ]
-        raise AssertionError(f"not whole in {ROUNDS_TO_RECOVER} rounds after healing: {states}")
+        )
 
     def newest_leader(self) -> Shell | None:
         leaders = [one for one in self.shells.values() if one.node.is_leader and one.node.transferring_to is None]

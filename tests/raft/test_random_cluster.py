@@ -5,6 +5,7 @@ import os
 import pytest
 
 from quorumlog.raft.core import Core
+from tests.raft.echoing_cluster import EchoingCluster
 from tests.raft.interrupted_cluster import InterruptedCluster
 from tests.raft.random_cluster import RandomCluster
 
@@ -13,6 +14,8 @@ SEEDS_PER_TEST = 20
 STEPS = 3000
 INTERRUPTED_SEEDS = 30
 TERMS = 60
+ECHOING_SEEDS = 12
+MISHAPS = 20
 ONLY = os.environ.get("QUORUMLOG_RAFT_SEED")
 RANGES = [range(int(ONLY), int(ONLY) + 1)] if ONLY else [
     range(first, first + SEEDS_PER_TEST) for first in range(0, SEEDS, SEEDS_PER_TEST)
@@ -34,6 +37,12 @@ def test_a_quorum_finds_a_leader_whatever_earlier_leaders_have_left() -> None:
         cluster = InterruptedCluster(seed)
         cluster.run(TERMS)
         cluster.recover()
+
+
+def test_a_quiet_group_becomes_whole_whatever_its_former_replicas_have_said() -> None:
+    for seed in [int(ONLY)] if ONLY else range(ECHOING_SEEDS):
+        print(f"QUORUMLOG_RAFT_SEED={seed}")
+        EchoingCluster(seed).run(MISHAPS)
 
 
 def test_interrupted_leaders_leave_logs_with_which_only_a_learner_can_win(monkeypatch: pytest.MonkeyPatch) -> None:
