@@ -37,8 +37,6 @@ class ProgressView(NamedTuple):
     inflight_size_bytes: int
     recently_active: bool
     counting: bool
-    nonce: int
-    """The last with which the peer has asked for a way out of repair in this session; 0 for none."""
 
     @property
     def needs_snapshot(self) -> bool:
@@ -167,5 +165,4 @@ class Progress:
             inflight_size_bytes=self.inflights.size_bytes,
             recently_active=self.recently_active,
             counting=self.counting,
-            nonce=self.confirming_nonce,
         )

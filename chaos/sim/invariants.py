@@ -425,6 +425,10 @@ class Invariants(Watcher):
         if len(broker.timers) > TIMERS_MAX:
             self._fail(0, f"node {node.node_id} has {len(broker.timers)} timers")
 
+    def on_heard_in_repair(self, node: WatchedNode, group_id: int, peer: int) -> None:
+        """It may be the first word of a replica that has begun anew, so the match may fall now."""
+        self._matches.pop((node.node_id, group_id, peer), None)
+
     def _look(self, node: WatchedNode, replica: Replica) -> None:
         raft = replica.raft
         raft.check_invariants()
@@ -441,12 +445,11 @@ class Invariants(Watcher):
             progress = raft.progress(peer)
             if progress is None:
                 continue
-            # Who leaves the group and comes back is a new peer, as is one that opens a new session. Of one that has
-            # come with a nonce, the leader cannot know which replica a late answer is of: it believes the smaller.
+            # Who leaves the group and comes back is a new peer, as is one that opens a new session.
             epoch = leadership, node.heard.get(peer, 0)
             key = node.node_id, replica.group_id, peer
             before = self._matches.get(key)
-            if before is not None and before[0] == epoch and not progress.nonce and progress.match_index < before[1]:
+            if before is not None and before[0] == epoch and progress.match_index < before[1]:
                 what = f"the match of node {peer} falls from {before[1]} to {progress.match_index} within a session"
                 self._fail(replica.group_id, f"node {node.node_id}: {what}")
             self._matches[key] = epoch, progress.match_index

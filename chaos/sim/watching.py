@@ -40,6 +40,9 @@ class Watcher:
     def on_said(self, node: WatchedNode, group_id: int, message: Message) -> None:
         """A node lets a message of a group go."""
 
+    def on_heard_in_repair(self, node: WatchedNode, group_id: int, peer: int) -> None:
+        """A node takes an answer that a peer's replica gave in REPAIR."""
+
     def on_write(self, node: WatchedNode, steps: Sequence[Step]) -> None:
         """A batch is being written to a node's database; its shadow does not show it yet."""
 
@@ -75,6 +78,16 @@ class WatchedBroker(Broker):
         # At this very moment a message leaves the replica: what it promises must be on the disk by now.
         self.multi._send = said
 
+        step = self.multi.step
+
+        def heard(group_id: int, message: Message) -> None:
+            if message.nonce and not message.counting:
+                for watcher in watchers:
+                    watcher.on_heard_in_repair(node, group_id, message.sender)
+            step(group_id, message)
+
+        self.multi.step = heard  # type: ignore[method-assign]  # as above, to hear of it
+
         note = self.scrubbing._note
 
         def noted(replica: Replica, damaged: Sequence[LogIndex]) -> None:
@@ -82,7 +95,7 @@ class WatchedBroker(Broker):
             note(replica, damaged)
             node.world.count("damage_scrubbed", self.scrubbing.found - before)
 
-        self.scrubbing._note = noted  # type: ignore[method-assign]  # as above, to hear of it
+        self.scrubbing._note = noted  # type: ignore[method-assign]  # likewise
 
         remove_all = self.hosting._remove_all
 

@@ -28,6 +28,7 @@ from quorumlog.node.storage.opened import NodeState
 from quorumlog.node.storage.watermark import WATERMARK_NAME
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
+from quorumlog.raft import LogIndex, NodeId
 from tests.simulation.scenes import FAST, acked, batch, find_replica, leader, others, produce, replica_of, values_on
 from tests.simulation.test_moving import decider, drain, hosts, reassign
 from tests.simulation.test_quarantine import lose_identity
@@ -128,7 +129,7 @@ def test_but_nobody_is_wiped_for_votes_that_it_has_not_forgotten() -> None:
         world.run(1.0)
 
 
-def test_a_match_may_fall_within_a_session_where_the_replica_begins_anew() -> None:
+def test_a_match_may_fall_within_a_session_where_the_replica_begins_anew_but_not_ever_after() -> None:
     world, node = watched()
     acked(world, produce(leader(world), batch([b"a"])))
     world.run(0.1)
@@ -140,6 +141,12 @@ def test_a_match_may_fall_within_a_session_where_the_replica_begins_anew() -> No
     world.run(2.0)
     assert replica_of(node) is not lost
     assert values_on(world, node) == [b"a", b"b"]
+
+    leadership = replica_of(leader(world)).raft._core.leadership
+    assert leadership is not None
+    leadership.progress[NodeId(node.node_id)].match_index = leadership.counted[NodeId(node.node_id)] = LogIndex(0)
+    with pytest.raises(Violation, match="falls from"):
+        acked(world, produce(leader(world), batch([b"c"])))
 
 
 def test_no_second_disk_is_robbed_while_an_older_copy_takes_itself_for_whole() -> None:
