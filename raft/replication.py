@@ -174,7 +174,7 @@ def _heard(core: Core, leadership: Leadership, progress: Progress, message: Mess
             nudge(core, message.sender, progress)  # how far it counts, only the answer to an APPEND says
     else:
         progress.counting = False
-        if message.nonce and message.last_index < progress.match_index:
+        if message.nonce and _denies(message, progress.match_index):
             # It has begun anew within this session, and what it had acknowledged before is gone. Not only under a new
             # nonce: such an acknowledgement may have been overtaken by the first words of the new replica.
             progress.forget(LogIndex(core.log.last_index + 1))
@@ -185,6 +185,11 @@ def _heard(core: Core, leadership: Leadership, progress: Progress, message: Mess
             progress.confirming_nonce = message.nonce
             progress.nonce, progress.repair_target = 0, LogIndex(0)
             leadership.reads.add_nonce(message.sender, message.nonce)
+
+
+def _denies(answer: Message, match_index: LogIndex) -> bool:
+    """Whether its sender lacks some entry through `match_index`: it has fewer, or others."""
+    return answer.last_index < match_index or (answer.reject and answer.index <= match_index)
 
 
 def _send_appends(core: Core, leadership: Leadership, peer: NodeId, progress: Progress) -> None:
