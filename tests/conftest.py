@@ -1,6 +1,7 @@
 """What holds for all tests."""
 
 import gc
+import signal
 
 import pytest
 from hypothesis import settings
@@ -19,6 +20,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_sessionstart() -> None:
     # Simulated clusters make objects by the million: to look for garbage every 700 of them costs a tenth of the run.
     gc.set_threshold(50_000, 20, 20)
+    # A script that starts the tests with `&` has them ignore Ctrl-C, and so would every program that they start.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_finish() -> None:
