@@ -12,8 +12,8 @@ answers                 what is of an earlier term changes nothing and is told t
                         without a reason
 promises                whatever leaves a node - a vote, an acknowledgement that counts, a term - would survive its
                         power going
-monotone                terms and commit indexes within a process, matches within a session of a peer that has not
-                        been in REPAIR in it
+monotone                terms and commit indexes within a process, matches within a session of a peer, except upon an
+                        answer that it gave in REPAIR
 serial changes          no configuration is appended before the one before it is committed
 equal state             replicas that have applied the same have the same state
 deduplication           a partition keeps of its producers what a dumb replay of all its entries gives

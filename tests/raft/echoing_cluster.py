@@ -1,7 +1,7 @@
 """A cluster in which little happens, but what was said comes again, long after the replica that said it has gone.
 
 A busy group mends a leader's wrong idea of a peer by itself: with the next entry, term or session. Here none of them
-comes. After each mishap the group has to become whole with what it has, also if it was about to fall asleep.
+need come. After each mishap the group has to become whole with what it has, also if it was about to fall asleep.
 """
 
 from collections import deque
