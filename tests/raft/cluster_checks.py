@@ -101,7 +101,7 @@ class Checks:
 
     def on_arrived(self, message: Message) -> None:
         """An answer of a replica in repair may say that it has begun anew."""
-        if message.nonce:
+        if message.nonce and not message.counting:
             self.forget_match(message.to, message.sender)
 
     def forget_match(self, leader: int, peer: int) -> None:
