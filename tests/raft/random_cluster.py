@@ -220,8 +220,9 @@ class RandomCluster:
     def crash(self, shell: Shell) -> None:
         self.start(shell)
         if self.strict_sessions:
-            self.sessions[shell.node_id] += 1
-        self.tell_of(shell.node_id, reset=self.strict_sessions)
+            self.begin_session(shell.node_id)
+        else:
+            self.tell_of(shell.node_id, reset=False)
 
     def start(self, shell: Shell) -> None:
         if shell.nonce:
