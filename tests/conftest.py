@@ -22,6 +22,9 @@ def pytest_sessionstart() -> None:
     gc.set_threshold(50_000, 20, 20)
     # A script that starts the tests with `&` has them ignore Ctrl-C, and so would every program that they start.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    # So it is with `nohup` and a hang-up. The tests still outlive one, but a handler is not handed on to programs.
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 
 
 def pytest_collection_finish() -> None:
