@@ -44,6 +44,8 @@ class Checks:
         self.reads: dict[int, int] = {}
         self.commits_seen: dict[int, int] = {}
         self.matches_seen: dict[tuple[int, int], tuple[Term, int]] = {}
+        self.acknowledged: set[tuple[int, int, int]] = set()  # who, in which term, which index
+        self.acknowledged_before: set[tuple[int, int, int]] = set()  # those of replicas replaced within a session
         self.repaired: set[int] = set()
         self.lost: dict[int, dict[int, int]] = {}
         self.incarnations: dict[int, int] = {}
@@ -104,6 +106,10 @@ class Checks:
         if message.nonce and not message.counting:
             self.forget_match(message.to, message.sender)
 
+    def on_replaced_unnoticed(self, node_id: int) -> None:
+        """What the node has acknowledged so far may still arrive, as if its new replica had said it."""
+        self.acknowledged_before |= {one for one in self.acknowledged if one[0] == node_id}
+
     def forget_match(self, leader: int, peer: int) -> None:
         """A new session, or a new start, of `peer`: its match index at `leader` may begin again."""
         self.matches_seen.pop((leader, peer), None)
@@ -125,6 +131,8 @@ class Checks:
             return
         if other.nonce and not self.knows(shell.node_id, peer):
             return  # it has forgotten something, and the leader has not heard of that yet
+        if other.nonce and (peer, shell.node.term, match) in self.acknowledged_before:
+            return  # the replica before it said so, and nothing tells the words of the two apart
         term = shell.log.term(match)
         assert term is None or other.disk.holds(match, term), f"{shell.node_id} takes {match} for matched at {peer}"
 
@@ -265,6 +273,7 @@ class Checks:
         self.check_vote(hard_state, message)
         if message.type is MessageType.APPEND_RESPONSE and not message.reject:
             assert disk.last_index() >= message.index, f"{message} acknowledges what is not durable"
+            self.acknowledged.add((message.sender, message.term, message.index))
             leader = self.shells.get(message.to)
             if leader is not None and leader.node.is_leader and leader.node.term == message.term:
                 self.check_acknowledged(leader, disk.holds, message)

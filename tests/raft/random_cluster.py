@@ -76,7 +76,6 @@ class RandomCluster:
         self.cut: set[tuple[int, int]] = set()
         self.sessions = dict.fromkeys(self.nodes, 0)
         self.heard: dict[tuple[int, int], int] = {}
-        self.begun_anew: set[tuple[int, int]] = set()  # nodes, each with a session in which its replica did
         self.healed = False
         self.votes_files: dict[int, HardState] = {}
         self.proposed = 0
@@ -179,9 +178,7 @@ class RandomCluster:
             self.reset_peer(node_id, peer)
 
     def knows(self, node_id: int, peer: int) -> bool:
-        """Whether a node can tell the words of another one's present replica from all that came before."""
-        if (peer, self.sessions[peer]) in self.begun_anew:
-            return False
+        """Whether a node has heard of the present session of another one."""
         return self.strict_sessions or self.heard.get((node_id, peer), 0) == self.sessions[peer]
 
     def reset_peer(self, node_id: int, peer: int) -> None:
@@ -356,7 +353,7 @@ class RandomCluster:
         if self.rng.random() < 0.5:
             self.begin_session(node_id)
         else:
-            self.begun_anew.add((node_id, self.sessions[node_id]))
+            self.checks.on_replaced_unnoticed(node_id)
 
     def begin_session(self, node_id: int) -> None:
         self.sessions[node_id] += 1

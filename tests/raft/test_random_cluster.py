@@ -7,7 +7,7 @@ import pytest
 from quorumlog.raft.core import Core
 from tests.raft.echoing_cluster import EchoingCluster
 from tests.raft.interrupted_cluster import InterruptedCluster
-from tests.raft.random_cluster import RandomCluster
+from tests.raft.random_cluster import NOBODY, RandomCluster
 
 SEEDS = 200
 SEEDS_PER_TEST = 20
@@ -50,6 +50,21 @@ def test_interrupted_leaders_leave_logs_with_which_only_a_learner_can_win(monkey
     with pytest.raises(AssertionError, match="are a quorum, and elect nobody"):  # noqa: PT012 # any of the seeds
         for seed in range(10 * INTERRUPTED_SEEDS):
             InterruptedCluster(seed).run(TERMS)
+
+
+def test_a_match_that_a_new_replica_lacks_is_excused_only_if_the_one_before_it_acknowledged_it() -> None:
+    cluster = EchoingCluster(0)
+    leader = cluster.become_whole()
+    peer = min(cluster.shells.keys() - {leader.node_id})
+    acknowledged = leader.node.last_index
+    cluster.make(peer, NOBODY)
+    cluster.checks.on_replaced_unnoticed(peer)
+    leader.propose(b"nobody has seen this")
+    leader.take()
+
+    cluster.checks.check_match(leader, peer, acknowledged)
+    with pytest.raises(AssertionError, match=f"for matched at {peer}"):
+        cluster.checks.check_match(leader, peer, leader.node.last_index)
 
 
 def test_a_seed_replays_exactly() -> None:
