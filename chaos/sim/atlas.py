@@ -89,6 +89,7 @@ class Atlas:
             yield configuration.voters
             yield configuration.outgoing
         for broker in self.world.brokers().values():
+            yield broker.catalogue.voters
             for topic in broker.catalogue.topics.values():
                 for partition in topic.partitions:
                     yield partition.replicas
@@ -110,6 +111,8 @@ class Atlas:
 
     def is_quorum(self, nodes: Collection[int]) -> bool:
         """Whether these nodes, without those that are hurt, are a majority of all voters of every group."""
+        if any(broker.placing._proposed for broker in self.world.brokers().values()):
+            return False  # a wish is on its way, and no catalogue says yet whom it names
         lacking = (set(self.world.nodes) - set(nodes)) | self.hurt
         return all(is_minority(lacking, voters) for voters in self._voters())
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from itertools import combinations
 
 import pytest
 
@@ -22,6 +23,7 @@ from quorumlog.chaos.sim.swarm import Swarm
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.members import MembersPath
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import log_key
 from quorumlog.node.storage.opened import NodeState
@@ -312,3 +314,24 @@ def test_a_node_that_is_still_to_be_added_is_not_taken_for_one_that_has_been_rem
         run.field.leaving.clear()
     run.world.run(10.0)
     assert not run.field.coming
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_most_of_those_who_are_about_to_be_the_voters_do_not_stay_dead(applied: bool) -> None:
+    """In seed 1182 two of five stayed dead, when three with both of them had just been chosen to vote."""
+    world = World(1, nodes=5, groups_partitions=1)
+    world.found()
+    world.run(5.0)
+    atlas, broker = Atlas(world), decider(world).broker
+    assert broker is not None
+    cluster = broker.multi.replicas[CLUSTER_GROUP_ID].raft
+    drain(world, 2)
+    last_index = cluster.last_index
+    world.run_until(lambda: cluster.last_index > last_index, 5.0, "no voters are proposed")
+    if applied:
+        world.run_until(lambda: len(broker.catalogue.voters) == 3, 5.0, "no voters are chosen")
+    assert len(cluster.configuration.voters) == 5, "the scene needs a change that has not begun"
+    quorums = [alive for alive in combinations(world.nodes, 3) if atlas.is_quorum(alive)]
+
+    world.run_until(lambda: len(broker.catalogue.voters) == 3, 5.0, "no voters are chosen")
+    assert [alive for alive in quorums if len({*alive} & {*broker.catalogue.voters}) < 2] == []
