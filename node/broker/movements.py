@@ -20,7 +20,7 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.timers import Timers
 from quorumlog.proto import client_pb2, internal_pb2
-from quorumlog.raft import Configuration, ConfigurationRefused, NodeId, NotLeader, Term
+from quorumlog.raft import Configuration, ConfigurationRefused, LogIndex, NodeId, NotLeader, Term
 
 MOVE_SECONDS: Final = 0.2
 FIRST_LOOK_SECONDS: Final = 0.005
@@ -65,6 +65,8 @@ class Movements:
         self._asking: set[int] = set()
         self._caught_up: dict[int, Term] = {}
         """The term in which the catalogue was found to be the latest, though a group has seen a later wish."""
+        self._voters_wished: tuple[tuple[Term, int], LogIndex] | None = None
+        """A term of `__cluster` led here with a version of its voters, and the index applied when first seen."""
         self._at_rest: dict[int, tuple[Partition, Configuration, Term]] = {}
         """Groups with which there was nothing to do in the last round, and all that this was concluded from."""
 
@@ -217,6 +219,8 @@ class Movements:
             # Everybody who is to vote learns first; who votes now does so until then.
             next_voters, next_learners = set(now.voters), (learning | coming) - set(now.voters)
             if next_learners == set(now.learners):
+                if replica.group_id == CLUSTER_GROUP_ID and not self._most_have_answered(replica, wanted):
+                    return False
                 next_voters, next_learners = wanted, learning
         else:
             next_voters, next_learners = wanted, learning
@@ -228,6 +232,18 @@ class Movements:
             return False  # a learner has not caught up yet, mostly
         self._multi.touch(replica)
         return False
+
+    def _most_have_answered(self, cluster: Replica, voters: Collection[NodeId]) -> bool:
+        """Whether most of those who shall vote in `__cluster` have acknowledged that they shall. Those who fell silent
+        just before are not missed yet, and the group would stop with its change to them, though a majority is there.
+        """
+        wish = cluster.raft.term, self._catalogue.voters_version
+        if self._voters_wished is None or self._voters_wished[0] != wish:
+            self._voters_wished = wish, cluster.applied
+        index = self._voters_wished[1]
+        peers = (cluster.raft.progress(voter) for voter in voters if voter != cluster.node_id)
+        silent = sum(progress is None or progress.match_index < index for progress in peers)
+        return 2 * silent < len(voters)
 
     def _report(self, groups: list[tuple[Replica, HostedGroup]]) -> None:
         self._reporting = True

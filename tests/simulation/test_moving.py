@@ -22,7 +22,7 @@ from quorumlog.node.storage.interface import Family
 from quorumlog.node.storage.keys import group_of_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import Message, MessageType, NodeId
-from tests.simulation.scenes import FAST, acked, answer, batch, leader, leaders, produce, replica_of, values_on
+from tests.simulation.scenes import FAST, acked, answer, batch, leader, leaders, others, produce, replica_of, values_on
 
 GROUPS_MAX = 8
 """So many may be on their way at once."""
@@ -564,6 +564,27 @@ def test_another_is_chosen_when_the_node_dies_that_was_to_vote_alone(wiped: bool
     (other,) = (broker for broker in world.brokers().values() if broker is not first.broker)
     world.run_until(lambda: other.cluster.has_parted_from(chosen.node_id), 20.0, "all waits for the dead one")
     world.run_until(lambda: other.cluster.decides and chosen.running == wiped, 20.0, "it does not go on")
+
+
+def test_the_metadata_is_not_left_to_three_voters_of_which_two_have_just_fallen_silent() -> None:
+    """After seed 1182. For most of a second nobody misses them, and they seem to have caught up."""
+    world = World(1, nodes=5, groups_partitions=1)
+    world.found()
+    world.run(5.0)
+    first = decider(world)
+    assert first.broker is not None
+    *silent, _, drained = others(world, first)
+    for node in silent:
+        node.pause()
+    drain(world, drained.node_id)
+    world.run(5.0)
+    assert {node.node_id for node in silent} < set(first.broker.catalogue.voters), "the scene needs them chosen"
+    assert first.broker.cluster.takes_requests, "three of five are there, and decide nothing"
+
+    for node in silent:
+        node.resume()
+    cluster = first.broker.multi.replicas[CLUSTER_GROUP_ID]
+    world.run_until(lambda: drained.node_id not in cluster.voters, 20.0, "the drained node keeps its vote")
 
 
 @pytest.mark.parametrize("deciding", [False, True])
