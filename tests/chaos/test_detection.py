@@ -167,9 +167,9 @@ def test_a_scrubber_that_keeps_to_itself_what_it_finds(monkeypatch: pytest.Monke
         node.storage.damage(Family.LOG, key, b"flipped")
 
     monkeypatch.setattr(Run, "heal", heal_and_flip)
-    assert perform(Job(1, 3, SECONDS, ())).verdict is Verdict.GREEN
+    assert perform(Job(1, 3, 5.0, ())).verdict is Verdict.GREEN
     monkeypatch.setattr(Scrubbing, "_note", lambda self, replica, damaged: None)
-    outcome = perform(Job(1, 3, SECONDS, ()))
+    outcome = perform(Job(1, 3, 5.0, ()))
     assert outcome.verdict is Verdict.CORRECTNESS
     assert "and nobody knows" in outcome.message
 

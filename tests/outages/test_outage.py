@@ -20,11 +20,11 @@ def first_failure(fault: str) -> Verdict | None:
 
 
 def test_a_seed_has_the_same_trace_whatever_the_hashes_of_strings() -> None:
-    command = [sys.executable, "-m", "quorumlog.chaos.outages", "--seed", "3", "--fault", "crashing"]
+    command = [sys.executable, "-m", "quorumlog.chaos.outages", "--seed", "6", "--fault", "crashing"]
     environments = ({**os.environ, "PYTHONHASHSEED": hash_seed} for hash_seed in ("1", "2"))
     one, two = (subprocess.check_output(command, env=environment, text=True) for environment in environments)
     assert one == two
-    assert one.endswith("seed 3 and the verdict is GREEN\n")
+    assert one.endswith("seed 6 and the verdict is GREEN\n")
 
 
 def test_a_client_that_waits_for_a_silent_leader_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 import ast
 import sys
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -117,9 +118,15 @@ SOURCES = [
 each_source = pytest.mark.parametrize("source", SOURCES, ids=lambda source: source.name)
 
 
+@cache
+def nodes(source: Source) -> list[ast.AST]:
+    """All of its tree, which every rule goes through."""
+    return list(ast.walk(source.tree))
+
+
 def imports(source: Source) -> Iterator[tuple[int, str]]:
     """Line and dotted name of everything imported; `from a import b` gives a.b."""
-    for node in ast.walk(source.tree):
+    for node in nodes(source):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -140,7 +147,7 @@ def part_of(module: str) -> str:
 
 def calls(source: Source) -> Iterator[tuple[int, str, ast.Call]]:
     """Line, dotted text and node of every call."""
-    for node in ast.walk(source.tree):
+    for node in nodes(source):
         if isinstance(node, ast.Call):
             yield node.lineno, ast.unparse(node.func), node
 
@@ -199,7 +206,7 @@ def test_raft_does_no_input_or_output(source: Source) -> None:
     for line, module in imports(source):
         package = module.split(".")[0]
         assert package in {"quorumlog", *RAFT_STANDARD_LIBRARY}, f"{source.name}:{line}: {package} is not for raft/"
-    for node in ast.walk(source.tree):
+    for node in nodes(source):
         assert not isinstance(node, ast.AsyncFunctionDef | ast.Await), f"{source.name}:{node.lineno}: raft/ never waits"
 
 
