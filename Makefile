@@ -16,7 +16,7 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 PROCESSES := tests/integration tests/packaging
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test lint sim sim-quick sim-long search outages chaos chaos-long judge convict mutants proto bench lock
+.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages chaos chaos-long judge convict mutants proto bench lock
 
 # Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
@@ -50,8 +50,11 @@ $(INSTALLED): $(LOCKED)
 demo: setup ## three nodes, real data, a leader killed; under a minute
 	$(BIN)/python -m quorumlog.demo
 
-test: setup ## everything that proves it
-	$(BIN)/pytest -n 3 --dist loadfile $(addprefix --ignore=,$(PROCESSES)) tests
+test: QUICK := --quick
+test: ## every test; of those that sweep over seeds, the first ones
+test-long: ## the same with all their seeds
+test test-long: setup
+	$(BIN)/pytest -n 3 --dist loadfile $(QUICK) $(addprefix --ignore=,$(PROCESSES)) tests
 	$(BIN)/pytest -n 3 --dist loadfile $(PROCESSES)
 
 lint: setup ## ruff and mypy

@@ -2,6 +2,7 @@
 
 import gc
 import signal
+from collections import Counter
 
 import pytest
 from hypothesis import settings
@@ -15,6 +16,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite", action="store_true", help="write what the scripts of tests/raft print into their files"
     )
+    parser.addoption("--quick", action="store_true", help="of each sweep over seeds, run only the first cases")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.getoption("quick"):
+        return
+    cases: Counter[str] = Counter()
+    kept: list[pytest.Item] = []
+    left_out: list[pytest.Item] = []
+    for item in items:
+        test = item.nodeid.partition("[")[0]
+        cases[test] += 1
+        sweep = item.get_closest_marker("sweep")
+        (left_out if sweep is not None and cases[test] > sweep.kwargs["quick"] else kept).append(item)
+    config.hook.pytest_deselected(items=left_out)
+    items[:] = kept
 
 
 def pytest_sessionstart() -> None:

@@ -26,6 +26,7 @@ HISTORIES = int(os.environ.get("QUORUMLOG_HISTORIES", "100"))
 PARTS = max(10, HISTORIES // 200)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_a_legal_history_raises_no_alarm(part: int) -> None:
     for seed in range(part, HISTORIES, PARTS):

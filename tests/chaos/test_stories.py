@@ -11,6 +11,7 @@ from quorumlog.chaos.sim.topics import create_topic
 from tests.simulation.test_moving import decider, drain, group_of, settled
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", [11, 23, 30, 33])
 def test_a_cluster_gets_out_of_it(seed: int) -> None:
     story, error = play(seed)
@@ -39,7 +40,8 @@ def test_the_operator_ends_the_drain_of_the_only_node_that_can_take_a_lost_parti
 
 def test_a_reader_that_is_not_told_where_the_logs_part_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorumlog.node.broker.reading._divergence", lambda *_, **__: None)
-    assert any("passed over" in str(play(seed)[1]) for seed in range(19, 40))
+    seeds = range(25, 46)  # the first one finds it, until a change deals the cards anew
+    assert any("passed over" in str(play(seed)[1]) for seed in seeds)
 
 
 def test_what_a_cluster_does_not_get_out_of_is_told_and_made_shorter(

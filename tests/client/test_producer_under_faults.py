@@ -205,6 +205,7 @@ def test_limits_alone_cost_no_record(seed: int) -> None:
     assert all(future.exception() is None for _, _, future in harness.sent)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("block", range(6))
 def test_nothing_acknowledged_is_lost_or_doubled(block: int) -> None:
     acknowledged = failed = 0

@@ -10,19 +10,22 @@ from tests.raft.interrupted_cluster import InterruptedCluster
 from tests.raft.random_cluster import NOBODY, RandomCluster
 
 SEEDS = 200
-SEEDS_PER_TEST = 20
 STEPS = 3000
 INTERRUPTED_SEEDS = 30
 TERMS = 60
 ECHOING_SEEDS = 12
 MISHAPS = 20
 ONLY = os.environ.get("QUORUMLOG_RAFT_SEED")
-RANGES = [range(int(ONLY), int(ONLY) + 1)] if ONLY else [
-    range(first, first + SEEDS_PER_TEST) for first in range(0, SEEDS, SEEDS_PER_TEST)
-]  # fmt: skip
 
 
-@pytest.mark.parametrize("seeds", RANGES, ids=str)
+def ranges(seeds: int, at_once: int) -> list[range]:
+    if ONLY:
+        return [range(int(ONLY), int(ONLY) + 1)]
+    return [range(first, first + at_once) for first in range(0, seeds, at_once)]
+
+
+@pytest.mark.sweep(quick=3)
+@pytest.mark.parametrize("seeds", ranges(SEEDS, 20), ids=str)
 def test_a_cluster_keeps_its_promises_and_recovers(seeds: range) -> None:
     for seed in seeds:
         print(f"QUORUMLOG_RAFT_SEED={seed}")  # shown when the test fails; the last one is the one
@@ -31,16 +34,20 @@ def test_a_cluster_keeps_its_promises_and_recovers(seeds: range) -> None:
         cluster.recover()
 
 
-def test_a_quorum_finds_a_leader_whatever_earlier_leaders_have_left() -> None:
-    for seed in [int(ONLY)] if ONLY else range(INTERRUPTED_SEEDS):
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("seeds", ranges(INTERRUPTED_SEEDS, 10), ids=str)
+def test_a_quorum_finds_a_leader_whatever_earlier_leaders_have_left(seeds: range) -> None:
+    for seed in seeds:
         print(f"QUORUMLOG_RAFT_SEED={seed}")
         cluster = InterruptedCluster(seed)
         cluster.run(TERMS)
         cluster.recover()
 
 
-def test_a_quiet_group_becomes_whole_whatever_its_former_replicas_have_said() -> None:
-    for seed in [int(ONLY)] if ONLY else range(ECHOING_SEEDS):
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("seeds", ranges(ECHOING_SEEDS, 4), ids=str)
+def test_a_quiet_group_becomes_whole_whatever_its_former_replicas_have_said(seeds: range) -> None:
+    for seed in seeds:
         print(f"QUORUMLOG_RAFT_SEED={seed}")
         EchoingCluster(seed).run(MISHAPS)
 
@@ -48,7 +55,7 @@ def test_a_quiet_group_becomes_whole_whatever_its_former_replicas_have_said() ->
 def test_interrupted_leaders_leave_logs_with_which_only_a_learner_can_win(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Core, "needed", property(lambda core: False, lambda core, needed: None))
     with pytest.raises(AssertionError, match="are a quorum, and elect nobody"):  # noqa: PT012 # any of the seeds
-        for seed in range(10 * INTERRUPTED_SEEDS):
+        for seed in range(78, 378):  # the first one finds it, until a change deals the cards anew
             InterruptedCluster(seed).run(TERMS)
 
 

@@ -19,6 +19,7 @@ SEEDS = 16
 SECONDS = 12.0
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("first", range(0, SEEDS, 4))
 def test_every_acknowledged_record_is_there_once_and_in_order_on_every_replica(first: int) -> None:
     tally = Tally()
@@ -37,6 +38,7 @@ def test_a_cluster_of_one_or_two_nodes_keeps_its_promises_too(nodes: int) -> Non
     assert outcome.verdict is Verdict.GREEN, f"{outcome.story}\nagain: {outcome.command}"
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [1, 12])
 def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(seed: int) -> None:
     here = perform(Job(seed, seconds=SECONDS)).trace

@@ -89,6 +89,7 @@ class Liar:
         return message | {"entries": rows, "prevLogIdx": previous, "prevLogTerm": previous_term}
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("huge", [False, True])
 @pytest.mark.parametrize("seed", range(5))
 def test_well_formed_nonsense_is_survived_within_bounds(seed: int, huge: bool) -> None:
