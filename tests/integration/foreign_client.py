@@ -78,10 +78,13 @@ def discover(address: str) -> dict[str, list[str]]:
         return found
 
 
-def produce(address: str) -> tuple[list[int], list[str]]:
-    """Plain rows, one batch each; returns the offsets, and the codes met on the way."""
+def produce(address: str) -> dict[str, list[Any]]:
+    """Plain rows, one batch each; returns their offsets, the codes met on the way, and the value of each attempt whose
+    outcome is unknown: rows have no sequence number, so what is sent again after that may be in the log twice.
+    """
     codes: list[str] = []
     offsets: list[int] = []
+    unsure: list[str] = []
     for value in VALUES:
         rows = pb.Rows(records=[pb.Record(key=b"k", value=value)])
         request = pb.ProduceRequest(batches=[pb.PartitionBatch(topic=TOPIC, partition=0, rows=rows)])
@@ -92,9 +95,11 @@ def produce(address: str) -> tuple[list[int], list[str]]:
                 break
             assert result.error.retriable, result.error
             codes.append(pb.ErrorCode.Name(result.error.code))
+            if result.error.outcome == pb.OUTCOME_UNKNOWN:
+                unsure.append(value.decode())
             address = result.error.leader.address or address
         offsets.append(result.base_offset)
-    return offsets, codes
+    return {"offsets": offsets, "codes": codes, "unsure": unsure}
 
 
 def consume_as_member(address: str) -> dict[str, Any]:

@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 from grpc_tools import protoc
@@ -35,13 +36,19 @@ def test_foreign_client_does_it_all_with_generated_code(shared: LocalCluster, tm
     services = client_pb2.DESCRIPTOR.services_by_name.values()
     assert found["services"] == {one.full_name: [method.name for method in one.methods] for one in services}
     assert found["create_codes"][0] == "NOT_LEADER"
-    offsets = [offset for offsets, _ in found["produced"] for offset in offsets]
-    assert offsets == list(range(9)), "three records through each of three nodes, in order"
-    assert "NOT_LEADER" in {code for _, codes in found["produced"] for code in codes}
-    assert found["member"]["values"] == ["one", "two", "three"] * 3
+    offsets, codes, unsure = (
+        [one for through_a_node in found["produced"] for one in through_a_node[key]]
+        for key in ("offsets", "codes", "unsure")
+    )
+    values = found["member"]["values"]
+    assert offsets == sorted(set(offsets))
+    assert [values[offset] for offset in offsets] == ["one", "two", "three"] * 3, "through each of three nodes"
+    unacknowledged = [value for offset, value in enumerate(values) if offset not in offsets]
+    assert Counter(unacknowledged) <= Counter(unsure), "what a node said it had not appended is in the log"
+    assert "NOT_LEADER" in codes
     assert found["member"]["member_id"]
     assert found["member"]["commit_id"] == 7
-    assert found["member"]["committed"] == [9]
+    assert found["member"]["committed"] == [len(values)]
     assert found["wrong_topic"] == {
         "status": "NOT_FOUND",
         "reason": "UNKNOWN_TOPIC",
