@@ -16,6 +16,7 @@ from quorumlog.chaos.history.reading import read
 
 RUN_SECONDS = 110.0
 SECONDS = 16
+EXIT_CODES = {"passed": 0, "invalid": 4}
 
 
 PROGRAM = (sys.executable, "-m", "quorumlog")
@@ -30,9 +31,13 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("chaos") / "run"
     more = ("--seconds", str(SECONDS), "--seed", "1", "--faults", "kill", "--output", "json")
     ran = subprocess.run(command(directory, *more), capture_output=True, text=True, timeout=RUN_SECONDS, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert ran.returncode in EXIT_CODES.values(), ran.stdout + ran.stderr
     said = json.loads(ran.stdout)
-    assert (said["verdict"], said["directory"], said["seed"]) == ("passed", str(directory), 1)
+    assert (EXIT_CODES[said["verdict"]], said["directory"], said["seed"]) == (ran.returncode, str(directory), 1)
+    # How much succeeds in a second says how busy the machine is; `make chaos`, which runs alone, insists on that too.
+    closed = [gate for gate in said["gates"] if not gate["open"]]
+    assert [gate for gate in closed if not gate["name"].startswith(("throughput", "window"))] == []
+    assert bool(closed) == (said["verdict"] == "invalid")
     return directory
 
 
@@ -40,7 +45,7 @@ def test_the_run_is_judged_again_with_the_same_verdict(folder: Path) -> None:
     before = (folder / "verdict.json").read_bytes()
     words = [*PROGRAM, "chaos", "judge", str(folder), "--output", "json"]
     ran = subprocess.run(words, capture_output=True, text=True, timeout=RUN_SECONDS, check=False)
-    assert ran.returncode == 0, ran.stderr
+    assert ran.returncode == EXIT_CODES[json.loads(before)["verdict"]], ran.stderr
     assert json.loads(ran.stdout) == {"directory": str(folder)} | json.loads(before)
     assert (folder / "verdict.json").read_bytes() == before
 
@@ -77,7 +82,8 @@ def test_in_the_end_every_partition_takes_a_record_without_one_of_the_nodes(fold
 
 def test_clients_were_answered_and_every_replica_was_read(folder: Path) -> None:
     history = read(folder)
-    assert len(history.successes) > 50 * SECONDS
+    for fault in history.faults:
+        assert history.appends[0] < fault.invoked < history.appends[-1]
     assert len(history.final_reads) == 3 * 4
     assert all(final.ok for final in history.final_reads)
 
