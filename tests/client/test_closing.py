@@ -40,7 +40,12 @@ def test_a_member_whose_close_was_cancelled_does_not_stay_in_the_group(cluster: 
     async def scenario() -> None:
         async with quorumlog.aio.connect(cluster.bootstrap) as client:
             consumer = client.consumer("orders", group="g")
-            assert len(await consumer.poll(timeout=10.0)) + len(await consumer.poll(timeout=10.0)) == 50
+            taken = 0
+            while taken < 50:
+                records = await consumer.poll(timeout=10.0)
+                assert records != []
+                taken += len(records)
+            assert taken == 50
             await cancelled(asyncio.create_task(consumer.close()))
             assert running() == set(), "nothing is left that answers pings or fetches"
             await asyncio.to_thread(until, lambda: not cluster.groups["g"].members)
