@@ -36,7 +36,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert (EXIT_CODES[said["verdict"]], said["directory"], said["seed"]) == (ran.returncode, str(directory), 1)
     # How much succeeds in a second says how busy the machine is; `make chaos`, which runs alone, insists on that too.
     closed = [gate for gate in said["gates"] if not gate["open"]]
-    assert [gate for gate in closed if not gate["name"].startswith(("throughput", "window"))] == []
+    assert [gate for gate in closed if gate["name"] != "throughput"] == []
     assert bool(closed) == (said["verdict"] == "invalid")
     return directory
 
