@@ -364,6 +364,11 @@ def unexpected(doing: str, error: Exception, outcome: Outcome = Outcome.NONE) ->
     return failed
 
 
+def client_closed() -> Closed:
+    """Return the error for a client that is used after its close."""
+    return Closed("the client is closed", hint="connect again")
+
+
 @contextmanager
 def leaving(what: str, error: BaseException | None) -> Iterator[None]:
     """Close `what` in this block, at the end of the user's own. Where `error` has ended that one, a failure becomes a

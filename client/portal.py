@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from quorumlog.clock import SIGNAL_SECONDS
-from quorumlog.errors import Closed, InvalidRequest
+from quorumlog.errors import InvalidRequest, client_closed
 from quorumlog.locks import Latch, check_uninterrupted
 from quorumlog.process import PROCESS, check_process
 
@@ -69,7 +69,7 @@ class Portal:
         try:
             self.check_thread()
             if self._closed:
-                raise _closed()
+                raise client_closed()
         except Exception:
             work.close()
             raise
@@ -116,10 +116,6 @@ class Portal:
             self.loop.stop()
 
 
-def _closed() -> Closed:
-    return Closed("the client is closed", hint="connect again")
-
-
 class _Call(Generic[_T]):
     """Work on its way into the loop, and what comes of it on its way back."""
 
@@ -153,5 +149,5 @@ class _Call(Generic[_T]):
         """
         if self._task is None or self._task.cancelled():
             self._work.close()
-            raise _closed()
+            raise client_closed()
         return self._task.result()

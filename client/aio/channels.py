@@ -15,6 +15,7 @@ from quorumlog.errors import (
     QuorumlogError,
     Retriable,
     TimedOut,
+    client_closed,
     from_wire,
 )
 from quorumlog.process import before_connecting
@@ -146,6 +147,7 @@ class Pool:
 
     def __init__(self, client_id: str) -> None:
         self.cluster_id = b""
+        self.closed = False
         self._client_id = client_id
         self._connections: dict[str, Connection] = {}
 
@@ -153,8 +155,11 @@ class Pool:
         """Return the connection to `address`, greeted.
 
         Raises:
+            Closed: the pool is.
             QuorumlogError: as `Connection.greet`.
         """
+        if self.closed:
+            raise client_closed()
         connection = self._connections.get(address)
         if connection is None:
             connection = self._connections[address] = Connection(address, self._client_id)
@@ -165,17 +170,11 @@ class Pool:
             raise
         return connection
 
-    async def drop(self, address: str) -> None:
-        """Close the connection to `address`, if there is one: the next use makes another."""
-        connection = self._connections.pop(address, None)
-        if connection is not None:
-            await connection.close()
-
     async def close(self) -> None:
-        """Close them all."""
-        connections = list(self._connections.values())
+        """Close them all, for good; where this is cancelled, closing again does the rest."""
+        self.closed = True
+        await asyncio.gather(*(one.close() for one in self._connections.values()), return_exceptions=True)
         self._connections.clear()
-        await asyncio.gather(*(connection.close() for connection in connections), return_exceptions=True)
 
 
 def no_answer(address: str) -> TimedOut:

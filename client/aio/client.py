@@ -1,5 +1,6 @@
 """The client's face in asyncio."""
 
+import asyncio
 import os
 import random
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
@@ -15,7 +16,7 @@ from quorumlog.aio.groups import Groups
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
 from quorumlog.durations import Duration, Timeout, limit, milliseconds_32, seconds
-from quorumlog.errors import DeliveryFailed, FailedBatch, InvalidRequest, leaving
+from quorumlog.errors import DeliveryFailed, FailedBatch, InvalidRequest, client_closed, leaving
 from quorumlog.fetching import FetchSettings, OnDiverged, Reset
 from quorumlog.positions import Partitions, Where, check_partitions, one_of, text, to_start, whole_number
 from quorumlog.process import PROCESS, check_process
@@ -200,6 +201,9 @@ class Client:
     async def close(self, *, timeout: Timeout = None) -> None:
         """Close consumers and producers that are still open, then the connections.
 
+        Where this is cancelled, closing again does the rest. The end of an `async with` does so by itself, without
+        waiting: what was not delivered is a note of the cancellation.
+
         Args:
             timeout: what is not acknowledged by then is given up; consumers leave half of it to producers. None: each
                 producer takes its delivery timeout, each consumer as long as its own `close` does.
@@ -243,11 +247,19 @@ class Client:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with leaving("client", error):
-            await self.close()
+        try:
+            with leaving("client", error):
+                await self.close()
+        except asyncio.CancelledError as cancelled:
+            # Nobody closes again after a block, and a member that is left running keeps its partitions for good.
+            with leaving("client", cancelled):
+                await self.close(timeout=0)
+            raise
 
     def _check_usable(self) -> None:
         check_process(self._process, "client")
+        if self._cluster.pool.closed:
+            raise client_closed()
 
 
 class Connecting:
@@ -262,8 +274,8 @@ class Connecting:
         client = self._make()
         try:
             await client.connect(timeout=self._timeout)
-        except BaseException:
-            await client.close()
+        except BaseException as error:
+            await client.__aexit__(type(error), error, error.__traceback__)
             raise
         self._client = client
         return client

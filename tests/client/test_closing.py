@@ -5,9 +5,12 @@ import os
 import subprocess
 import sys
 import textwrap
+import traceback
 from concurrent.futures import Future
+from typing import Any
 from unittest.mock import Mock
 
+import grpc
 import pytest
 
 import quorumlog
@@ -105,6 +108,78 @@ def test_a_client_whose_close_was_cancelled_is_closed_by_the_next(cluster: FakeC
         with pytest.raises(quorumlog.DeliveryFailed):
             await client.close(timeout=0)
         assert (producer.closed, consumer.closed, running()) == (True, True, set())
+
+    asyncio.run(scenario())
+
+
+def test_a_block_that_is_cancelled_at_any_step_of_its_end_leaves_nothing_open(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(cluster, "orders", 1, 5)
+    channels: list[grpc.aio.Channel] = []
+    open_channel = grpc.aio.insecure_channel
+
+    def opened(address: str, options: Any) -> grpc.aio.Channel:
+        channels.append(open_channel(address, options))
+        return channels[-1]
+
+    async def block(ends: asyncio.Event, groups: list[str]) -> None:
+        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+            for group in groups:
+                assert await client.consumer("orders", group=group).poll(timeout=10.0) != []
+            ends.set()
+
+    async def cancelled_after(steps: int, groups: list[str]) -> bool:
+        ends = asyncio.Event()
+        task = asyncio.create_task(block(ends, groups))
+        await ends.wait()
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        in_time = task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled() == in_time
+        assert running() == set(), f"after {steps} steps: a member that is left keeps its partitions for good"
+        states = {channel.get_state() for channel in channels}
+        assert states == {grpc.ChannelConnectivity.SHUTDOWN}, f"after {steps} steps"
+        return in_time
+
+    async def scenario() -> None:
+        assert await cancelled_after(0, ["first", "second"])
+        steps = 0
+        while await cancelled_after(steps, []):
+            steps += 1
+        assert steps > 1
+
+    monkeypatch.setattr(grpc.aio, "insecure_channel", opened)
+    asyncio.run(scenario())
+
+
+def test_a_block_that_is_cancelled_at_its_end_says_what_is_lost_by_that(cluster: FakeCluster) -> None:
+    cluster.create("orders", 1)
+    cluster.hold_acks = asyncio.Event()
+
+    async def block() -> None:
+        async with asyncio.timeout(None) as scope, quorumlog.aio.connect(cluster.bootstrap) as client:
+            await client.producer().send("orders", b"v")
+            scope.reschedule(0.0)
+
+    with pytest.raises(TimeoutError) as caught:
+        asyncio.run(block())
+    assert "closed before the records were acknowledged" in "".join(traceback.format_exception(caught.value))
+
+
+def test_a_closed_client_does_not_connect_again(cluster: FakeCluster) -> None:
+    cluster.create("orders", 1)
+
+    async def scenario() -> None:
+        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+            pass
+        with pytest.raises(quorumlog.Closed, match="connect again"):
+            await client.topics.list()
+        with pytest.raises(quorumlog.Closed, match="connect again"):
+            client.producer()
+        with pytest.raises(quorumlog.Closed, match="connect again"):
+            client.consumer("orders")
 
     asyncio.run(scenario())
 
