@@ -264,11 +264,14 @@ async def diagnose(address: str) -> ConnectionFailed:
         )
     loop = asyncio.get_running_loop()
     try:
-        await asyncio.wait_for(loop.getaddrinfo(host, int(port), type=socket.SOCK_STREAM), _DIAGNOSIS_SECONDS)
+        # Not wait_for: that of Python 3.11 swallows a cancellation that comes together with the answer.
+        async with asyncio.timeout(_DIAGNOSIS_SECONDS):
+            await loop.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
     except (OSError, TimeoutError) as error:
         return _unresolved(address, str(error) or "no answer")
     try:
-        _, writer = await asyncio.wait_for(asyncio.open_connection(host, int(port)), _DIAGNOSIS_SECONDS)
+        async with asyncio.timeout(_DIAGNOSIS_SECONDS):
+            _, writer = await asyncio.open_connection(host, int(port))
     except TimeoutError:
         return ConnectionFailed(
             f"no answer from {address} within {_DIAGNOSIS_SECONDS:.0f} s",

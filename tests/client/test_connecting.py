@@ -10,11 +10,13 @@ import textwrap
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
 
 import quorumlog
+from quorumlog.aio.channels import diagnose
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.waiting import Wait
@@ -82,6 +84,25 @@ def test_a_node_that_is_merely_late_is_not_called_broken() -> None:
         with pytest.raises(quorumlog.TimedOut, match=f"{address} did not answer in time") as caught:
             quorumlog.connect(address, timeout=0.3)
     assert "more time" in caught.value.hint
+
+
+def test_finding_out_why_a_node_does_not_answer_can_be_cancelled_at_any_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    address = f"127.0.0.1:{free_port()}"
+
+    async def cancelled_after(steps: int) -> bool:
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", AsyncMock())  # a thread takes any number of steps
+        task = asyncio.create_task(diagnose(address))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        in_time = task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled() == in_time, f"after {steps} steps it went on, and so does whoever tries again"
+        return in_time
+
+    steps = 0
+    while asyncio.run(cancelled_after(steps)):
+        steps += 1
+    assert steps > 1
 
 
 def test_a_port_of_another_grpc_service_is_named_with_the_fix() -> None:
