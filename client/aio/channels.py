@@ -8,6 +8,7 @@ import socket
 import grpc
 from grpc import aio
 
+from quorumlog.aio.timeouts import within
 from quorumlog.errors import (
     ConnectionFailed,
     Fatal,
@@ -264,13 +265,12 @@ async def diagnose(address: str) -> ConnectionFailed:
         )
     loop = asyncio.get_running_loop()
     try:
-        # Not wait_for: that of Python 3.11 swallows a cancellation that comes together with the answer.
-        async with asyncio.timeout(_DIAGNOSIS_SECONDS):
+        async with within(_DIAGNOSIS_SECONDS):
             await loop.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
     except (OSError, TimeoutError) as error:
         return _unresolved(address, str(error) or "no answer")
     try:
-        async with asyncio.timeout(_DIAGNOSIS_SECONDS):
+        async with within(_DIAGNOSIS_SECONDS):
             _, writer = await asyncio.open_connection(host, int(port))
     except TimeoutError:
         return ConnectionFailed(

@@ -12,6 +12,7 @@ from typing import TypeVar
 from grpc import aio
 
 from quorumlog.aio.channels import Connection, Pool, diagnose, no_answer, rpc_failed
+from quorumlog.aio.timeouts import within
 from quorumlog.backoff import full_jitter
 from quorumlog.clock import monotonic
 from quorumlog.errors import (
@@ -418,7 +419,7 @@ class Cluster:
             return successor
 
         try:
-            async with asyncio.timeout(None) as scope:
+            async with within(None) as scope:
                 watching = asyncio.ensure_future(watch(scope))
                 try:
                     yield

@@ -9,6 +9,7 @@ from typing import Literal, Self
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.fetcher import Fetcher
 from quorumlog.aio.membership import Callback, Membership
+from quorumlog.aio.timeouts import within
 from quorumlog.cursor import Chunk
 from quorumlog.durations import Timeout, limit
 from quorumlog.errors import Closed, InvalidRequest, QuorumlogError, TimedOut, UnknownPartition, leaving
@@ -204,7 +205,7 @@ class Consumer:
             try:
                 # Without time left this still lets the loop run, for whoever only polls. wait_for would swallow a
                 # cancellation that comes together with the news, in Python 3.11.
-                async with asyncio.timeout(deadline.left()):
+                async with within(deadline.left()):
                     await fetcher.news.wait()
             except TimeoutError:
                 return None

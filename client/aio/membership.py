@@ -12,6 +12,7 @@ from grpc import aio
 
 from quorumlog.aio.channels import Connection, rpc_failed
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, METADATA_SECONDS, STALLED_SECONDS, Call, Cluster, Deadline
+from quorumlog.aio.timeouts import within
 from quorumlog.backoff import full_jitter
 from quorumlog.clock import monotonic
 from quorumlog.cursor import Cursor, Mark
@@ -193,7 +194,7 @@ class Membership:
             # of one without any, there is still time to come back to a new coordinator before it gives up on this
             # member.
             try:
-                async with asyncio.timeout(self._member.session_timeout * SILENCE_SHARE):
+                async with within(self._member.session_timeout * SILENCE_SHARE):
                     response = await call.read()
             except TimeoutError:
                 raise TimedOut(f"the coordinator {address} has fallen silent", hint="it may be paused") from None
@@ -327,7 +328,7 @@ class Membership:
 
     async def _drain(self, cursor: Cursor) -> None:
         try:
-            async with asyncio.timeout(self._release_timeout):
+            async with within(self._release_timeout):
                 while cursor.in_hand:
                     self._handed_back.clear()
                     await self._handed_back.wait()
@@ -409,7 +410,7 @@ class Membership:
         """Commit what is done before it is given away, or it would be handed out again. Should the coordinator change,
         the next one is told. After a session timeout the partitions are lost, or nobody takes commits."""
         with contextlib.suppress(QuorumlogError, TimeoutError):
-            async with asyncio.timeout(self._member.session_timeout):
+            async with within(self._member.session_timeout):
                 for failures in count(1):
                     if await self._try_commit(failures):
                         break
@@ -445,7 +446,7 @@ class Membership:
         """Wait for another session where there is none just now, as while the coordinator changes. Not for long: the
         partitions may be lost, or the membership at its end, before there is one."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(COMMIT_SECONDS):
+            async with within(COMMIT_SECONDS):
                 await self._joined.wait()
 
     async def commit(self, timeout: float | None) -> None:
@@ -468,7 +469,7 @@ class Membership:
             if cursor.done is not None:
                 cursor.told = cursor.done
         try:
-            async with asyncio.timeout(timeout):
+            async with within(timeout):
                 for failures in count(1):
                     if await self._try_commit(failures):
                         break
@@ -507,7 +508,7 @@ class Membership:
         try:
             if not session.done():
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(timeout):
+                    async with within(timeout):
                         if self.calls_back:
                             await self._revoke_all()
                         else:

@@ -11,6 +11,7 @@ from typing import Self
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.dispatch import Dispatcher
+from quorumlog.aio.timeouts import within
 from quorumlog.clock import monotonic, wall_ms
 from quorumlog.durations import Timeout, When, limit, timestamp_ms
 from quorumlog.errors import (
@@ -275,7 +276,7 @@ class Producer:
                 hint="send slower, raise buffer_memory, or see quorumlog doctor for what is slow",
             )
         try:
-            async with asyncio.timeout(deadline.left()):
+            async with within(deadline.left()):
                 await dispatcher.room(seen)
         except TimeoutError:
             return  # tried again, and then found to be too late
@@ -311,7 +312,7 @@ class Producer:
         """Find out what sending to a topic needs; returns why that failed, for perhaps nobody waits any more."""
         try:
             try:
-                async with asyncio.timeout(deadline.left()):
+                async with within(deadline.left()):
                     await self._opening.acquire()  # somebody with more time may be at it
             except TimeoutError:
                 return _not_looked_up(topic, deadline)
@@ -369,7 +370,7 @@ class Producer:
             for batch in core.unsettled_batches():
                 dispatcher.wake()
                 try:
-                    async with asyncio.timeout(deadline.left()):
+                    async with within(deadline.left()):
                         await batch.wait_async()
                 except TimeoutError:
                     raise TimedOut(

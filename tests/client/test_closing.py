@@ -168,6 +168,30 @@ def test_a_block_that_is_cancelled_at_its_end_says_what_is_lost_by_that(cluster:
     assert "closed before the records were acknowledged" in "".join(traceback.format_exception(caught.value))
 
 
+def test_time_is_up_in_the_usual_way_for_a_task_that_tidies_up_after_its_cancellation(cluster: FakeCluster) -> None:
+    cluster.create("orders", 1)
+    cluster.create("empty", 1)
+    cluster.hold_acks = asyncio.Event()
+
+    async def scenario() -> None:
+        async with quorumlog.aio.connect(cluster.bootstrap) as client, client.producer() as producer:
+            consumer = client.consumer("empty")
+            await producer.send("orders", b"v")
+            await consumer.open()
+            task = asyncio.current_task()
+            assert task is not None
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            assert await consumer.poll(timeout=0.01) == []
+            with pytest.raises(quorumlog.TimedOut):
+                await producer.flush(timeout=0.01)
+            with pytest.raises(quorumlog.DeliveryFailed):
+                await producer.close(timeout=0)
+
+    asyncio.run(scenario())
+
+
 def test_a_closed_client_does_not_connect_again(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
 

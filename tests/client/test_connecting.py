@@ -90,7 +90,7 @@ def test_finding_out_why_a_node_does_not_answer_can_be_cancelled_at_any_step(mon
     address = f"127.0.0.1:{free_port()}"
 
     async def cancelled_after(steps: int) -> bool:
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", AsyncMock())  # a thread takes any number of steps
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", AsyncMock())  # no thread: steps are counted
         task = asyncio.create_task(diagnose(address))
         for _ in range(steps):
             await asyncio.sleep(0)

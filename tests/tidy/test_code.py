@@ -242,6 +242,14 @@ def test_queues_are_bounded(source: Source) -> None:
             assert bounded, f"{source.name}:{line}: {called} without maxsize: name its limit"
 
 
+def test_the_client_limits_time_in_the_one_way_that_works_on_every_python() -> None:
+    for source in SOURCES:
+        if source.name.startswith("client/aio/") and source.name != "client/aio/timeouts.py":
+            for line, called, _ in calls(source):
+                # wait_for of Python 3.11 swallows a cancellation that comes together with the answer.
+                assert called not in ("asyncio.timeout", "asyncio.wait_for"), f"{source.name}:{line}: take `within`"
+
+
 @each_source
 def test_only_the_command_line_prints(source: Source) -> None:
     if source.name.startswith(SPEAKERS):
