@@ -364,9 +364,9 @@ def unexpected(doing: str, error: Exception, outcome: Outcome = Outcome.NONE) ->
     return failed
 
 
-def client_closed() -> Closed:
-    """Return the error for a client that is used after its close."""
-    return Closed("the client is closed", hint="connect again")
+def client_closed(outcome: Outcome = Outcome.NONE) -> Closed:
+    """Return the error for a client that is used after its close, or during it."""
+    return Closed("the client is closed", hint="connect again", outcome=outcome)
 
 
 @contextmanager

@@ -24,6 +24,7 @@ from quorumlog.errors import (
     TimedOut,
     UnknownTopic,
     WrongCluster,
+    client_closed,
     from_wire,
 )
 from quorumlog.metadata import MetadataCache, Topic
@@ -175,9 +176,17 @@ class Cluster:
         if awaited and self._on_waiting is not None:
             late = TimedOut(f"{address} has not answered for {SLOW_SECONDS:g} s")
             slow = asyncio.get_running_loop().call_later(SLOW_SECONDS, self.mention, late, monotonic())
+        task = asyncio.current_task()
+        assert task is not None
+        cancelled_before = task.cancelling()
         try:
             connection = await self.pool.get(address, timeout)
             answer = await call(connection, timeout)
+        except asyncio.CancelledError:
+            if not self.pool.closed or task.cancelling() > cancelled_before:
+                raise
+            # A channel that closes cancels its calls, and nobody has cancelled the task that waits for this one.
+            raise client_closed(Outcome.UNKNOWN) from None
         except aio.AioRpcError as error:
             failed = rpc_failed(address, error)
             self.note(address, failed)
@@ -542,6 +551,8 @@ class Cluster:
                     f"the cluster did not tell about {', '.join(sorted(wanted))} within {timeout:g} s",
                     hint="give it more time, or see quorumlog doctor for what is slow",
                 )
+            if task.cancelled():
+                raise client_closed()
             error = task.exception()
             if not isinstance(error, QuorumlogError) or not error.retriable or timeout is not None:
                 return task.result()

@@ -192,6 +192,22 @@ def test_time_is_up_in_the_usual_way_for_a_task_that_tidies_up_after_its_cancell
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("call", ["offsets", "list"])
+def test_a_call_that_is_under_way_when_its_client_closes_says_so(cluster: FakeCluster, call: str) -> None:
+    cluster.create("orders", 1)
+    cluster.hold_topics = asyncio.Event()
+
+    async def scenario() -> None:
+        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+            calling = asyncio.ensure_future(client.offsets("orders") if call == "offsets" else client.topics.list())
+            await asyncio.to_thread(until, lambda: cluster.questions > 0)
+        await asyncio.wait([calling])
+        assert not calling.cancelled(), "a task group would pass over that without a word"
+        assert isinstance(calling.exception(), quorumlog.Closed)
+
+    asyncio.run(scenario())
+
+
 def test_a_closed_client_does_not_connect_again(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
 
