@@ -201,8 +201,8 @@ class Client:
     async def close(self, *, timeout: Timeout = None) -> None:
         """Close consumers and producers that are still open, then the connections.
 
-        Where this is cancelled, closing again does the rest. The end of an `async with` does so by itself, without
-        waiting: what was not delivered is a note of the cancellation.
+        Where this is cancelled, closing again does the rest. The end of an `async with` does so by itself, with
+        `timeout=0`: what was not delivered is a note of the cancellation.
 
         Args:
             timeout: what is not acknowledged by then is given up; consumers leave half of it to producers. None: each
