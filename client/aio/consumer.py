@@ -203,8 +203,7 @@ class Consumer:
                     await self.close()
                 return None
             try:
-                # Without time left this still lets the loop run, for whoever only polls. wait_for would swallow a
-                # cancellation that comes together with the news, in Python 3.11.
+                # Without time left this still lets the loop run, for whoever only polls.
                 async with within(deadline.left()):
                     await fetcher.news.wait()
             except TimeoutError:

@@ -15,6 +15,7 @@ import pytest
 
 import quorumlog
 import quorumlog.aio
+from quorumlog.errors import Outcome
 from quorumlog.process import PROCESS
 from quorumlog.records import TopicPartition
 from quorumlog.sync import leave_all
@@ -192,8 +193,10 @@ def test_time_is_up_in_the_usual_way_for_a_task_that_tidies_up_after_its_cancell
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("call", ["offsets", "list"])
-def test_a_call_that_is_under_way_when_its_client_closes_says_so(cluster: FakeCluster, call: str) -> None:
+@pytest.mark.parametrize(("call", "outcome"), [("offsets", Outcome.NONE), ("list", Outcome.UNKNOWN)])
+def test_a_call_that_is_under_way_when_its_client_closes_says_so(
+    cluster: FakeCluster, call: str, outcome: Outcome
+) -> None:
     cluster.create("orders", 1)
     cluster.hold_topics = asyncio.Event()
 
@@ -203,7 +206,9 @@ def test_a_call_that_is_under_way_when_its_client_closes_says_so(cluster: FakeCl
             await asyncio.to_thread(until, lambda: cluster.questions > 0)
         await asyncio.wait([calling])
         assert not calling.cancelled(), "a task group would pass over that without a word"
-        assert isinstance(calling.exception(), quorumlog.Closed)
+        with pytest.raises(quorumlog.Closed, match=r"the client is closed.*connect again") as caught:
+            calling.result()
+        assert caught.value.outcome is outcome
 
     asyncio.run(scenario())
 

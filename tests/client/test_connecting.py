@@ -229,6 +229,10 @@ def test_a_closed_client_says_so(cluster: FakeCluster) -> None:
     client.close()
     with pytest.raises(quorumlog.Closed, match="connect again"):
         client.topics.list()
+    with pytest.raises(quorumlog.Closed, match="connect again"):
+        client.producer()
+    with pytest.raises(quorumlog.Closed, match="connect again"):
+        client.consumer("orders")
 
 
 WAITS = {
