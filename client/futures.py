@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from quorumlog.errors import InvalidRequest, QuorumlogError, TimedOut
+from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TimedOut
 from quorumlog.locks import Latch, check_uninterrupted
 from quorumlog.process import PROCESS, check_process
 from quorumlog.records import AppendedRange, RecordMetadata
@@ -86,7 +86,9 @@ class Completion:
         self.on_done(latch.open)
         if not latch.wait(timeout):
             raise TimedOut(
-                f"{what} was not done within {timeout} s", hint="it may still happen: wait again, or flush()"
+                f"{what} was not done within {timeout} s",
+                hint="it may still happen: wait again, or flush()",
+                outcome=Outcome.UNKNOWN,
             )
 
     async def wait_async(self) -> None:

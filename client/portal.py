@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from quorumlog.clock import SIGNAL_SECONDS
-from quorumlog.errors import InvalidRequest, client_closed
+from quorumlog.errors import InvalidRequest, Outcome, client_closed
 from quorumlog.locks import Latch, check_uninterrupted
 from quorumlog.process import PROCESS, check_process
 
@@ -149,5 +149,5 @@ class _Call(Generic[_T]):
         """
         if self._task is None or self._task.cancelled():
             self._work.close()
-            raise client_closed()
+            raise client_closed(Outcome.NONE if self._task is None else Outcome.UNKNOWN)
         return self._task.result()

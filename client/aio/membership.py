@@ -16,7 +16,17 @@ from quorumlog.aio.timeouts import within
 from quorumlog.backoff import full_jitter
 from quorumlog.clock import monotonic
 from quorumlog.cursor import Cursor, Mark
-from quorumlog.errors import Closed, Fatal, Fenced, NotCoordinator, QuorumlogError, TimedOut, from_wire, unexpected
+from quorumlog.errors import (
+    Closed,
+    Fatal,
+    Fenced,
+    NotCoordinator,
+    Outcome,
+    QuorumlogError,
+    TimedOut,
+    from_wire,
+    unexpected,
+)
 from quorumlog.fetching import FetchCore
 from quorumlog.member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
 from quorumlog.proto import client_pb2 as pb
@@ -478,11 +488,13 @@ class Membership:
                         raise Closed(
                             f"the consumer was closed before its commit in group {self._member.group} was answered",
                             hint="it may have been made: see quorumlog group describe NAME",
+                            outcome=Outcome.UNKNOWN,
                         )
         except TimeoutError:
             raise TimedOut(
                 f"the commit of group {self._member.group} was not answered within {timeout} s",
                 hint="it may have been made: commit again, or see quorumlog doctor",
+                outcome=Outcome.UNKNOWN,
             ) from None
         if in_callback:
             return  # whoever has the records in hand is to hear of what went away with them

@@ -18,6 +18,7 @@ from quorumlog.errors import (
     Closed,
     DeliveryFailed,
     InvalidRequest,
+    Outcome,
     QuorumlogError,
     RecordTooLarge,
     TimedOut,
@@ -376,6 +377,7 @@ class Producer:
                     raise TimedOut(
                         f"records were not acknowledged within {deadline.timeout} s",
                         hint="they may still be: flush() again, or see quorumlog doctor for what is slow",
+                        outcome=Outcome.UNKNOWN,
                     ) from None
         if failed:
             raise DeliveryFailed(failed)

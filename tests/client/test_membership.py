@@ -13,7 +13,7 @@ from grpc import aio
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.membership import Membership
 from quorumlog.cursor import Cursor, Mark
-from quorumlog.errors import Closed, Fatal, Fenced
+from quorumlog.errors import Closed, Fatal, Fenced, Outcome, TimedOut
 from quorumlog.fetching import FetchCore, FetchSettings
 from quorumlog.member import Member
 from quorumlog.metadata import MetadataCache
@@ -435,6 +435,24 @@ def test_a_close_that_has_no_time_commits_what_is_done_before_it_leaves() -> Non
     asyncio.run(scenario())
 
 
+def test_the_time_of_a_commit_is_up_in_the_usual_way_for_a_task_that_tidies_up_after_its_cancellation() -> None:
+    async def scenario() -> None:
+        async with joined() as scene:
+            await scene.hand_out(P, 41)
+            task = asyncio.current_task()
+            assert task is not None
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            with pytest.raises(
+                TimedOut, match=r"commit of group billing was not answered.*may have been made"
+            ) as caught:
+                await scene.membership.commit(0.01)
+            assert caught.value.outcome is Outcome.UNKNOWN
+
+    asyncio.run(scenario())
+
+
 def test_a_commit_without_a_time_limit_ends_with_the_session() -> None:
     async def scenario() -> None:
         async with joined() as scene, asyncio.timeout(20.0):
@@ -442,8 +460,9 @@ def test_a_commit_without_a_time_limit_ends_with_the_session() -> None:
             committing = asyncio.create_task(scene.membership.commit(None))
             await scene.coordinator.hears("commit")
             await scene.membership.close(0)
-            with pytest.raises(Closed, match="before its commit in group billing was answered"):
+            with pytest.raises(Closed, match="before its commit in group billing was answered") as caught:
                 await committing
+            assert caught.value.outcome is Outcome.UNKNOWN
 
     asyncio.run(scenario())
 

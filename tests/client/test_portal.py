@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quorumlog.errors import Closed, InvalidRequest
+from quorumlog.errors import Closed, InvalidRequest, Outcome
 from quorumlog.portal import Portal
 from tests.client.signals import signal_at
 
@@ -136,10 +136,11 @@ def test_a_call_under_way_is_told_that_the_portal_was_closed(portal: Portal, how
         portal.close()
     else:
         portal.loop.call_soon_threadsafe(sys.exit)
-    with pytest.raises(Closed, match="connect again"):
+    with pytest.raises(Closed, match="connect again") as under_way:
         call.result(10)
-    with pytest.raises(Closed, match="connect again"):
+    with pytest.raises(Closed, match="connect again") as never_begun:
         portal.call(work())
+    assert (under_way.value.outcome, never_begun.value.outcome) == (Outcome.UNKNOWN, Outcome.NONE)
 
 
 def test_a_call_that_comes_while_others_are_cut_off_is_told_so_at_once(portal: Portal) -> None:
@@ -205,8 +206,9 @@ def test_what_is_handed_over_behind_the_last_look_is_told_so(portal: Portal, mon
     interrupted(portal, monkeypatch, check_passed)
     monkeypatch.setattr(portal.loop, "close", close_late)
     call = in_a_thread(portal, asyncio.Event().wait())
-    with pytest.raises(Closed, match="connect again"):
+    with pytest.raises(Closed, match="connect again") as caught:
         call.result(20)
+    assert caught.value.outcome is Outcome.NONE
 
 
 def test_what_a_signal_handler_closes_in_the_middle_of_a_call_is_closed(

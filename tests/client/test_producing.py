@@ -347,6 +347,20 @@ def test_what_never_reached_a_connection_is_not_appended(cluster: FakeCluster) -
                 producer.close()
 
 
+def test_a_wait_that_runs_out_says_that_its_record_may_yet_be_appended(cluster: FakeCluster) -> None:
+    cluster.create("orders", 1)
+    held = cluster.hold_acks = asyncio.Event()
+    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+        sent = producer.send("orders", b"v")
+        with pytest.raises(quorumlog.TimedOut) as result:
+            sent.result(0.01)
+        with pytest.raises(quorumlog.TimedOut) as flush:
+            producer.flush(timeout=0.01)
+        cluster.loop.call_soon_threadsafe(held.set)
+        assert sent.result(20).offset == 0
+    assert [result.value.outcome, flush.value.outcome] == [quorumlog.Outcome.UNKNOWN] * 2
+
+
 def test_a_full_buffer_makes_send_wait_visibly(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
     cluster.hold_acks = asyncio.Event()
