@@ -15,6 +15,7 @@ import pytest
 
 import quorumlog
 import quorumlog.aio
+from quorumlog.aio.cluster import Cluster
 from quorumlog.errors import Outcome
 from quorumlog.process import PROCESS
 from quorumlog.records import TopicPartition
@@ -152,6 +153,29 @@ def test_a_block_that_is_cancelled_at_any_step_of_its_end_leaves_nothing_open(
         assert steps > 1
 
     monkeypatch.setattr(grpc.aio, "insecure_channel", opened)
+    asyncio.run(scenario())
+
+
+def test_a_connect_that_has_failed_and_is_cancelled_while_it_closes_leaves_nothing_open(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    channels: list[grpc.aio.Channel] = []
+    connect = Cluster.connect
+
+    async def fails_as_it_is_cancelled(self: Cluster, timeout: float | None) -> None:
+        await connect(self, timeout)
+        channels.append((await self.pool.get(cluster.bootstrap.split(",")[0], 10.0)).channel)
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()  # which is met at the first wait of the close
+        raise quorumlog.TimedOut("nobody answers")
+
+    async def scenario() -> None:
+        with pytest.raises(asyncio.CancelledError):
+            await quorumlog.aio.connect(cluster.bootstrap)
+        assert [channel.get_state() for channel in channels] == [grpc.ChannelConnectivity.SHUTDOWN]
+
+    monkeypatch.setattr(Cluster, "connect", fails_as_it_is_cancelled)
     asyncio.run(scenario())
 
 
