@@ -164,7 +164,7 @@ def test_a_connect_that_has_failed_and_is_cancelled_while_it_closes_leaves_nothi
 
     async def fails_as_it_is_cancelled(self: Cluster, timeout: float | None) -> None:
         await connect(self, timeout)
-        channels.append((await self.pool.get(cluster.bootstrap.split(",")[0], 10.0)).channel)
+        channels.append((await self.pool.get(cluster.addresses[0], 10.0)).channel)
         task = asyncio.current_task()
         assert task is not None
         task.cancel()  # which is met at the first wait of the close
