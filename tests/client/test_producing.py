@@ -352,9 +352,9 @@ def test_a_wait_that_runs_out_says_that_its_record_may_yet_be_appended(cluster: 
     held = cluster.hold_acks = asyncio.Event()
     with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
         sent = producer.send("orders", b"v")
-        with pytest.raises(quorumlog.TimedOut) as result:
+        with pytest.raises(quorumlog.TimedOut, match="was not done within") as result:
             sent.result(0.01)
-        with pytest.raises(quorumlog.TimedOut) as flush:
+        with pytest.raises(quorumlog.TimedOut, match="not acknowledged within") as flush:
             producer.flush(timeout=0.01)
         cluster.loop.call_soon_threadsafe(held.set)
         assert sent.result(20).offset == 0
