@@ -1512,7 +1512,9 @@ class GroupConfiguration(_message.Message):
     OUTGOING_FIELD_NUMBER: _builtins.int
     PLACEMENT_VERSION_FIELD_NUMBER: _builtins.int
     placement_version: _builtins.int
-    """Of the wish that the leader went towards (Partition.placement_version); 0 for the configuration of a birth."""
+    """Of the wish that the leader went towards (Partition.placement_version, in `__cluster` its voters_version); 0 for
+    the configuration of a birth.
+    """
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property

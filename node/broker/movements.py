@@ -20,7 +20,7 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.timers import Timers
 from quorumlog.proto import client_pb2, internal_pb2
-from quorumlog.raft import Configuration, ConfigurationRefused, LogIndex, NodeId, NotLeader, Term
+from quorumlog.raft import Configuration, ConfigurationRefused, NodeId, NotLeader, Term
 
 MOVE_SECONDS: Final = 0.2
 FIRST_LOOK_SECONDS: Final = 0.005
@@ -65,8 +65,6 @@ class Movements:
         self._asking: set[int] = set()
         self._caught_up: dict[int, Term] = {}
         """The term in which the catalogue was found to be the latest, though a group has seen a later wish."""
-        self._voters_wished: tuple[tuple[Term, int], LogIndex] | None = None
-        """A term of `__cluster` led here with a version of its voters, and the index applied when first seen."""
         self._at_rest: dict[int, tuple[Partition, Configuration, Term]] = {}
         """Groups with which there was nothing to do in the last round, and all that this was concluded from."""
 
@@ -104,8 +102,8 @@ class Movements:
             if not replica.ready_to_decide or replica.raft.transferring_to is not None:
                 continue
             if replica.group_id == CLUSTER_GROUP_ID:
-                voters = self._catalogue.voters
-                self._move(replica, voters, self._catalogue.nodes.keys() - set(voters), 0)
+                voters, version = self._catalogue.voters, self._catalogue.voters_version
+                self._move(replica, voters, self._catalogue.nodes.keys() - set(voters), version)
                 continue
             found = self._catalogue.partition_of(replica.group_id)
             if found is None:
@@ -216,10 +214,10 @@ class Movements:
         learning = {NodeId(learner) for learner in learners}
         coming = wanted - set(now.voters)
         if coming or wanted != set(now.voters):
-            # Everybody who is to vote learns first; who votes now does so until then.
+            # The wish is written down first, and everybody who is to vote learns; who votes now does so until then.
             next_voters, next_learners = set(now.voters), (learning | coming) - set(now.voters)
-            if next_learners == set(now.learners):
-                if replica.group_id == CLUSTER_GROUP_ID and not self._most_have_answered(replica, wanted):
+            if next_learners == set(now.learners) and version == now.version:
+                if not _most_have_answered(replica, wanted):
                     return False
                 next_voters, next_learners = wanted, learning
         else:
@@ -233,18 +231,6 @@ class Movements:
         self._multi.touch(replica)
         return False
 
-    def _most_have_answered(self, cluster: Replica, voters: Collection[NodeId]) -> bool:
-        """Whether most of those who shall vote in `__cluster` have acknowledged that they shall. Those who fell silent
-        just before are not missed yet, and the group would stop with its change to them, though a majority is there.
-        """
-        wish = cluster.raft.term, self._catalogue.voters_version
-        if self._voters_wished is None or self._voters_wished[0] != wish:
-            self._voters_wished = wish, cluster.applied
-        index = self._voters_wished[1]
-        peers = (cluster.raft.progress(voter) for voter in voters if voter != cluster.node_id)
-        silent = sum(progress is None or progress.match_index < index for progress in peers)
-        return 2 * silent < len(voters)
-
     def _report(self, groups: list[tuple[Replica, HostedGroup]]) -> None:
         self._reporting = True
         report = internal_pb2.ReportPlacement()
@@ -255,3 +241,12 @@ class Movements:
             self._reporting = False
 
         self._cluster.submit(internal_pb2.ClusterCommand(report_placement=report), REPORT_SECONDS, on_outcome)
+
+
+def _most_have_answered(leader: Replica, voters: Collection[NodeId]) -> bool:
+    """Whether most of those who shall vote have acknowledged the configuration that names the wish. Those who fell
+    silent just before are not missed yet, and the group would stop with its change to them, though a majority is there.
+    """
+    peers = (leader.raft.progress(voter) for voter in voters if voter != leader.node_id)
+    silent = sum(progress is None or progress.match_index < leader.raft.configuration_index for progress in peers)
+    return 2 * silent < len(voters)

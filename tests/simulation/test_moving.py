@@ -587,6 +587,33 @@ def test_the_metadata_is_not_left_to_three_voters_of_which_two_have_just_fallen_
     world.run_until(lambda: drained.node_id not in cluster.voters, 20.0, "the drained node keeps its vote")
 
 
+@pytest.mark.parametrize("idle_seconds", [0.0, 10.0])
+def test_a_partition_is_not_left_to_three_replicas_of_which_two_have_just_fallen_silent(idle_seconds: float) -> None:
+    world = World(1, nodes=5, groups_partitions=1)
+    world.found()
+    create_topic(world, "t", 1)
+    settled(world)
+    reassign(world, world.nodes)
+    settled(world)
+    values = written(world, 0)
+    world.run(idle_seconds)
+    first = leader(world)
+    silent = [node for node in others(world, first) if node is not decider(world)][:2]
+    for node in silent:
+        node.pause()
+    wanted = sorted(node.node_id for node in (first, *silent))
+    reassign(world, wanted)
+    world.run(5.0)
+    assert len(replica_of(first).voters) == 5, "three of five are there, and take no records"
+    values += written(world, 5)
+
+    for node in silent:
+        node.resume()
+    settled(world)
+    assert hosts(world) == wanted
+    assert all(values_on(world, world.nodes[node_id]) == values for node_id in wanted)
+
+
 @pytest.mark.parametrize("deciding", [False, True])
 def test_moves_to_a_node_whose_syncs_hang_do_not_keep_others_from_moving(deciding: bool) -> None:
     world = World(1, nodes=5, groups_partitions=1)
