@@ -151,6 +151,7 @@ class Run:
         world.tell("the faults are over")
         self.field.atlas.look()
         self.dead = self._choose_dead()
+        world.count("healed_without_some", int(bool(self.dead)))
         for node_id in self.dead:
             node = world.nodes[node_id]
             node.dead = True

@@ -36,6 +36,7 @@ MUST_HAPPEN: Final = (
     "nodes_removed",
     "older_copies_refused",
     "records_given_up",
+    "healed_without_some",
 )
 
 
@@ -123,6 +124,7 @@ class Tally:
             f"{counts['repair_entered']} and exits {counts['repair_exits']}, damaged entries found by scrubbing "
             f"{counts['damage_scrubbed']}, older copies turned away {counts['older_copies_refused']}, "
             f"nodes removed {counts['nodes_removed']}, records given up {counts['records_given_up']}, "
+            f"seeds in which nodes stayed dead {counts['healed_without_some']}, "
             f"under faults {operations_rate:.1f} operations and {strokes_rate:.2f} strokes a second, "
             f"faults: {strokes}, {packets}; violations {self.violations}"
         )

@@ -32,6 +32,12 @@ def test_every_acknowledged_record_is_there_once_and_in_order_on_every_replica(f
     assert sum(times for name, times in tally.counts.items() if name.startswith("fault ")) >= 8
 
 
+def test_some_seeds_converge_without_nodes_that_stay_dead_and_some_with_all() -> None:
+    outcomes = [perform(Job(seed, 3, 1.0)) for seed in range(6)]
+    assert {outcome.verdict for outcome in outcomes} == {Verdict.GREEN}
+    assert {outcome.counts.get("healed_without_some", 0) for outcome in outcomes} == {0, 1}
+
+
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_cluster_of_one_or_two_nodes_keeps_its_promises_too(nodes: int) -> None:
     outcome = perform(Job(7, nodes, SECONDS))
