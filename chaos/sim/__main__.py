@@ -153,9 +153,8 @@ def many(options: argparse.Namespace) -> int:
     pace = tally.simulated_seconds / 3600 / (passed / 60)
     rate = tally.simulated_seconds / max(tally.cpu_seconds, 1e-9)
     print(f"{pace:.2f} simulated hours per minute in {options.processes} processes, {rate:.0f} s per processor second")
-    print(tally.last_line())
     without = f" without {sorted(unfinished)}" if unfinished else ""
-    print(f"seeds {first} to {last}{without} and the verdict is {verdict.name}")
+    print(f"{tally.last_line()}; seeds {first} to {last}{without} and the verdict is {verdict.name}")
     return verdict
 
 

@@ -100,4 +100,6 @@ def test_a_run_that_stops_at_a_failure_claims_no_seed_that_was_only_begun(
 
     monkeypatch.setattr("quorumlog.chaos.sim.__main__.perform_all", second_is_faster)
     main(["--first", "1", "--seeds", "9", "--nodes", "3", "--seconds", "6"])
-    assert capsys.readouterr().out.endswith("seeds 1 to 3 without [1, 3] and the verdict is CORRECTNESS\n")
+    last = capsys.readouterr().out.splitlines()[-1]
+    assert last.startswith("seeds 1, simulated hours ")
+    assert last.endswith("; seeds 1 to 3 without [1, 3] and the verdict is CORRECTNESS")
