@@ -148,6 +148,16 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
     return cluster
 
 
+@pytest.mark.parametrize("command", ["drain 4", "reassign orders 0 --to 3"])
+def test_a_terminal_is_shown_what_is_left_to_move_until_nothing_is(
+    admin: MagicMock, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    assert main(["cluster", *command.split()]) == 0
+    before, *shown, after = capsys.readouterr().err.split("\r\x1b[K")
+    assert (before, set(shown), after) == ("", {"not yet moved: orders[0]"}, "")
+
+
 def test_a_move_that_gets_no_further_is_told_of_once_also_where_nobody_watches_the_progress(
     admin: MagicMock, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

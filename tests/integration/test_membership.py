@@ -289,6 +289,10 @@ def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluste
     assert placed(cluster) == [[3], [3]]
 
     assert "drain it first" in program.run("cluster", "remove", 3, code=1).stderr
+    planned = program.json("cluster", "drain", 3, "--dry-run")
+    assert {TOPIC} < {change["topic"] for change in planned["changes"]}
+    assert not any("draining" in line for line in program.lines("cluster", "status"))
+    assert placed(cluster) == [[3], [3]]
     drained = program.json("cluster", "drain", 3)
     assert (drained["draining"], drained["done"]) == (True, True)
     assert {TOPIC} < {change["topic"] for change in drained["changes"]}
