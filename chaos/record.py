@@ -1,7 +1,8 @@
 """What records of long runs have in common: which code they stand for.
 
-They are files of the repository, so that runs add up over time and places. A line begins with a hash of everything that
-decides whether records survive, and with the commit; as long as the hash is what it was, a run need not be done again.
+They are files of the repository, so that runs add up over time and places. A line begins with a hash of the folders in
+COUNTED, and with the commit; as long as the hash is what it was, a run need not be done again. Records depend on other
+code as well (broker, metadata, driver, client): only the commit tells which state of that a run has seen.
 """
 
 from __future__ import annotations

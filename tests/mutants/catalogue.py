@@ -7,7 +7,7 @@
 
 A detector is a file or folder of tests, or one of four programs that draw their seeds when they run: `random` (the
 core alone), `groups` (consumer groups alone), `sim` (whole clusters) and `outages` (with the servers around them).
-Those look at general invariants and know of no mutant.
+Those look at general invariants and do not know which mutant they run; some invariants were written for a class.
 """
 
 from __future__ import annotations
