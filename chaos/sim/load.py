@@ -65,10 +65,18 @@ class Load:
         if fate < 1 / 3:
             members[place].die()
         elif fate < 2 / 3:
-            members[place].mute = True
+            members[place].fall_mute()
         else:
             members[place].leave()
         members[place] = self._join(group)
+
+    def mute_member(self) -> SimMember:
+        """A member falls mute, and another one joins. Returns the former."""
+        group = self.rng.choice(sorted(self.members))
+        mute = self.members[group].pop(0)
+        mute.fall_mute()
+        self.members[group].append(self._join(group))
+        return mute
 
     def _join(self, group: str, *more: str) -> SimMember:
         rng, seconds = self.rng, self.swarm.handler_seconds

@@ -21,6 +21,8 @@ from quorumlog.records import Offset, Record, TopicPartition
 
 COMMIT_SECONDS = 0.3
 COMMIT_ANSWER_SECONDS = 2.0
+MUTE_COMMIT_SECONDS = 0.01
+"""A commit gets into the log behind its member's removal only while that is under way, which takes about 4 ms."""
 
 
 class Delivery(NamedTuple):
@@ -128,8 +130,7 @@ class SimMember(Fetcher):
         self.deliveries = deliveries
         self.handler_seconds = handler_seconds
         self.stuck = False
-        self.mute = False
-        """It answers no pings any more and works on, until it is thrown out or its stream breaks: that is its end."""
+        self._mute = False
         self.committed: dict[tuple[bytes, int], int] = {}
         self.errors: list[QuorumlogError] = []
         self._stream: GroupStream | None = None
@@ -151,6 +152,13 @@ class SimMember(Fetcher):
         self.dead = True
         if self._stream is not None:
             self._stream.break_off()
+
+    def fall_mute(self) -> None:
+        """Answer no pings any more, but work on and commit often, until thrown out or the stream breaks: that is its
+        end.
+        """
+        self._mute = True
+        self._commit_again()
 
     def unstick(self) -> None:
         """Let the background loop go on with what has come in the meantime."""
@@ -237,7 +245,7 @@ class SimMember(Fetcher):
             return
         stream.break_off()
         self._stream = None
-        self.dead |= self.mute
+        self.dead |= self._mute
         self.member.disconnected()
         settling, self._settling = self._settling, {}
         for go_on in settling.values():
@@ -248,7 +256,7 @@ class SimMember(Fetcher):
     def _flush(self) -> None:
         outbox, self.member.outbox = self.member.outbox, []
         for request in outbox:
-            if self._stream is not None and not self.dead and not (self.mute and request.HasField("pong")):
+            if self._stream is not None and not self.dead and not (self._mute and request.HasField("pong")):
                 self._stream.write(request)
 
     # Assignments, one event after the other
@@ -332,6 +340,13 @@ class SimMember(Fetcher):
         self._commit(list(self.core.cursors.values()))
         self._flush()
         self._work()
+
+    def _commit_again(self) -> None:
+        if self.dead:
+            return
+        self.world.after(MUTE_COMMIT_SECONDS, self._commit_again)
+        self.member.commit(_positions(list(self.core.cursors.values())))
+        self._flush()
 
     def _commit(self, cursors: list[Cursor]) -> int | None:
         ahead = [one for one in cursors if one.done is not None and one.done.offset + 1 != one.committed]

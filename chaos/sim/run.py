@@ -184,11 +184,14 @@ class Run:
         self._wait(lambda: not self.field.leaving, "a node that was to go neither goes nor stays")
         self._wait(lambda: self.load.settled, "producers do not get their outcomes")
         self._wait(self._consumed, "the groups do not catch up")
+        # Under faults its stream mostly breaks before it is thrown out, so what it commits then would go unseen.
+        mute = self.load.mute_member()
         self._wait(self._all_members, "a node is not taken in")
         self._wait(lambda: self._scrubbed() and self._mended(), "what is damaged is not found and mended")
         self._check_disks()
         self._wait(lambda: is_placed(self.world, self.dead), "groups do not come to where they are wanted")
         self._wait(lambda: not laggard(self.world), "replicas do not become equal")
+        self._wait(lambda: mute.dead, "a member that answers no pings is not thrown out")
         self.world.run(QUIET_SECONDS)
         self._wait_for_queues()
         # What a producer has given up may have been committed only now, by a new leader.
