@@ -190,8 +190,8 @@ class Run:
         self._wait(lambda: self._scrubbed() and self._mended(), "what is damaged is not found and mended")
         self._check_disks()
         self._wait(lambda: is_placed(self.world, self.dead), "groups do not come to where they are wanted")
-        self._wait(lambda: not laggard(self.world), "replicas do not become equal")
         self._wait(lambda: mute.dead, "a member that answers no pings is not thrown out")
+        self._wait(lambda: not laggard(self.world), "replicas do not become equal")
         self.world.run(QUIET_SECONDS)
         self._wait_for_queues()
         # What a producer has given up may have been committed only now, by a new leader.

@@ -256,3 +256,11 @@ def test_a_fold_that_is_wrong_for_a_while_on_all_replicas_alike(monkeypatch: pyt
 
     monkeypatch.setattr("quorumlog.node.replica.partition.fold", misplaced)
     assert "is not what a replay of the log gives" in perform(TRIMMING).message
+
+
+def test_a_mute_member_that_keeps_its_place_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.node.groups.session.Liveness.expired", lambda self, now: {})
+    monkeypatch.setattr("quorumlog.chaos.sim.run.SETTLING_SECONDS", 10.0)
+    outcome = perform(Job(1, 3, 1.0, ()))
+    assert outcome.verdict is Verdict.LIVENESS
+    assert "a member that answers no pings is not thrown out within 10 s" in outcome.story
