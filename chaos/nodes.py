@@ -122,6 +122,7 @@ class Node:
             "peer_address": self.peer_address,
             "client_advertised": self.client_advertised,
             "peer_advertised": self.peer_advertised,
+            "environment": False,  # its variables are meant for another node, and may name that one's folder
             "host": f"host-{self.number}",
         }
         told = {**own, **self._settings}

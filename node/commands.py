@@ -13,7 +13,9 @@ from pathlib import Path
 
 import uvloop
 
-from quorumlog.node.config import ConfigError, NodeConfig, load_config
+from quorumlog.node.config import FIELDS, ConfigError, NodeConfig
+from quorumlog.node.config_sources import load_config, misspelt_in
+from quorumlog.node.config_text import chosen, commented_file, explanation
 from quorumlog.node.dev import DevCluster
 from quorumlog.node.errors import NodeError
 from quorumlog.node.pidfile import pid_file
@@ -25,8 +27,26 @@ every 700 objects would only walk over them."""
 
 def node(parser: argparse.ArgumentParser) -> None:
     """One server process."""
-    parser.add_argument("--config", type=Path, required=True, metavar="node.toml", help="the node's settings")
+    _add_settings(parser)
     parser.set_defaults(run=run_node)
+
+
+def config(parser: argparse.ArgumentParser) -> None:
+    """Write, check and explain the settings of a node."""
+    verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    verbs.add_parser("init", help="print a node.toml that tells of every setting").set_defaults(run=run_config_init)
+    check = verbs.add_parser("check", help="read the settings as a node does, and print those that are not the default")
+    _add_settings(check)
+    check.set_defaults(run=run_config_check)
+    explain = verbs.add_parser("explain", help="what a setting means: its default, unit and range, and how it changes")
+    explain.add_argument("names", nargs="*", metavar="KEY", help="all of them, where none is named")
+    explain.set_defaults(run=run_config_explain)
+
+
+def _add_settings(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--config", type=Path, metavar="node.toml", help="the node's settings; variables QUORUMLOG_* go before them"
+    )
 
 
 def dev(parser: argparse.ArgumentParser) -> None:
@@ -45,7 +65,7 @@ def run_node(arguments: argparse.Namespace) -> int:
         print("quorumlog node: python -O removes the checks that keep data safe; start it without -O", file=sys.stderr)
         return 2
     try:
-        config = load_config(arguments.config)
+        config = _load(arguments, "node")
     except ConfigError as error:
         print(f"quorumlog node: {error}", file=sys.stderr)
         return 2
@@ -53,6 +73,13 @@ def run_node(arguments: argparse.Namespace) -> int:
         level=config.log_level.upper(), stream=sys.stderr, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
     )
     return uvloop.run(_serve_or_end(config))
+
+
+def _load(arguments: argparse.Namespace, verb: str) -> NodeConfig:
+    """Raises ConfigError."""
+    for warning in misspelt_in(os.environ):
+        print(f"quorumlog {verb}: {warning}", file=sys.stderr)
+    return load_config(arguments.config, os.environ)
 
 
 async def _serve_or_end(config: NodeConfig) -> int:
@@ -103,6 +130,33 @@ async def _serve(config: NodeConfig) -> BaseException | None:
     finally:
         await server.stop()
     return server.failed.result() if server.failed.done() else None
+
+
+def run_config_init(_: argparse.Namespace) -> int:
+    """Print a commented file."""
+    print(commented_file(), end="")
+    return 0
+
+
+def run_config_check(arguments: argparse.Namespace) -> int:
+    """Print what a node would go by; returns 1 where it would not start."""
+    try:
+        checked = _load(arguments, "config")
+    except ConfigError as error:
+        print(f"quorumlog config: {error}", file=sys.stderr)
+        return 1
+    print(*chosen(checked, os.environ), sep="\n")
+    return 0
+
+
+def run_config_explain(arguments: argparse.Namespace) -> int:
+    """Print what settings mean."""
+    try:
+        print(*map(explanation, arguments.names or FIELDS), sep="\n\n")
+    except ConfigError as error:
+        print(f"quorumlog config: {error}", file=sys.stderr)
+        return 2
+    return 0
 
 
 def run_dev(arguments: argparse.Namespace) -> int:

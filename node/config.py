@@ -1,14 +1,13 @@
-"""The configuration of one node: a TOML file, checked as a whole before anything is opened."""
+"""The settings of one node: what each means, and which values it can have. They are checked as a whole before anything
+is opened."""
 
 from __future__ import annotations
 
-import difflib
-import tomllib
-from collections.abc import Mapping
-from dataclasses import dataclass, fields
+import math
+from dataclasses import MISSING, Field, dataclass, field, fields
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from quorumlog.node.errors import NodeError
 
@@ -22,49 +21,169 @@ class ConfigError(NodeError):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeConfig:
-    """Settings of one node.
+class Setting:
+    """What operators are told of a field of `NodeConfig`, and what it is checked by.
 
-    Addresses are `host:port`. `client_address` and `peer_address` are where the node listens and, unless the advertised
-    ones are given, what it tells others. Times are seconds. `moving_groups_max` is how many partitions the cluster
-    heals or empties off a drained node at once, while this node leads its metadata. All logs are read through, so that
-    what the disk has damaged is found and mended: no faster than `scrub_bytes_per_second` (0: never), and no more often
-    than every `scrub_period_seconds`. While the disk has less than `disk_free_bytes_min` free, partitions with a
-    replica on this node take no records, whoever leads them, and nothing new is placed here: the database needs that
-    much to go on and to give space back. Consumer groups that have had neither members nor commits for
-    `group_retention_seconds` are forgotten with their offsets; who coordinates a group decides, so all nodes need the
-    same.
+    Args:
+        about: whole sentences.
+        unit: of a number.
+        between: the least and the most that a number may be.
+        zero: what 0 does, where it is allowed beside those.
+        choices: all that a text may be.
+        example: a value, as TOML, where the default says nothing or there is none.
     """
 
-    node_id: int
-    data: Path
-    client_address: str
-    peer_address: str
-    client_advertised: str = ""
-    peer_advertised: str = ""
-    host: str = ""
-    rack: str = ""
-    cluster_id: str = ""
-    coordination: bool = True
-    tick_seconds: float = 0.1
-    election_ticks: int = 10
-    heartbeat_ticks: int = 2
-    produce_timeout_seconds: float = 30.0
-    retention_check_seconds: float = 5.0
-    group_retention_seconds: float = 604_800.0
-    moving_groups_max: int = 8
-    snapshot_bytes_per_second: float = 50e6
-    scrub_bytes_per_second: float = 32 << 20
-    scrub_period_seconds: float = 86_400.0
-    disk_free_bytes_min: int = DISK_FREE_BYTES_MIN
-    stop_timeout_seconds: float = 10.0
-    log_level: str = "info"
+    about: str
+    unit: str = ""
+    between: tuple[float, float] | None = None
+    zero: str = ""
+    choices: tuple[str, ...] = ()
+    example: str = ""
+
+    @property
+    def allowed(self) -> str:
+        """The values that it can have, in words; empty where its type says all."""
+        if self.choices:
+            return f"one of {', '.join(self.choices)}"
+        if self.between is None:
+            return ""
+        least, most = self.between
+        span = f"at least {least:,}" if most == math.inf else f"between {least:,} and {most:,} {self.unit}".rstrip()
+        return f"{span}, or 0, which {self.zero}" if self.zero else span
+
+    def allows(self, value: Any) -> bool:
+        """Whether it can have that value; never a NaN."""
+        if self.between is not None:
+            return bool(self.between[0] <= value <= self.between[1] or (self.zero and value == 0))
+        return not self.choices or value in self.choices
+
+
+def _setting(about: str, default: object = MISSING, **more: Any) -> Any:
+    return field(default=default, metadata={Setting: Setting(about, **more)})
+
+
+@dataclass(frozen=True, slots=True)
+class NodeConfig:
+    """Settings of one node; `quorumlog config explain` prints what stands here. Raises ConfigError."""
+
+    node_id: int = _setting(
+        "The number of this node: different on each, and the same for as long as it has its data folder.",
+        between=(1, (1 << 31) - 1),
+        example="1",
+    )
+    data: Path = _setting("The folder for all that this node keeps.", example='"/var/lib/quorumlog"')
+    client_address: str = _setting("Where it listens for clients: host:port.", example='"127.0.0.1:7070"')
+    peer_address: str = _setting("Where it listens for the other nodes: host:port.", example='"127.0.0.1:7170"')
+    client_advertised: str = _setting(
+        "Where clients are told to find it, if that is not client_address.", "", example='"node-1.example.org:7070"'
+    )
+    peer_advertised: str = _setting(
+        "Where the other nodes are told to find it, if that is not peer_address.",
+        "",
+        example='"node-1.example.org:7170"',
+    )
+    host: str = _setting(
+        "The machine that it runs on, if its host name does not tell. Replicas of a partition are kept on different "
+        "ones where there are enough.",
+        "",
+        example='"machine-a"',
+    )
+    rack: str = _setting(
+        "The rack or zone of that machine. Replicas of a partition are spread over them.", "", example='"zone-a"'
+    )
+    cluster_id: str = _setting(
+        "The only cluster whose data folder it starts with, as `quorumlog cluster status` names it; any, if empty.",
+        "",
+        example='"00112233445566778899aabbccddeeff"',
+    )
+    environment: bool = _setting(
+        "Whether variables such as QUORUMLOG_RACK go before what this file says. It is read from the file alone.", True
+    )
+    coordination: bool = _setting(
+        "Whether it takes part in the coordination plane, which spreads hints of who is up and who leads what.", True
+    )
+    tick_seconds: float = _setting(
+        "The step by which Raft's timeouts are counted.", 0.1, unit="seconds", between=(0.001, 10)
+    )
+    election_ticks: int = _setting(
+        "How long a leader may be silent, at the least, before another one is elected.",
+        10,
+        unit="ticks",
+        between=(2, math.inf),
+    )
+    heartbeat_ticks: int = _setting(
+        "How often a leader speaks: at least twice in election_ticks.", 2, unit="ticks", between=(1, math.inf)
+    )
+    produce_timeout_seconds: float = _setting(
+        "How long a batch waits for its commit, where its request does not say.",
+        30.0,
+        unit="seconds",
+        between=(0.001, 86_400),
+    )
+    retention_check_seconds: float = _setting(
+        "How often logs are looked at for records to drop.", 5.0, unit="seconds", between=(0.001, 86_400)
+    )
+    group_retention_seconds: float = _setting(
+        "A consumer group that has had neither members nor commits for so long is forgotten with its offsets. Whoever "
+        "coordinates a group decides, so all nodes need the same.",
+        604_800.0,
+        unit="seconds",
+        between=(3600, 10**9),
+    )
+    moving_groups_max: int = _setting(
+        "How many partitions the cluster heals or empties off a drained node at once, while this node leads its "
+        "metadata.",
+        8,
+        unit="partitions",
+        between=(1, math.inf),
+    )
+    snapshot_bytes_per_second: float = _setting(
+        "How fast it sends snapshots, all together.", 50e6, unit="bytes a second", between=(1000, 10**12)
+    )
+    scrub_bytes_per_second: float = _setting(
+        "How fast it reads its logs through, so that what the disk has damaged is found and mended.",
+        32 << 20,
+        unit="bytes a second",
+        between=(1000, 10**12),
+        zero="turns it off",
+    )
+    scrub_period_seconds: float = _setting(
+        "How often it does so, at the most.", 86_400.0, unit="seconds", between=(0.001, 10**9)
+    )
+    disk_free_bytes_min: int = _setting(
+        "While the disk has less free, partitions with a replica on this node take no records, whoever leads them, and "
+        "nothing new is placed here: the database needs that much to go on and to give space back.",
+        DISK_FREE_BYTES_MIN,
+        unit="bytes",
+        between=(1, math.inf),
+        zero="checks nothing",
+    )
+    stop_timeout_seconds: float = _setting(
+        "How long it tries to hand over what it leads when it is told to stop.",
+        10.0,
+        unit="seconds",
+        between=(0, 86_400),
+    )
+    log_level: str = _setting(
+        "The least that it writes to standard error.", "info", choices=("debug", "info", "warning", "error")
+    )
 
     def __post_init__(self) -> None:
-        if not 1 <= self.node_id < 1 << 31:
+        for name, one in FIELDS.items():
+            if not setting_of(one).allows(value := getattr(self, name)):
+                raise ConfigError(f"{name} = {value!r} is not {setting_of(one).allowed}")
+        self._check_addresses()
+        if self.heartbeat_ticks * 2 > self.election_ticks:
             raise ConfigError(
-                f"node_id = {self.node_id} is not possible: use a number from 1 on, different on each node"
+                f"heartbeat_ticks = {self.heartbeat_ticks} and election_ticks = {self.election_ticks} contradict each "
+                "other: an election must wait for at least two heartbeats"
             )
+        if self.cluster_id and not _is_uuid(self.cluster_id):
+            raise ConfigError(
+                f"cluster_id = {self.cluster_id!r} is not a UUID: copy it from `quorumlog cluster status`"
+            )
+
+    def _check_addresses(self) -> None:
         for name in ("client_address", "peer_address"):
             split_address(getattr(self, name), name)
         for name in ("client_advertised", "peer_advertised"):
@@ -82,33 +201,6 @@ class NodeConfig:
             raise ConfigError(
                 f"client_address and peer_address are both {self.client_address}: clients and peers need a port each"
             )
-        for name, least, most in SECONDS_BETWEEN:
-            if not least <= getattr(self, name) <= most:  # so that a NaN is refused as well
-                raise ConfigError(f"{name} = {getattr(self, name)} is not between {least:g} and {most:g} seconds")
-        if not 1e3 <= self.snapshot_bytes_per_second <= 1e12:
-            raise ConfigError(
-                f"snapshot_bytes_per_second = {self.snapshot_bytes_per_second} is not between 1e3 and 1e12"
-            )
-        if self.scrub_bytes_per_second != 0 and not 1e3 <= self.scrub_bytes_per_second <= 1e12:
-            raise ConfigError(
-                f"scrub_bytes_per_second = {self.scrub_bytes_per_second} is neither between 1e3 and 1e12 nor 0, which "
-                "turns it off"
-            )
-        if self.moving_groups_max < 1:
-            raise ConfigError(f"moving_groups_max = {self.moving_groups_max} would let nothing heal: use 1 or more")
-        if self.disk_free_bytes_min < 0:
-            raise ConfigError(f"disk_free_bytes_min = {self.disk_free_bytes_min} is negative: use 0 to check nothing")
-        if not 0 < self.heartbeat_ticks * 2 <= self.election_ticks:
-            raise ConfigError(
-                f"heartbeat_ticks = {self.heartbeat_ticks} and election_ticks = {self.election_ticks} contradict each "
-                "other: an election must wait for at least two heartbeats"
-            )
-        if self.log_level not in LOG_LEVELS:
-            raise ConfigError(f"log_level = {self.log_level!r} is not one of {', '.join(LOG_LEVELS)}")
-        if self.cluster_id and not _is_uuid(self.cluster_id):
-            raise ConfigError(
-                f"cluster_id = {self.cluster_id!r} is not a UUID: copy it from `quorumlog cluster status`"
-            )
 
     @property
     def cluster_id_bytes(self) -> bytes | None:
@@ -116,15 +208,13 @@ class NodeConfig:
         return bytes.fromhex(self.cluster_id.replace("-", "")) if self.cluster_id else None
 
 
-SECONDS_BETWEEN: Final = (
-    ("tick_seconds", 0.001, 10.0),
-    ("produce_timeout_seconds", 0.001, 86_400.0),
-    ("retention_check_seconds", 0.001, 86_400.0),
-    ("group_retention_seconds", 3600.0, 1e9),
-    ("scrub_period_seconds", 0.001, 1e9),
-    ("stop_timeout_seconds", 0.0, 86_400.0),
-)
-LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+FIELDS: Final = {one.name: one for one in fields(NodeConfig)}
+
+
+def setting_of(one: Field[Any]) -> Setting:
+    """What is said of a field of `NodeConfig`."""
+    setting: Setting = one.metadata[Setting]
+    return setting
 
 
 def split_address(address: str, name: str) -> tuple[str, int]:
@@ -141,56 +231,6 @@ def _is_everywhere(host: str) -> bool:
         return ip_address(host).is_unspecified
     except ValueError:
         return False  # a name
-
-
-def load_config(path: Path) -> NodeConfig:
-    """Read a TOML file with the settings of NodeConfig at its top level. Raises ConfigError.
-
-    `data` may be relative to the file's folder.
-    """
-    try:
-        text = path.read_text()
-    except OSError as error:
-        raise ConfigError(
-            f"cannot read {path}: {error.strerror}; give the path of a node.toml with --config"
-        ) from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path} is not TOML: it is not UTF-8 text ({error.reason} at byte {error.start})") from error
-    try:
-        table = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path} is not TOML: {error}") from error
-    try:
-        return config_from(table, path.parent)
-    except ConfigError as error:
-        raise ConfigError(f"{path}: {error}") from error
-
-
-def config_from(table: Mapping[str, object], folder: Path) -> NodeConfig:
-    """Build the configuration from parsed TOML. Raises ConfigError, which names an unknown or mistyped setting."""
-    types = {field.name: str(field.type) for field in fields(NodeConfig)}
-    values: dict[str, object] = {}
-    for name, value in table.items():
-        if name not in types:
-            near = difflib.get_close_matches(name, types, n=1)
-            hint = f"did you mean {near[0]}?" if near else f"settings are {', '.join(types)}"
-            raise ConfigError(f"unknown setting {name!r}: {hint}")
-        values[name] = _convert(name, types[name], value, folder)
-    missing = [name for name in ("node_id", "data", "client_address", "peer_address") if name not in values]
-    if missing:
-        raise ConfigError(f"setting {missing[0]!r} is missing")
-    return NodeConfig(**values)  # type: ignore[arg-type]  # checked field by field above
-
-
-def _convert(name: str, kind: str, value: object, folder: Path) -> object:
-    if kind == "Path" and isinstance(value, str):
-        return (folder / value).resolve()
-    if kind == "float" and isinstance(value, int | float) and not isinstance(value, bool):
-        return float(value)
-    expected = {"int": int, "str": str, "bool": bool}.get(kind)
-    if expected is None or not isinstance(value, expected) or (expected is int and isinstance(value, bool)):
-        raise ConfigError(f"{name} = {value!r} must be of type {kind if kind != 'Path' else 'str'}")
-    return value
 
 
 def _is_uuid(text: str) -> bool:

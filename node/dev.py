@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog.node.clock import Clock, SystemClock
-from quorumlog.node.config import load_config, split_address
+from quorumlog.node.config import split_address
+from quorumlog.node.config_sources import load_config
 from quorumlog.node.errors import NodeError
 from quorumlog.node.pidfile import serving_pid
 
@@ -65,6 +66,7 @@ class _DevNode:
                 f'client_address = "{self.client_address}"\n'
                 f'peer_address = "{self.peer_address}"\n'
                 f'host = "dev-{self.node_id}"\n'
+                "environment = false\n"  # its variables are meant for another node, and may name that one's folder
             )
             file.flush()
             # A rename that reached the disk before the bytes would leave an empty node.toml after a power cut.
@@ -300,7 +302,7 @@ def _kept_nodes(data: Path, count: int | None, port: int | None) -> list[_DevNod
     """
     nodes = []
     for path in sorted(data.glob("node-[1-9]/node.toml")):
-        config = load_config(path)
+        config = load_config(path, {})
         client = split_address(config.client_address, "client_address")[1]
         nodes.append(
             _DevNode(config.node_id, path.parent, client, split_address(config.peer_address, "peer_address")[1])

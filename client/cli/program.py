@@ -23,6 +23,7 @@ VERBS = {verb.__name__: verb for verb in (topic, produce, consume, group, cluste
 
 EXTRAS = {
     "chaos": ("chaos", "break a cluster of its own on purpose, and judge what its clients were told"),
+    "config": ("node", "write, check and explain the settings of a node"),
     "dev": ("node", "run a cluster on this machine, to try things out"),
     "node": ("node", "run one server process"),
 }

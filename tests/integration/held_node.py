@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from quorumlog.node.config import load_config
+from quorumlog.node.config_sources import load_config
 from quorumlog.node.server import NodeServer
 from quorumlog.node.storage.interface import RecoveryMode
 from quorumlog.node.storage.rocks import RocksStorage
@@ -38,7 +38,7 @@ class HeldStorage(RocksStorage):
 async def serve(path: Path) -> None:
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    server = NodeServer(load_config(path), lambda folder, mode: HeldStorage(folder, mode, path.parent / "hold"))
+    server = NodeServer(load_config(path, {}), lambda folder, mode: HeldStorage(folder, mode, path.parent / "hold"))
     await server.start()
     server.failed.add_done_callback(lambda _: stopping.set())
     await stopping.wait()

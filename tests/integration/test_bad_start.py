@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.node.config import ConfigError, load_config
+from quorumlog.node.config import ConfigError
+from quorumlog.node.config_sources import load_config
 from quorumlog.node.pidfile import serving_pid
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.crc32c import crc32c
@@ -43,10 +44,10 @@ def fails_to_start(node: NodeProcess, *words: str) -> int:
         ("heartbeat_ticks = 9", ("heartbeat_ticks = 9", "election_ticks = 10", "contradict")),
         ('peer_address = "127.0.0.1:7070"', ("client_address and peer_address", "a port each")),
         ('client_advertised = "example.org"', ("client_advertised", "host:port")),
-        ("node_id = 0", ("node_id = 0", "from 1 on")),
+        ("node_id = 0", ("node_id = 0", "between 1 and")),
         ('cluster_id = "orders"', ("cluster_id", "UUID", "cluster status")),
         ("tick_secs = 1.0", ("'tick_secs'", "did you mean tick_seconds")),
-        ('tick_seconds = "fast"', ("tick_seconds = 'fast'", "float")),
+        ('tick_seconds = "fast"', ("tick_seconds = 'fast'", "a number")),
         ('log_level = "loud"', ("log_level", "debug, info")),
         ("tick_seconds = ", ("is not TOML",)),
     ],
@@ -62,7 +63,7 @@ def test_configuration_that_cannot_be(tmp_path: Path, lines: str, words: tuple[s
     path = tmp_path / "node.toml"
     path.write_text("".join(f"{name} = {value}\n" for name, value in settings.items()))
     with pytest.raises(ConfigError) as refused:
-        load_config(path)
+        load_config(path, {})
     assert str(path) in str(refused.value)
     for word in words:
         assert word in str(refused.value)
@@ -70,10 +71,10 @@ def test_configuration_that_cannot_be(tmp_path: Path, lines: str, words: tuple[s
 
 def test_configuration_without_a_setting_or_without_a_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot read .*node\.toml.*--config"):
-        load_config(tmp_path / "node.toml")
+        load_config(tmp_path / "node.toml", {})
     (tmp_path / "node.toml").write_text("node_id = 1\n")
     with pytest.raises(ConfigError, match="'data' is missing"):
-        load_config(tmp_path / "node.toml")
+        load_config(tmp_path / "node.toml", {})
 
 
 def test_contradiction_ends_the_program_before_anything_is_opened(node: NodeProcess) -> None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import fields
 from pathlib import Path
 
 import pytest
 
-from quorumlog.node.config import ConfigError, NodeConfig, load_config
+from quorumlog.cli.main import main
+from quorumlog.node.config import FIELDS, ConfigError, NodeConfig, setting_of
+from quorumlog.node.config_sources import load_config, misspelt_in
 
 GOOD = """
 node_id = 1
@@ -17,10 +20,10 @@ peer_address = "127.0.0.1:7170"
 """
 
 
-def load(folder: Path, text: str | bytes) -> NodeConfig:
+def load(folder: Path, text: str | bytes, **environment: str) -> NodeConfig:
     path = folder / "node.toml"
     path.write_bytes(text if isinstance(text, bytes) else text.encode())
-    return load_config(path)
+    return load_config(path, environment)
 
 
 def refusal(folder: Path, text: str | bytes) -> str:
@@ -76,21 +79,21 @@ def test_a_setting_that_is_missing_is_named(tmp_path: Path, missing: str) -> Non
     [
         ("tick_second = 1", "did you mean tick_seconds?"),
         ("zzz = 1", "settings are node_id"),
-        ('tick_seconds = "fast"', "tick_seconds = 'fast' must be of type float"),
-        ("election_ticks = true", "election_ticks = True must be of type int"),
-        ("coordination = 1", "coordination = 1 must be of type bool"),
+        ('tick_seconds = "fast"', "tick_seconds = 'fast' must be a number"),
+        ("election_ticks = true", "election_ticks = True must be a whole number"),
+        ("coordination = 1", "coordination = 1 must be true or false"),
         ("tick_seconds = nan", "tick_seconds = nan is not between 0.001 and 10"),
         ("tick_seconds = 0", "tick_seconds = 0.0 is not between 0.001 and 10"),
         ("produce_timeout_seconds = nan", "produce_timeout_seconds = nan is not between"),
         ("produce_timeout_seconds = -1", "produce_timeout_seconds = -1.0 is not between"),
         ("retention_check_seconds = inf", "retention_check_seconds = inf is not between"),
         ("stop_timeout_seconds = -0.5", "stop_timeout_seconds = -0.5 is not between"),
-        ("disk_free_bytes_min = -1", "disk_free_bytes_min = -1 is negative: use 0"),
-        ("scrub_bytes_per_second = -1", "neither between 1e3 and 1e12 nor 0, which turns it off"),
-        ("scrub_bytes_per_second = nan", "scrub_bytes_per_second = nan is neither"),
+        ("disk_free_bytes_min = -1", "disk_free_bytes_min = -1 is not at least 1, or 0, which checks nothing"),
+        ("scrub_bytes_per_second = -1", "or 0, which turns it off"),
+        ("scrub_bytes_per_second = nan", "scrub_bytes_per_second = nan is not between"),
         ("scrub_period_seconds = 0", "scrub_period_seconds = 0.0 is not between"),
-        ("group_retention_seconds = 60", "group_retention_seconds = 60.0 is not between 3600 and 1e+09 seconds"),
-        ("moving_groups_max = 0", "moving_groups_max = 0 would let nothing heal"),
+        ("group_retention_seconds = 60", "group_retention_seconds = 60.0 is not between 3,600 and 1,000,000,000"),
+        ("moving_groups_max = 0", "moving_groups_max = 0 is not at least 1"),
         ("heartbeat_ticks = 6", "heartbeat_ticks = 6 and election_ticks = 10 contradict each other"),
         ("heartbeat_ticks = 0", "heartbeat_ticks = 0"),
         ('log_level = "loud"', "log_level = 'loud' is not one of debug, info"),
@@ -107,8 +110,8 @@ def test_a_setting_that_cannot_be_is_named_with_its_fix(tmp_path: Path, line: st
 @pytest.mark.parametrize(
     ("good", "bad", "named"),
     [
-        ("node_id = 1", "node_id = 0", "use a number from 1 on"),
-        ("node_id = 1", "node_id = 2147483648", "node_id = 2147483648 is not possible"),
+        ("node_id = 1", "node_id = 0", "node_id = 0 is not between 1 and"),
+        ("node_id = 1", "node_id = 2147483648", "node_id = 2147483648 is not between"),
         ("127.0.0.1:7170", "127.0.0.1:7070", "both 127.0.0.1:7070: clients and peers need a port each"),
         ("127.0.0.1:7170", "7170", "peer_address = '7170' is not host:port"),
         ("127.0.0.1:7170", "host:port", "peer_address = 'host:port' is not host:port"),
@@ -123,15 +126,118 @@ def test_a_file_that_is_no_text_is_refused_by_name(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes(b"\xff\xfe")
     with pytest.raises(ConfigError, match="not UTF-8"):
-        load_config(path)
+        load_config(path, {})
 
 
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"none\.toml.*--config"):
-        load_config(tmp_path / "none.toml")
+        load_config(tmp_path / "none.toml", {})
 
 
 def test_every_time_has_its_bounds(tmp_path: Path) -> None:
     times = [field.name for field in fields(NodeConfig) if field.name.endswith("_seconds")]
     for name in times:
         assert name in refusal(tmp_path, GOOD + f"{name} = nan")
+
+
+def test_a_file_of_a_windows_editor_is_read(tmp_path: Path) -> None:
+    assert load(tmp_path, GOOD.replace("\n", "\r\n").encode("utf-8-sig")).node_id == 1
+
+
+def test_every_number_has_its_bounds() -> None:
+    assert [name for name, one in FIELDS.items() if one.type in ("int", "float") and not setting_of(one).between] == []
+
+
+# --------------------------------------------------------------------------------------------------------- environment
+
+
+def test_variables_go_before_the_file(tmp_path: Path) -> None:
+    config = load(
+        tmp_path,
+        GOOD + 'rack = "a"\nhost = "kept"',
+        QUORUMLOG_NODE_ID="7",
+        QUORUMLOG_RACK="12",
+        QUORUMLOG_HOST="",
+        QUORUMLOG_TICK_SECONDS="0.2",
+        QUORUMLOG_COORDINATION="False",
+    )
+    assert (config.node_id, config.rack, config.host) == (7, "12", "kept")
+    assert (config.tick_seconds, config.coordination) == (0.2, False)
+
+
+def test_variables_alone_are_enough() -> None:
+    environment = {
+        "QUORUMLOG_NODE_ID": "1",
+        "QUORUMLOG_DATA": "data",
+        "QUORUMLOG_CLIENT_ADDRESS": "127.0.0.1:7070",
+        "QUORUMLOG_PEER_ADDRESS": "127.0.0.1:7170",
+    }
+    assert load_config(None, environment).data == Path("data").resolve()
+    del environment["QUORUMLOG_DATA"]
+    with pytest.raises(ConfigError, match=r"'data' is missing.*QUORUMLOG_DATA"):
+        load_config(None, environment)
+
+
+def test_a_file_can_shut_variables_out(tmp_path: Path) -> None:
+    config = load(tmp_path, GOOD + "environment = false", QUORUMLOG_DATA="/production", QUORUMLOG_ENVIRONMENT="true")
+    assert config.data == tmp_path / "data"
+
+
+@pytest.mark.parametrize("text", ["quick", "0"])
+def test_a_variable_that_cannot_be_is_blamed_and_no_other(tmp_path: Path, text: str) -> None:
+    with pytest.raises(ConfigError, match=r"node\.toml and QUORUMLOG_TICK_SECONDS: tick_seconds = "):
+        load(tmp_path, GOOD, QUORUMLOG_TICK_SECONDS=text, QUORUMLOG_RACK="a")
+
+
+def test_a_misspelt_variable_is_told_of_and_those_of_others_are_not() -> None:
+    others = ("BOOTSTRAP", "CLIENT_TLS", "PORT", "SERVICE_HOST", "PORT_7070_TCP_ADDR", "PRELOAD_DATA", "RACK")
+    environment = dict.fromkeys((f"QUORUMLOG_{name}" for name in (*others, "NODEID")), "1")
+    assert list(misspelt_in(environment)) == [
+        "QUORUMLOG_NODEID is no setting, and is passed over: did you mean QUORUMLOG_NODE_ID?"
+    ]
+
+
+# ---------------------------------------------------------------------------------------------------- quorumlog config
+
+
+def test_the_file_of_config_init_can_be_used_as_it_is_and_with_any_line_taken_in(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["config", "init"]) == 0
+    text = capsys.readouterr().out
+    assert set(re.findall(r"^(?:# )?(\w+) = ", text, re.MULTILINE)) == set(FIELDS)
+    plain = load(tmp_path, text)
+    full = load(tmp_path, re.sub(r"^# (\w+ = )", r"\1", text, flags=re.MULTILINE))
+    for name, one in FIELDS.items():
+        assert setting_of(one).example or getattr(full, name) == getattr(plain, name), f"{name} shows its default"
+
+
+def test_config_check_prints_what_was_chosen_and_by_which_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    load(tmp_path, GOOD + "tick_seconds = 0.1")
+    monkeypatch.setenv("QUORUMLOG_RACK", "a")
+    check = ["config", "check", "--config", str(tmp_path / "node.toml")]
+    assert main(check) == 0
+    assert capsys.readouterr().out.splitlines()[-2:] == [
+        'peer_address = "127.0.0.1:7170"',
+        'rack = "a"  # QUORUMLOG_RACK',
+    ]
+    assert not (tmp_path / "data").exists()
+    monkeypatch.setenv("QUORUMLOG_ELECTION_TICKS", "3")
+    assert main(check) == 1
+    assert "contradict each other" in capsys.readouterr().err
+
+
+def test_config_explain_tells_default_unit_range_and_how_it_changes(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["config", "explain", "tick_seconds"]) == 0
+    assert capsys.readouterr().out.splitlines()[2:] == [
+        "  default  0.1",
+        "  unit     seconds",
+        "  range    between 0.001 and 10 seconds",
+        "  variable QUORUMLOG_TICK_SECONDS",
+        "  changes  with a restart",
+    ]
+    assert main(["config", "explain"]) == 0
+    assert capsys.readouterr().out.count("  default  ") == len(FIELDS)
+    assert main(["config", "explain", "tick"]) == 2
