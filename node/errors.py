@@ -69,3 +69,7 @@ class LogLost(StorageCorrupt):
 
 class ReplicaStopped(NodeError):
     """A replica takes no further part: its log holds an entry that cannot be read. The other replicas go on."""
+
+
+class CertificateUnusable(NodeError):
+    """The files for TLS are not ones that a node, or an authority, can work with."""

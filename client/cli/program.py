@@ -22,6 +22,7 @@ GROUP = "quorumlog.commands"
 VERBS = {verb.__name__: verb for verb in (topic, produce, consume, group, cluster, bench, doctor)}
 
 EXTRAS = {
+    "cert": ("node", "make an authority, and certificates for nodes and clients"),
     "chaos": ("chaos", "break a cluster of its own on purpose, and judge what its clients were told"),
     "config": ("node", "write, check and explain the settings of a node"),
     "dev": ("node", "run a cluster on this machine, to try things out"),

@@ -38,14 +38,25 @@ NOT_FOR_CHAOS = (
 # Inside node an import goes down or stays on its level. The simulator drives everything below `rpc`.
 NODE_LEVELS = [
     {"clock", "config", "config_sources", "config_text", "errors", "pidfile", "timers", "state_machine"},
-    {"storage"},
+    {"storage", "tls"},
     {"metadata", "groups"},
     {"replica"},
     {"coordination"},
     {"broker"},
     {"rpc"},
     {"telemetry"},
-    {"driver", "disk", "greeting", "founding", "admission", "coordinating", "twins", "interrupting"},
+    {
+        "driver",
+        "disk",
+        "greeting",
+        "discovery",
+        "founding",
+        "rotation",
+        "admission",
+        "coordinating",
+        "twins",
+        "interrupting",
+    },
     {"report"},
     {"server"},
     {"dev", "commands", "__main__", "__init__"},
@@ -54,6 +65,7 @@ NODE_LEVELS = [
 # Every package from outside, and the only places that may know it.
 THIRD_PARTY = {
     "rocksdict": ("node/storage/",),
+    "cryptography": ("node/tls/",),
     "uvloop": ("node/commands.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/telemetry/"),
@@ -94,6 +106,7 @@ SPEAKERS = (
     "client/bench/",
     "client/demo/",
     "node/commands.py",
+    "node/tls/command.py",
 )
 
 

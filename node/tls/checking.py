@@ -1,0 +1,120 @@
+"""Whether a node can work with its certificate. gRPC takes any, and then fails each handshake with few words."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from ipaddress import ip_address
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from quorumlog.node.errors import CertificateUnusable
+from quorumlog.node.tls.names import ANY_NODE_NAME, node_name, node_named
+from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """The files of a node, and the time in which they are valid: its certificate and all that vouch for it."""
+
+    files: TlsFiles
+    begins: datetime
+    ends: datetime
+
+
+def read_checked(folder: Path, node_id: int, client_host: str, now: datetime) -> Checked:
+    """Read a node's folder. `client_host`: where clients are sent, who compare it with the certificate.
+
+    Raises:
+        CertificateUnusable: with the file, what is wrong with it, and the fix.
+    """
+    fix = f"`quorumlog cert FOLDER --node {node_id}={client_host}` makes all three files"
+    try:
+        return _check(read_tls(folder), node_id, client_host, now)
+    except OSError as error:
+        raise CertificateUnusable(f"cannot read {error.filename}: {error.strerror}; {fix}") from error
+    except CertificateUnusable as error:
+        raise CertificateUnusable(f"{folder}: {error}; {fix}") from error
+
+
+def _check(files: TlsFiles, node_id: int, client_host: str, now: datetime) -> Checked:
+    authorities = _certificates(files.authorities, AUTHORITIES_NAME)
+    own, *between = _certificates(files.certificate, CERTIFICATE_NAME)
+    try:
+        key = load_pem_private_key(files.key, password=None)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise CertificateUnusable(f"{KEY_NAME} is no private key in PEM without a password") from error
+    if key.public_key() != own.public_key():
+        raise CertificateUnusable(f"{KEY_NAME} is not the key of {CERTIFICATE_NAME}")
+    _check_names(own, node_id, client_host)
+    with suppress(x509.ExtensionNotFound):  # then it is good for everything
+        usages = own.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        if not {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH} <= set(usages):
+            raise CertificateUnusable(f"{CERTIFICATE_NAME} is not for both serverAuth and clientAuth, as a node's is")
+    chain = _chain(own, between, authorities)
+    begins, ends = max(one.not_valid_before_utc for one in chain), min(one.not_valid_after_utc for one in chain)
+    if not begins <= now <= ends:
+        raise CertificateUnusable(
+            f"{CERTIFICATE_NAME} with its authority is valid from {begins:%F %R} to {ends:%F %R} UTC, and this "
+            f"machine's clock says {now:%F %R}: set the clock if it is wrong"
+        )
+    return Checked(files, begins, ends)
+
+
+def _certificates(pem: bytes, name: str) -> list[x509.Certificate]:
+    try:
+        certificates = x509.load_pem_x509_certificates(pem)
+        for certificate in certificates:  # these are parsed when they are first asked for
+            _ = certificate.extensions, certificate.issuer, certificate.subject, certificate.public_key()
+    except Exception as error:  # damaged DER has half a dozen kinds of its own
+        raise CertificateUnusable(f"{name} is missing, or holds no certificate in PEM") from error
+    return certificates
+
+
+def _check_names(own: x509.Certificate, node_id: int, client_host: str) -> None:
+    alternatives = [
+        name for one in own.extensions if isinstance(one.value, x509.SubjectAlternativeName) for name in one.value
+    ]
+    names = [name.value for name in alternatives if isinstance(name, x509.DNSName)]
+    named = node_named(names)
+    if named not in (None, node_id):
+        raise CertificateUnusable(f"{CERTIFICATE_NAME} is that of node {named}, and this is node {node_id}")
+    if named is None or ANY_NODE_NAME not in names:
+        raise CertificateUnusable(
+            f"{CERTIFICATE_NAME} is not a node's: it needs the DNS names {node_name(node_id)} and {ANY_NODE_NAME}, and "
+            "that of no other node"
+        )
+    try:
+        covered = x509.IPAddress(ip_address(client_host)) in alternatives
+    except ValueError:
+        host = client_host.lower().removesuffix(".")
+        covered = any(name.lower() in (host, f"*.{host.partition('.')[2]}") for name in names)
+    if not covered:
+        raise CertificateUnusable(f"{CERTIFICATE_NAME} does not name {client_host}, where clients are sent")
+
+
+def _chain(
+    own: x509.Certificate, between: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
+    """From a certificate to its authority; of one that was renewed under the same key, the later."""
+    chain = [own]
+    for following in (*between, None):
+        if signers := [one for one in authorities if _has_signed(one, chain[-1])]:
+            return [*chain, max(signers, key=lambda one: one.not_valid_after_utc)]
+        if following is not None and _has_signed(following, chain[-1]):
+            chain.append(following)
+    raise CertificateUnusable(f"{CERTIFICATE_NAME} is signed by none of the authorities in {AUTHORITIES_NAME}")
+
+
+def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True

@@ -1,0 +1,84 @@
+"""`quorumlog cert`."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+
+from quorumlog.node.clock import SystemClock
+from quorumlog.node.errors import CertificateUnusable
+from quorumlog.node.tls.issuing import AUTHORITY_LIFETIME, Authority, check_client, check_host
+
+AUTHORITY_FOLDER: Final = "authority"
+
+
+def cert(parser: argparse.ArgumentParser) -> None:
+    """Make an authority in FOLDER, unless one is there, and a folder for each node and client that is named.
+
+    Naming one again renews it. Each gets its own folder and nothing else; FOLDER/authority stays with you.
+    """
+    parser.add_argument("folder", type=Path, metavar="FOLDER")
+    parser.add_argument(
+        "--node",
+        type=_node,
+        action="append",
+        default=[],
+        metavar="ID=HOST[,...]",
+        help="its node_id, and all names and addresses by which clients dial it",
+    )
+    parser.add_argument("--client", type=_client, action="append", default=[], metavar="NAME")
+    parser.add_argument("--days", type=_days, default=365, help="for how long they are valid (default 365)")
+    parser.set_defaults(run=run_cert)
+
+
+def run_cert(arguments: argparse.Namespace) -> int:
+    """Make them, and say where they are; returns the exit code."""
+    folder, lifetime = arguments.folder, timedelta(days=arguments.days)
+    if len(dict(arguments.node)) < len(arguments.node):
+        print("quorumlog cert: a node is named twice: give all its hosts at once, with commas", file=sys.stderr)
+        return 2
+    try:
+        authority = Authority(folder / AUTHORITY_FOLDER, datetime.fromtimestamp(SystemClock().wall_ms() / 1000, UTC))
+        made = "a new authority: whoever has this folder can pass for any node" if authority.is_new else "as it was"
+        print(f"{folder / AUTHORITY_FOLDER}  {made}")
+        for node_id, hosts in arguments.node:
+            ends = authority.issue_to_node(own := folder / f"node-{node_id}", node_id, hosts, lifetime)
+            print(f"{own}  until {ends:%F}, for the setting tls of node {node_id}")
+        for name in arguments.client:
+            ends = authority.issue_to_client(own := folder / f"client-{name}", name, lifetime)
+            print(f"{own}  until {ends:%F}, for --tls, or tls= in Python")
+    except CertificateUnusable as error:
+        print(f"quorumlog cert: {error}", file=sys.stderr)
+        return 1
+    except OSError as error:
+        print(f"quorumlog cert: cannot use {error.filename or folder}: {error.strerror}", file=sys.stderr)
+        return 1
+    return 0
+
+
+def _node(text: str) -> tuple[int, list[x509.GeneralName]]:
+    number, _, hosts = text.partition("=")
+    if not (number.isdecimal() and 1 <= int(number) < 1 << 31 and hosts):
+        raise argparse.ArgumentTypeError(f"{text!r} is not ID=HOST, such as 1=10.0.0.1,node-1.example.org")
+    try:
+        return int(number), [check_host(host.strip()) for host in hosts.split(",")]
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def _client(text: str) -> str:
+    try:
+        return check_client(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def _days(text: str) -> int:
+    if not (text.isdecimal() and 1 <= int(text) <= AUTHORITY_LIFETIME.days):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {AUTHORITY_LIFETIME.days}")
+    return int(text)

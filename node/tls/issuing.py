@@ -1,0 +1,176 @@
+"""An authority of a cluster's own, and the folders that it makes for nodes and clients (RFC 5280)."""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from quorumlog.node.errors import CertificateUnusable
+from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, node_name
+from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
+
+AUTHORITY_KEY_NAME: Final = "ca.key"
+AUTHORITY_LIFETIME: Final = timedelta(days=3650)
+BACKDATED: Final = timedelta(hours=1)
+"""So that a machine whose clock is behind takes a new certificate."""
+
+_HOST: Final = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z0-9_-]{1,63}")
+_CLIENT: Final = re.compile(r"[A-Za-z0-9._@-]{1,64}")
+
+
+def check_host(host: str) -> x509.GeneralName:
+    """A host as a node's certificate names it. Raises ValueError, in words for users."""
+    try:
+        return x509.IPAddress(ip_address(host.strip("[]")))
+    except ValueError:
+        if not _HOST.fullmatch(host.lower()):
+            raise ValueError(f"{host!r} is neither a host name nor an IP address; leave out any port") from None
+    return x509.DNSName(_not_reserved(host.lower()))
+
+
+def check_client(name: str) -> str:
+    """The name of a client. Raises ValueError, in words for users."""
+    if not _CLIENT.fullmatch(name):
+        raise ValueError(f"{name!r} is no name for a client: use 1 to 64 of the characters a-z A-Z 0-9 . _ @ -")
+    return _not_reserved(name)
+
+
+def _not_reserved(name: str) -> str:
+    if name.lower().endswith(DOMAIN):
+        raise ValueError(f"{name!r} cannot be given: names in {DOMAIN} say which node a certificate is for")
+    return name
+
+
+class Authority:
+    """Signs certificates. Whoever has its key can make one for any node.
+
+    Args:
+        folder: where it is kept. Without one there, it is made; without its key, never.
+        now: from when on what it makes is valid.
+
+    Raises:
+        CertificateUnusable: what is there is no authority that was made here, or has ended.
+        OSError: the folder cannot be read or written.
+    """
+
+    def __init__(self, folder: Path, now: datetime) -> None:
+        self._now = now
+        certificate_path, key_path = folder / AUTHORITIES_NAME, folder / AUTHORITY_KEY_NAME
+        self.is_new = not certificate_path.exists()
+        if self.is_new:
+            key = ec.generate_private_key(ec.SECP256R1())
+            _write(key_path, _key_pem(key), 0o600)  # first: a key without a certificate has signed nothing
+            _write(certificate_path, _pem(_self_signed(key, now)), 0o644)
+        self._trusted = certificate_path.read_bytes()
+        """More than its own certificate while one authority takes the place of another."""
+        self._key, self._certificate = _load(key_path, self._trusted)
+        if self._certificate.not_valid_after_utc <= now:
+            raise CertificateUnusable(f"the authority in {folder} has ended: make a new one in another folder")
+
+    def issue_to_node(
+        self, folder: Path, node_id: int, hosts: Sequence[x509.GeneralName], lifetime: timedelta
+    ) -> datetime:
+        """Fill a node's folder anew, and return when its certificate ends. `hosts`: where clients find it."""
+        names = x509.SubjectAlternativeName([x509.DNSName(node_name(node_id)), x509.DNSName(ANY_NODE_NAME), *hosts])
+        usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+        return self._issue(folder, f"quorumlog node {node_id}", lifetime, names, usages)
+
+    def issue_to_client(self, folder: Path, name: str, lifetime: timedelta) -> datetime:
+        """Fill a client's folder anew, and return when its certificate ends."""
+        return self._issue(folder, name, lifetime, x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]))
+
+    def _issue(self, folder: Path, name: str, lifetime: timedelta, *extensions: x509.ExtensionType) -> datetime:
+        key = ec.generate_private_key(ec.SECP256R1())
+        ends = min(self._now + lifetime, self._certificate.not_valid_after_utc)
+        builder = _builder(_name(name), key, self._now, ends, signs=False).issuer_name(self._certificate.subject)
+        for extension in (x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), *extensions):
+            builder = builder.add_extension(extension, critical=False)
+        _write(folder / AUTHORITIES_NAME, self._trusted, 0o644)
+        _write(folder / KEY_NAME, _key_pem(key), 0o600)
+        _write(folder / CERTIFICATE_NAME, _pem(builder.sign(self._key, hashes.SHA256())), 0o644)
+        return ends
+
+
+def _load(key_path: Path, trusted: bytes) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    unusable = CertificateUnusable(
+        f"{key_path} and {AUTHORITIES_NAME} beside it are not those of one authority that `quorumlog cert` has made: "
+        "put them back, or make a new one in another folder"
+    )
+    try:
+        key = serialization.load_pem_private_key(key_path.read_bytes(), password=None)
+        own = [one for one in x509.load_pem_x509_certificates(trusted) if one.public_key() == key.public_key()]
+    except (FileNotFoundError, ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise unusable from error
+    if not own or not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise unusable
+    return key, own[0]
+
+
+def _self_signed(key: ec.EllipticCurvePrivateKey, now: datetime) -> x509.Certificate:
+    # Authorities are looked up by name, and two are believed at once while one takes the place of the other.
+    name = _name(f"quorumlog authority {x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()}")
+    return _builder(name, key, now, now + AUTHORITY_LIFETIME, signs=True).issuer_name(name).sign(key, hashes.SHA256())
+
+
+def _builder(
+    subject: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, ends: datetime, *, signs: bool
+) -> x509.CertificateBuilder:
+    usage = x509.KeyUsage(
+        digital_signature=not signs,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=signs,
+        crl_sign=signs,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - BACKDATED)
+        .not_valid_after(ends)
+        .add_extension(x509.BasicConstraints(ca=signs, path_length=0 if signs else None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+def _pem(certificate: x509.Certificate) -> bytes:
+    return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
+def _write(path: Path, content: bytes, mode: int) -> None:
+    """Whole or not at all, for a node may be reading; and never readable by others on the way."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
+        file.write(content)
+        file.flush()
+        os.fchmod(file.fileno(), mode)
+        os.fsync(file.fileno())
+    os.replace(file.name, path)

@@ -1,0 +1,29 @@
+"""The DNS names by which a certificate is a node's.
+
+Nobody looks them up. They are DNS names because that is all that gRPC compares of whom it dials, and what every
+authority can issue.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+DOMAIN: Final = "quorumlog.internal"
+
+ANY_NODE_NAME: Final = f"node.{DOMAIN}"
+"""All nodes have it besides their own, for whoever dials an address to ask which node is there."""
+
+_NODE_NAME: Final = re.compile(rf"node-([1-9][0-9]{{0,9}})\.{re.escape(DOMAIN)}")
+
+
+def node_name(node_id: int) -> str:
+    """The name that only this node's certificate has."""
+    return f"node-{node_id}.{DOMAIN}"
+
+
+def node_named(names: Iterable[str]) -> int | None:
+    """The node whose certificate has these DNS names; None where they name none, or several."""
+    found = {int(match[1]) for name in names if (match := _NODE_NAME.fullmatch(name))}
+    return found.pop() if len(found) == 1 else None
