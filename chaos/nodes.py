@@ -170,6 +170,8 @@ class Node:
         self._told_to_end.clear()
         self._started_at = monotonic()
         command = [*self._within, sys.executable, *self._program, "--config", str(self._config)]
+        if self._within:
+            command.append("--insecure")  # a namespace of the run's own is beyond loopback
         self._process = spawn(
             command, self.log, None if self.preload is None else os.environ | self.preload.environment
         )

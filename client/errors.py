@@ -137,7 +137,7 @@ class ConnectionFailed(Retriable, ConnectionError):
         address: host:port that could not be reached; several are separated by commas.
         stage: how far it came: dns, tcp, tls, auth or protocol.
         code: as in `QuorumlogError`.
-        refused: nothing listens at any address named, or its host name is not known.
+        refused: nothing listens at any address named, its host name is not known, or TLS does not fit.
     """
 
     def __init__(

@@ -24,6 +24,7 @@ from quorumlog.aio.consumer import Consumer as AsyncConsumer
 from quorumlog.aio.membership import Callback as AsyncCallback
 from quorumlog.aio.membership import callback_failed
 from quorumlog.aio.producer import Producer as AsyncProducer
+from quorumlog.aio.tls import TlsFolder
 from quorumlog.durations import Duration, Timeout, When, limit
 from quorumlog.errors import Closed, leaving
 from quorumlog.fetching import OnDiverged, Reset
@@ -222,12 +223,13 @@ class Client:
         client_id: str,
         timeout: Timeout,
         on_waiting: OnWaiting | None = None,
+        tls: TlsFolder | None = None,
     ) -> None:
         self._portal = Portal()
         self._process = PROCESS.generation
         self._closed = False
         try:
-            self._client = self._portal.call(_open(bootstrap, client_id, timeout, on_waiting))
+            self._client = self._portal.call(_open(bootstrap, client_id, timeout, on_waiting, tls))
         except BaseException:
             self._portal.close()
             raise
@@ -376,9 +378,13 @@ def _in_thread(callback: Callback | None) -> AsyncCallback | None:
 
 
 async def _open(
-    bootstrap: str | Sequence[str] | None, client_id: str, timeout: Timeout, on_waiting: OnWaiting | None
+    bootstrap: str | Sequence[str] | None,
+    client_id: str,
+    timeout: Timeout,
+    on_waiting: OnWaiting | None,
+    tls: TlsFolder | None,
 ) -> AsyncClient:
-    client = AsyncClient(bootstrap, client_id, on_waiting)
+    client = AsyncClient(bootstrap, client_id, on_waiting, tls)
     try:
         await client.connect(timeout=timeout)
     except BaseException:
@@ -390,10 +396,11 @@ async def _open(
 def connect(
     bootstrap: str | Sequence[str] | None = None,
     *,
+    tls: TlsFolder | None = None,
     client_id: str = "quorumlog-python",
     timeout: Timeout = CONNECT_SECONDS,
     on_waiting: OnWaiting | None = None,
 ) -> Client:
     """Connect to a cluster: `with connect("localhost:7070") as client`; for the arguments see
     `quorumlog.aio.connect`."""
-    return Client(bootstrap, client_id, timeout, on_waiting)
+    return Client(bootstrap, client_id, timeout, on_waiting, tls)

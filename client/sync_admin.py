@@ -122,7 +122,9 @@ class ClusterFace:
         """Ask every node how it is."""
         return self._portal.call(self._cluster.status(timeout=timeout))
 
-    def init(self, nodes: Mapping[int, str], *, cluster_id: bytes = b"", timeout: Timeout = DEFAULT_TIMEOUT) -> bytes:
+    def init(
+        self, nodes: Mapping[int, str] | int, *, cluster_id: bytes = b"", timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> bytes:
         """Found a cluster, once, from nodes that wait, and return its id."""
         return self._portal.call(self._cluster.init(nodes, cluster_id=cluster_id, timeout=timeout))
 

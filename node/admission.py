@@ -14,6 +14,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.rpc.founding import CALL_SECONDS, descriptor_of, hand_over, identify, identify_through
 from quorumlog.node.rpc.links import PeerLink
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
 
@@ -23,14 +24,20 @@ class Admission:
 
     Args:
         broker: of this node.
+        transport: reaches other nodes.
         wake: has the broker pumped soon.
         meet: hears of members that were found where an operator said, with their present address.
     """
 
     def __init__(
-        self, broker: Broker, wake: Callable[[], None], meet: Callable[[internal_pb2.NodeDescriptor], None]
+        self,
+        broker: Broker,
+        transport: Transport,
+        wake: Callable[[], None],
+        meet: Callable[[internal_pb2.NodeDescriptor], None],
     ) -> None:
         self._broker = broker
+        self._transport = transport
         self._wake = wake
         self._meet = meet
 
@@ -44,7 +51,7 @@ class Admission:
         if not broker.cluster.takes_requests and broker.directory.leader_of(CLUSTER_GROUP_ID) is not None:
             return client_pb2.AddNodeResponse(error=broker.cluster.not_leader())
         seconds = min(request.max_wait_ms / 1000, CALL_SECONDS) or CALL_SECONDS
-        answer = await identify(request.address, "the node", seconds)
+        answer = await identify(self._transport, request.address, "the node", seconds)
         if isinstance(answer, client_pb2.Error):
             if not broker.cluster.takes_requests:  # it may be this node that reaches nobody: let another one try
                 answer = make_error(client_pb2.NOT_YET_AVAILABLE, answer.message, hint=answer.hint)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import uvloop
 
+from quorumlog.node.clock import SystemClock
 from quorumlog.node.config import FIELDS, ConfigError, NodeConfig
 from quorumlog.node.config_sources import load_config, misspelt_in
 from quorumlog.node.config_text import chosen, commented_file, explanation
@@ -47,6 +48,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--config", type=Path, metavar="node.toml", help="the node's settings; variables QUORUMLOG_* go before them"
     )
+    parser.add_argument("--insecure", action="store_true", help="listen beyond loopback although there is no TLS")
 
 
 def dev(parser: argparse.ArgumentParser) -> None:
@@ -79,7 +81,10 @@ def _load(arguments: argparse.Namespace, verb: str) -> NodeConfig:
     """Raises ConfigError."""
     for warning in misspelt_in(os.environ):
         print(f"quorumlog {verb}: {warning}", file=sys.stderr)
-    return load_config(arguments.config, os.environ)
+    loaded = load_config(arguments.config, os.environ)
+    if not arguments.insecure:
+        loaded.check_private()
+    return loaded
 
 
 async def _serve_or_end(config: NodeConfig) -> int:
@@ -142,7 +147,11 @@ def run_config_check(arguments: argparse.Namespace) -> int:
     """Print what a node would go by; returns 1 where it would not start."""
     try:
         checked = _load(arguments, "config")
-    except ConfigError as error:
+        if checked.tls is not None:
+            from quorumlog.node.rotation import checked_tls
+
+            checked_tls(checked, SystemClock())
+    except NodeError as error:
         print(f"quorumlog config: {error}", file=sys.stderr)
         return 1
     print(*chosen(checked, os.environ), sep="\n")

@@ -31,6 +31,7 @@ class Setting:
         zero: what 0 does, where it is allowed beside those.
         choices: all that a text may be.
         example: a value, as TOML, where the default says nothing or there is none.
+        changes: when another value takes effect.
     """
 
     about: str
@@ -39,6 +40,7 @@ class Setting:
     zero: str = ""
     choices: tuple[str, ...] = ()
     example: str = ""
+    changes: str = "with a restart"
 
     @property
     def allowed(self) -> str:
@@ -81,6 +83,24 @@ class NodeConfig:
         "Where the other nodes are told to find it, if that is not peer_address.",
         "",
         example='"node-1.example.org:7170"',
+    )
+    peers: tuple[str, ...] = _setting(
+        "Where `quorumlog cluster init --expect N` looks for nodes that wait: their peer addresses, or one DNS name "
+        "that has them all. Once founded, a cluster knows its nodes by itself.",
+        (),
+        example='["nodes.example.org:7170"]',
+    )
+    tls: Path | None = _setting(
+        "A folder with ca.crt, tls.crt and tls.key, as `quorumlog cert` makes it. With one both ports speak TLS alone, "
+        "and nodes know each other by their certificates.",
+        None,
+        example='"/etc/quorumlog/tls"',
+        changes="the files in it within seconds; which folder it is, with a restart",
+    )
+    tls_client_certificates: bool = _setting(
+        "Whether clients need a certificate of an authority in ca.crt. Without, whoever reaches client_address may do "
+        "all that a client can, deleting topics and removing nodes as well.",
+        True,
     )
     host: str = _setting(
         "The machine that it runs on, if its host name does not tell. Replicas of a partition are kept on different "
@@ -186,6 +206,8 @@ class NodeConfig:
     def _check_addresses(self) -> None:
         for name in ("client_address", "peer_address"):
             split_address(getattr(self, name), name)
+        for peer in self.peers:
+            split_address(peer, "peers")
         for name in ("client_advertised", "peer_advertised"):
             if getattr(self, name) and split_address(getattr(self, name), name)[1] == 0:
                 raise ConfigError(f"{name} = {getattr(self, name)!r} names no port that others could connect to")
@@ -201,6 +223,16 @@ class NodeConfig:
             raise ConfigError(
                 f"client_address and peer_address are both {self.client_address}: clients and peers need a port each"
             )
+
+    def check_private(self) -> None:
+        """Raise ConfigError where the node would listen in plain text beyond loopback."""
+        for name in ("client_address", "peer_address") if self.tls is None else ():
+            if not _is_loopback(split_address(getattr(self, name), name)[0]):
+                raise ConfigError(
+                    f"{name} = {getattr(self, name)!r} is open to other machines, and without TLS anybody there could "
+                    "read, change and delete everything: set tls to a folder that `quorumlog cert` has made, or say "
+                    "--insecure where all of the network is trusted"
+                )
 
     @property
     def cluster_id_bytes(self) -> bytes | None:
@@ -231,6 +263,13 @@ def _is_everywhere(host: str) -> bool:
         return ip_address(host).is_unspecified
     except ValueError:
         return False  # a name
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _is_uuid(text: str) -> bool:

@@ -18,6 +18,7 @@ _KINDS: Final = {
     "bool": "true or false",
     "str": "a text in quotes",
     "Path": "a path in quotes",
+    "tuple[str, ...]": "a list of texts in quotes",
 }
 """By the types of `NodeConfig`."""
 
@@ -103,6 +104,8 @@ def _parse(name: str, text: str) -> object:
                 return float(text)
             case "bool":
                 return {"true": True, "false": False}.get(text.lower(), text)
+            case "tuple[str, ...]":
+                return text.replace(",", " ").split()
             case _:
                 return text
     except ValueError:
@@ -119,5 +122,7 @@ def _convert(name: str, value: object, folder: Path) -> object:
             return float(str(value))  # by its digits: a whole number too large for a float is infinite then
         case "Path", str(text) if text and "\0" not in text:
             return (folder / text).resolve()
+        case "tuple[str, ...]", list(texts) if all(isinstance(text, str) for text in texts):
+            return tuple(texts)
         case _:
             raise ConfigError(f"{name} = {value!r} must be {_KINDS[kind]}")

@@ -37,16 +37,21 @@ def explanation(name: str) -> str:
         raise unknown_setting(name)
     default, setting = FIELDS[name].default, setting_of(FIELDS[name])
     facts = {
-        "default": {MISSING: "none: it has to be given", "": "not set", None: "not set"}.get(default)
-        or as_toml(default),
+        "default": _default_in_words(default),
         "example": setting.example,
         "unit": setting.unit,
         "range": setting.allowed,
         "variable": variable_of(name) if name != "environment" else "",
-        "changes": "with a restart",
+        "changes": setting.changes,
     }
     rows = (f"  {label:9}{fact}" for label, fact in facts.items() if fact)
     return "\n".join([name, _wrapped(setting.about, "  "), *rows])
+
+
+def _default_in_words(default: object) -> str:
+    if default is MISSING:
+        return "none: it has to be given"
+    return "not set" if default in ("", (), None) else as_toml(default)
 
 
 def chosen(config: NodeConfig, environment: Mapping[str, str]) -> Iterator[str]:

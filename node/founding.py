@@ -10,8 +10,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from quorumlog.node.clock import Clock
+from quorumlog.node.discovery import founders_in, look_around
 from quorumlog.node.metadata import decisions
 from quorumlog.node.rpc.founding import descriptor_of, identify_all, init_at
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.node.storage.identity import Founder, Founding, FoundingRefused, save_identity
 from quorumlog.node.storage.opened import Opened
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
@@ -58,6 +60,8 @@ class FoundingDesk:
     Args:
         opened: the data folder.
         descriptor: this node as it wants to be known.
+        transport: reaches other nodes.
+        peers: where those that wait are looked for.
         begin: called once, with the folder and the record, when this process knows that the node is a member.
         stopping: whether the node stops; then it takes no record any more.
     """
@@ -67,12 +71,16 @@ class FoundingDesk:
         opened: Opened,
         descriptor: internal_pb2.NodeDescriptor,
         clock: Clock,
+        transport: Transport,
+        peers: Sequence[str],
         begin: Callable[[Opened, internal_pb2.Founding], None],
         stopping: Callable[[], bool],
     ) -> None:
         self._opened = opened
         self._descriptor = descriptor
         self._clock = clock
+        self._transport = transport
+        self._peers = peers
         self._begin = begin
         self._stopping = stopping
         self._node_id = descriptor.node_id
@@ -105,16 +113,23 @@ class FoundingDesk:
         self._begin(self._opened, record)
 
     async def init_cluster(self, request: client_pb2.InitClusterRequest) -> client_pb2.InitClusterResponse:
-        """Found a cluster from the nodes at the peer addresses named, this one among them."""
+        """Found a cluster from the nodes at the peer addresses named, or from those that wait at `peers`; this one
+        is among them."""
         if self._stopping() or self._is_member():
             return self._refuse_init()
+        if request.expected_nodes and not request.nodes:
+            sight = await look_around(self._transport, self._peers)
+            found = founders_in(sight, self._descriptor, request.expected_nodes)
+            if isinstance(found, client_pb2.Error):
+                return client_pb2.InitClusterResponse(error=found)
+            request = client_pb2.InitClusterRequest(nodes=found, cluster_id=request.cluster_id)
         named = [node.node_id for node in request.nodes]
         if self._node_id not in named or len(set(named)) < len(named):
             message = f"node {self._node_id} is asked to found a cluster of the nodes {named}"
             hint = "name every node once, the one that is asked among them"
             return client_pb2.InitClusterResponse(error=make_error(client_pb2.INVALID_REQUEST, message, hint=hint))
         peers = {node.node_id: node.address for node in request.nodes if node.node_id != self._node_id}
-        answers = await identify_all(peers)
+        answers = await identify_all(self._transport, peers)
         if isinstance(answers, client_pb2.Error):
             return client_pb2.InitClusterResponse(error=answers)
         founders = [self._descriptor, *map(descriptor_of, answers)]
@@ -124,7 +139,7 @@ class FoundingDesk:
         first = min(founders, key=lambda node: node.node_id)
         if first.node_id < self._node_id:
             # One of them alone may begin, or calls at different nodes at the same time would found different clusters.
-            return await init_at(first.client_address, request)
+            return await init_at(self._transport, first, request)
         record = decisions.founding(
             founders,
             cluster_id=request.cluster_id,

@@ -14,7 +14,7 @@ from quorumlog.proto import client_pb2
 
 def member_status(broker: Broker, links: PeerLinks) -> client_pb2.StatusResponse:
     """The state of a member. What a peer says for itself stands instead of the guess that it is silent."""
-    told = {link.node_id: tuple(_link_findings(broker.node_id, link)) for link in links.all}
+    told = {link.node_id: tuple(_link_findings(broker, link)) for link in links.all}
     response = broker.reporting.status(speaking=[node_id for node_id, findings in told.items() if findings])
     if links.expelled is not None and response.state != "stopping":
         response.state = "removed"
@@ -23,9 +23,24 @@ def member_status(broker: Broker, links: PeerLinks) -> client_pb2.StatusResponse
     return response
 
 
-def _link_findings(node_id: int, link: PeerLink) -> Iterator[client_pb2.Finding]:
-    subject = f"node {link.node_id}"
-    if link.stranger is not None:
+def _link_findings(broker: Broker, link: PeerLink) -> Iterator[client_pb2.Finding]:
+    node_id, subject, address = broker.node_id, f"node {link.node_id}", link.node.peer_address
+    if link.unreached is not None and link.unreached.of_tls:
+        yield client_pb2.Finding(
+            severity=client_pb2.PROBLEM,
+            subject=subject,
+            message=f"TLS from node {node_id} to {address} fails: {link.unreached.words}",
+            fix="give all nodes the setting tls, each its own certificate, and the same ca.crt; check their clocks",
+        )
+    elif link.unreached is not None and broker.liveness.is_alive(link.node_id):
+        yield client_pb2.Finding(
+            severity=client_pb2.WARNING,
+            subject=subject,
+            message=f"node {node_id} hears it, but does not reach it at {address}, which it advertises: "
+            f"{link.unreached.words}",
+            fix="set its peer_advertised to an address at which the other nodes reach it, or open the way there",
+        )
+    elif link.stranger is not None:
         yield client_pb2.Finding(
             severity=client_pb2.PROBLEM, subject=subject, message=link.stranger, fix=wiped_fix(link.node_id)
         )

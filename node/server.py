@@ -31,6 +31,7 @@ from quorumlog.node.interrupting import interruptible
 from quorumlog.node.report import member_status, waiting_status
 from quorumlog.node.rpc.links import PeerLink, PeerLinks
 from quorumlog.node.rpc.servers import PortTaken, Servers
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.node.storage.database import DatabaseFolder, StorageOpener
 from quorumlog.node.storage.files import DataFolder
 from quorumlog.node.storage.opened import Opened
@@ -57,6 +58,9 @@ class NodeServer:
     Args:
         config: its settings.
         open_storage: opens the database in a folder.
+
+    Raises:
+        CertificateUnusable: the folder `tls` is not one to work with.
     """
 
     def __init__(self, config: NodeConfig, open_storage: StorageOpener = RocksStorage) -> None:
@@ -72,7 +76,13 @@ class NodeServer:
         self._session_id = secrets.randbits(63) + 1
         self._disk = DiskWatch(config.node_id, config.data, config.disk_free_bytes_min)
         self._twins = Twins(config.data, self._open_storage)
-        self._servers = Servers(self)
+        self._rotation = None
+        if config.tls is not None:
+            from quorumlog.node.rotation import Rotation  # a node without TLS starts a tenth sooner for it
+
+            self._rotation = Rotation(config, self._clock)
+        self._transport = Transport(None) if self._rotation is None else self._rotation.transport
+        self._servers = Servers(self, self._transport)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
         self.starting = True
@@ -115,11 +125,15 @@ class NodeServer:
         self._servers.listen_for_peers(config)
         descriptor = self._describe(opened.identity.incarnation)
         self._greeting = Greeting(descriptor, self._session_id, opened.lineage)
-        self._desk = FoundingDesk(opened, descriptor, self._clock, self._begin, lambda: self._opened is None)
+        self._desk = FoundingDesk(
+            opened, descriptor, self._clock, self._transport, config.peers, self._begin, lambda: self._opened is None
+        )
         if not self._desk.recall():
             log.info("node %d waits to be founded into a cluster, or added to one", config.node_id)
         # Last, because the first caller may already hand over a founding record, or ask who this is.
         await self._servers.serve()
+        if self._rotation is not None:
+            self._tasks.append(asyncio.create_task(self._rotation.watch()))
         self.starting = False
 
     async def _open(self) -> Opened:
@@ -166,6 +180,7 @@ class NodeServer:
         driver = self._driver = Driver(opened, self._clock, self._on_failure)
         self._links = PeerLinks(
             incarnation=incarnation,
+            transport=self._transport,
             hello=lambda peer, lane: self._greeting.hello(broker, peer, lane),
             on_up=self._on_peer_up,
             on_down=self._on_peer_down,
@@ -192,7 +207,7 @@ class NodeServer:
             on_coordination=self._on_coordination,
         )
         self._broker = broker
-        self._admission = Admission(broker, self.wake, self._meet)
+        self._admission = Admission(broker, self._transport, self.wake, self._meet)
         self._acquaintances = Acquaintances(broker)
         broker.start()
         if self._plane is not None:
@@ -325,7 +340,8 @@ class NodeServer:
 
     def on_connected(self, peer: int, session_id: int) -> None:
         """A peer's stream was welcomed."""
-        if self._broker is not None:
+        if self._broker is not None and self._links is not None:
+            self._links.on_dialled_by(peer)
             self._broker.on_connected(peer, session_id)
             self.wake()
 
@@ -412,6 +428,8 @@ class NodeServer:
             response = member_status(self._broker, self._links)
         else:
             response = waiting_status(self._opened, self._desk)
+        if self._rotation is not None:
+            response.findings.extend(self._rotation.findings())
         response.version = self.version
         response.storage.disk_free_bytes = self._disk.look()
         response.storage.uptime_seconds = self._clock.now() - self._started_at

@@ -2428,8 +2428,13 @@ class InitClusterRequest(_message.Message):
 
     NODES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    EXPECTED_NODES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     """empty: drawn"""
+    expected_nodes: _builtins.int
+    """Where `nodes` is empty: from those that wait at the node's setting `peers`, itself among them, if they are exactly so many.
+    NOT_YET_AVAILABLE while they are fewer.
+    """
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundingNode]:
         """the nodes to found it from, by peer address; the one asked is among them"""
@@ -2439,10 +2444,11 @@ class InitClusterRequest(_message.Message):
         *,
         nodes: _abc.Iterable[Global___FoundingNode] | None = ...,
         cluster_id: _builtins.bytes = ...,
+        expected_nodes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "nodes", b"nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "expected_nodes", b"expected_nodes", "nodes", b"nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -45,12 +45,14 @@ class Rpc:
         """See grpc.aio."""
         return Server(self)
 
-    async def open_connection(self, host: str, port: int) -> tuple[None, SimpleNamespace]:
-        """See asyncio; for a client that only wants to know how far it comes."""
+    async def open_connection(self, host: str, port: int | str, ssl: object = None) -> tuple[None, SimpleNamespace]:
+        """See asyncio; for a client that only wants to know how far it comes. Nobody speaks TLS here."""
         while (this_process().host, host) in self.network.swallowed:  # noqa: ASYNC110 # as TCP tries again
             await asyncio.sleep(LOOK_AGAIN_SECONDS)
         if self.server_at(f"{host}:{port}") is None:
             raise ConnectionRefusedError
+        if ssl is not None:
+            raise ConnectionResetError
         return None, SimpleNamespace(close=lambda: None)
 
     def server_at(self, address: str) -> Server | None:
@@ -397,6 +399,9 @@ class _Context:
 
     def __init__(self, handler: Any, inbox: _Inbox, send: Callable[[bytes], None]) -> None:
         self._handler, self._inbox, self._send = handler, inbox, send
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return {}
 
     async def read(self) -> Any:
         return self._handler.request_deserializer(await self._inbox.take())

@@ -12,7 +12,7 @@
 
 The verbs, where every `timeout` is in seconds (or a timedelta) and None means no limit:
 
-    connect(bootstrap, *, client_id, timeout) -> Client
+    connect(bootstrap, *, tls, client_id, timeout) -> Client
     client.topics     create, list, describe, alter, delete
     client.groups     list, describe (members and lag), reset, delete
     client.cluster    status, init, transfer

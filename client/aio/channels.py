@@ -9,6 +9,7 @@ import grpc
 from grpc import aio
 
 from quorumlog.aio.timeouts import within
+from quorumlog.aio.tls import ClientTls, lack_of_tls
 from quorumlog.errors import (
     ConnectionFailed,
     Fatal,
@@ -61,15 +62,22 @@ class Connection:
     Args:
         address: host:port.
         client_id: how this client calls itself in the node's log.
+        tls: None for plain text.
 
     Raises:
         ForkedProcess: see `before_connecting`.
     """
 
-    def __init__(self, address: str, client_id: str) -> None:
+    def __init__(self, address: str, client_id: str, tls: ClientTls | None) -> None:
         self.address = address
         before_connecting()
-        self.channel = aio.insecure_channel(address, options=_OPTIONS)
+        self._tls = tls
+        self._files = files = None if tls is None else tls.files
+        if files is None:
+            self.channel = aio.insecure_channel(address, options=_OPTIONS)
+        else:
+            credentials = grpc.ssl_channel_credentials(files.authorities, files.key or None, files.certificate or None)
+            self.channel = aio.secure_channel(address, credentials, options=_OPTIONS)
         self.log = pb_grpc.LogStub(self.channel)
         self.groups = pb_grpc.GroupsStub(self.channel)
         self.admin = pb_grpc.AdminStub(self.channel)
@@ -100,6 +108,13 @@ class Connection:
         """Whether it is still the node that was greeted: its address may have gone to another cluster since."""
         return self.channel.get_state() is grpc.ChannelConnectivity.READY
 
+    def is_outdated(self) -> bool:
+        """Whether it would connect again with files for TLS that have been replaced since."""
+        if self._tls is None or self._connected:
+            return False
+        self._tls.look_again()
+        return self._tls.files is not self._files
+
     async def _greet(self, cluster_id: bytes) -> None:
         hello = pb.HelloRequest(protocol_version=PROTOCOL_VERSION, client_id=self._client_id, cluster_id=cluster_id)
         try:
@@ -110,6 +125,9 @@ class Connection:
                 return  # it has no cluster to speak of yet; whatever is asked of it says so
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 failed = await self._peer_port() or failed
+            elif _was_answered(failed):
+                found = lack_of_tls(self.address) if self._tls is None else self._tls.failure(self.address)
+                failed = await found or failed
             raise failed from error
         if answer.HasField("error") and answer.error.code != pb.OK:
             raise from_wire(answer.error)
@@ -135,6 +153,11 @@ class Connection:
         await self.channel.close()
 
 
+def _was_answered(error: QuorumlogError) -> bool:
+    """Whether somebody was there and no connection came about all the same."""
+    return isinstance(error, ConnectionFailed) and not error.refused and "time" not in error.message.lower()
+
+
 def _succeeded(task: asyncio.Task[None]) -> bool:
     return not task.cancelled() and task.exception() is None
 
@@ -143,14 +166,17 @@ class Pool:
     """The connections of one client, made as they are needed.
 
     Args:
-        client_id: as in `Connection`.
+        client_id, tls: as in `Connection`.
     """
 
-    def __init__(self, client_id: str) -> None:
+    def __init__(self, client_id: str, tls: ClientTls | None = None) -> None:
         self.cluster_id = b""
         self.closed = False
         self._client_id = client_id
+        self._tls = tls
         self._connections: dict[str, Connection] = {}
+        self._outdated: list[Connection] = []
+        """Not closed before the pool is: that would cancel whoever still waits on one."""
 
     async def get(self, address: str, timeout: float) -> Connection:
         """Return the connection to `address`, greeted.
@@ -162,8 +188,11 @@ class Pool:
         if self.closed:
             raise client_closed()
         connection = self._connections.get(address)
+        if connection is not None and connection.is_outdated():
+            self._outdated.append(connection)
+            connection = None
         if connection is None:
-            connection = self._connections[address] = Connection(address, self._client_id)
+            connection = self._connections[address] = Connection(address, self._client_id, self._tls)
         try:
             await connection.greet(self.cluster_id, timeout)
         except QuorumlogError as error:
@@ -174,8 +203,10 @@ class Pool:
     async def close(self) -> None:
         """Close them all, for good; where this is cancelled, closing again does the rest."""
         self.closed = True
-        await asyncio.gather(*(one.close() for one in self._connections.values()), return_exceptions=True)
+        connections = (*self._connections.values(), *self._outdated)
+        await asyncio.gather(*(one.close() for one in connections), return_exceptions=True)
         self._connections.clear()
+        self._outdated.clear()
 
 
 def no_answer(address: str) -> TimedOut:
@@ -252,6 +283,11 @@ def _stage_of(details: str) -> str:
     return "tcp"
 
 
+def is_of_tls(error: QuorumlogError) -> bool:
+    """Whether a handshake has told what is wrong: `diagnose` would know less."""
+    return isinstance(error, ConnectionFailed) and error.refused and error.stage in ("tls", "auth")
+
+
 async def diagnose(address: str) -> ConnectionFailed:
     """Find out how far a connection to `address` comes, step by step, and return what to tell the user."""
     host, _, port = address.rpartition(":")
@@ -292,7 +328,7 @@ async def diagnose(address: str) -> ConnectionFailed:
     writer.close()
     return ConnectionFailed(
         f"{address} accepts connections but does not answer as a quorumlog node",
-        hint="check that it is the client port of a node (7070 by default), expects no TLS and is not paused",
+        hint="check that it is the client port of a node (7070 by default), and is not paused",
         address=address,
         stage="protocol",
     )

@@ -15,6 +15,7 @@ from quorumlog.aio.consumer import Commit, Consumer, ConsumerSettings
 from quorumlog.aio.groups import Groups
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.tls import VARIABLE, ClientTls, TlsFolder
 from quorumlog.durations import Duration, Timeout, limit, milliseconds_32, seconds
 from quorumlog.errors import DeliveryFailed, FailedBatch, InvalidRequest, client_closed, leaving
 from quorumlog.fetching import FetchSettings, OnDiverged, Reset
@@ -44,9 +45,15 @@ class Client:
     """
 
     def __init__(
-        self, bootstrap: str | Sequence[str] | None, client_id: str, on_waiting: OnWaiting | None = None
+        self,
+        bootstrap: str | Sequence[str] | None,
+        client_id: str,
+        on_waiting: OnWaiting | None = None,
+        tls: TlsFolder | None = None,
     ) -> None:
-        self._cluster = Cluster(bootstrap_addresses(bootstrap), client_id, random.Random(), on_waiting)
+        self._cluster = Cluster(
+            bootstrap_addresses(bootstrap), client_id, random.Random(), on_waiting, tls_of(bootstrap, tls)
+        )
         self._process = PROCESS.generation
         self._open: dict[Producer | Consumer, None] = {}
         self._lost: list[FailedBatch] = []
@@ -296,6 +303,7 @@ class Connecting:
 def connect(
     bootstrap: str | Sequence[str] | None = None,
     *,
+    tls: TlsFolder | None = None,
     client_id: str = "quorumlog-python",
     timeout: Timeout = CONNECT_SECONDS,
     on_waiting: OnWaiting | None = None,
@@ -305,14 +313,28 @@ def connect(
     Args:
         bootstrap: "host:port", several with commas or as a list; any node will do, the others are found. None: the
             environment variable QUORUMLOG_BOOTSTRAP, else localhost:7070.
+        tls: a folder with ca.crt and, where the cluster wants a certificate, tls.crt and tls.key, as `quorumlog cert`
+            makes it. Files that are replaced are used from the next connection on. None: plain text; but where
+            `bootstrap` is left to the environment too, what its variable QUORUMLOG_CLIENT_TLS names.
         client_id: how this program calls itself in the nodes' logs and in groups.
         timeout: how long to try.
         on_waiting: called again and again while a call waits, with the cause; see `quorumlog.waiting.OnWaiting`.
 
     Raises:
         ConnectionFailed: no node answers; it names each address, how far it came and the likely fix.
+        InvalidRequest: the files of `tls` cannot be used.
     """
-    return Connecting(lambda: Client(bootstrap, client_id, on_waiting), timeout)
+    return Connecting(lambda: Client(bootstrap, client_id, on_waiting, tls), timeout)
+
+
+def tls_of(bootstrap: str | Sequence[str] | None, folder: TlsFolder | None) -> ClientTls | None:
+    """Return what these arguments of `connect` mean. The variable is for the environment's cluster, not for any."""
+    if folder is None and bootstrap is None:
+        folder = os.environ.get(VARIABLE) or None
+    given: object = folder
+    if not (given is None or isinstance(given, (str, os.PathLike))):
+        raise InvalidRequest(f"tls={given!r} is no folder", hint="name one with ca.crt, as `quorumlog cert` makes it")
+    return None if folder is None else ClientTls(folder)
 
 
 def bootstrap_addresses(bootstrap: str | Sequence[str] | None) -> list[str]:

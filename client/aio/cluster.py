@@ -11,8 +11,9 @@ from typing import TypeVar
 
 from grpc import aio
 
-from quorumlog.aio.channels import Connection, Pool, diagnose, no_answer, rpc_failed
+from quorumlog.aio.channels import Connection, Pool, diagnose, is_of_tls, no_answer, rpc_failed
 from quorumlog.aio.timeouts import within
+from quorumlog.aio.tls import ClientTls
 from quorumlog.backoff import full_jitter
 from quorumlog.clock import monotonic
 from quorumlog.errors import (
@@ -102,15 +103,21 @@ class Cluster:
         client_id: how this client calls itself.
         rng: jitter and the choice of whom to ask.
         on_waiting: told what calls wait for; see `OnWaiting`.
+        tls: None for plain text.
     """
 
     def __init__(
-        self, bootstrap: list[str], client_id: str, rng: random.Random, on_waiting: OnWaiting | None = None
+        self,
+        bootstrap: list[str],
+        client_id: str,
+        rng: random.Random,
+        on_waiting: OnWaiting | None = None,
+        tls: ClientTls | None = None,
     ) -> None:
         self.bootstrap = bootstrap
         self.client_id = client_id
         self.rng = rng
-        self.pool = Pool(client_id)
+        self.pool = Pool(client_id, tls)
         self.cache = MetadataCache()
         self.farewell_missed_at = -math.inf
         """When a member of any group last gave up waiting for a coordinator to hear that it leaves."""
@@ -330,7 +337,7 @@ class Cluster:
     async def _verdict(self, address: str, cause: QuorumlogError, asked_seconds: float) -> QuorumlogError:
         """Return what is wrong with a node that did not answer, as far as that is certain: a node that accepts
         connections may be busy, or may have started just now."""
-        if starts(cause):
+        if starts(cause) or is_of_tls(cause):
             return cause
         found = await diagnose(address)
         talks_otherwise = isinstance(cause, ConnectionFailed) and not cause.refused

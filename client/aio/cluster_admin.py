@@ -39,6 +39,10 @@ class _Held(NamedTuple):
     replica: ReplicaDescription
 
 
+FOUNDING_SECONDS = 30.0
+"""For one attempt, in which a node looks for the others, asks them, and may pass the request on."""
+
+
 class ClusterAdmin:
     """The cluster as a whole; `client.cluster`."""
 
@@ -211,29 +215,31 @@ class ClusterAdmin:
         return placement_changes(answer.changes)
 
     async def init(
-        self, nodes: Mapping[int, str], *, cluster_id: bytes = b"", timeout: Timeout = DEFAULT_TIMEOUT
+        self, nodes: Mapping[int, str] | int, *, cluster_id: bytes = b"", timeout: Timeout = DEFAULT_TIMEOUT
     ) -> bytes:
         """Found a cluster, once, from nodes that wait, and return its id.
 
         Args:
             nodes: node id to peer address. The node at the first bootstrap address is asked, and must be among them.
+                Or how many there are: the one that is asked looks for them at its setting `peers` until so many wait.
             cluster_id: 16 bytes; empty: drawn.
             timeout: for all of it.
 
         Raises:
             Fatal: code ALREADY_FOUNDED where that has happened before, or a cluster takes one of them for a member.
         """
-        if not nodes:
+        if not nodes or (isinstance(nodes, int) and not 0 < nodes < 1 << 32):
             raise InvalidRequest("no nodes to found a cluster from", hint="name each by its id and peer address")
-        request = pb.InitClusterRequest(
-            nodes=[pb.FoundingNode(node_id=number, address=address) for number, address in nodes.items()],
-            cluster_id=cluster_id,
-        )
+        request = pb.InitClusterRequest(cluster_id=cluster_id)
 
         async def call(connection: Connection, seconds: float) -> pb.InitClusterResponse:
             return await connection.admin.InitCluster(request, timeout=seconds)
 
         seconds = limit("timeout", timeout)
+        if isinstance(nodes, int):
+            request.expected_nodes = nodes
+            return (await self._cluster.ask_anyone(call, seconds, FOUNDING_SECONDS)).cluster_id
+        request.nodes.extend(pb.FoundingNode(node_id=number, address=address) for number, address in nodes.items())
         answer = await self._cluster.ask(self._cluster.bootstrap[0], call, 3600.0 if seconds is None else seconds)
         return answer.cluster_id
 

@@ -77,7 +77,8 @@ def run_bench(arguments: argparse.Namespace) -> int:
     if settings.workload in (FAILOVER, HEALING):
         return _run_fault(arguments, settings, progress)
     with _cluster(arguments.bootstrap, seed, progress) as bootstrap:
-        result = asyncio.run(run(bootstrap, settings, WORKLOADS[settings.workload], progress))
+        tls = arguments.tls if arguments.bootstrap else None
+        result = asyncio.run(run(bootstrap, tls, settings, WORKLOADS[settings.workload], progress))
     progress.clear()
     _print(result.as_json(), arguments.output)
     return 0

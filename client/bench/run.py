@@ -5,6 +5,7 @@ import platform
 import secrets
 from collections.abc import Awaitable, Callable
 from importlib.metadata import version
+from pathlib import Path
 
 from quorumlog import aio
 from quorumlog.bench.measure import Figures, Result, Settings, syncs_per_second
@@ -14,13 +15,13 @@ from quorumlog.cli.output import Progress
 Workload = Callable[[aio.Client, str, Settings, Progress], Awaitable[Figures]]
 
 
-async def run(bootstrap: str, settings: Settings, workload: Workload, progress: Progress) -> Result:
+async def run(bootstrap: str, tls: Path | None, settings: Settings, workload: Workload, progress: Progress) -> Result:
     """Create a topic, measure, delete it.
 
     Raises:
         QuorumlogError: the cluster cannot be reached, or has too few nodes for `replicas`.
     """
-    async with aio.connect(bootstrap, client_id=f"{CLIENT_ID}-bench") as client:
+    async with aio.connect(bootstrap, tls=tls, client_id=f"{CLIENT_ID}-bench") as client:
         topic = f"bench-{secrets.token_hex(4)}"
         created = await client.topics.create(topic, partitions=settings.partitions, replicas=settings.replicas)
         try:

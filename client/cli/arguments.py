@@ -6,9 +6,11 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from pathlib import Path
 from typing import Any, Literal
 
 from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.tls import VARIABLE
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.waiting import Waiting
 from quorumlog.sync import Client, connect
@@ -18,12 +20,19 @@ CLIENT_ID = "quorumlog-cli"
 
 
 def add_bootstrap(parser: argparse.ArgumentParser) -> None:
-    """Add `-b`."""
+    """Add `-b` and `--tls`."""
     parser.add_argument(
         "-b",
         "--bootstrap",
         metavar="HOST:PORT[,...]",
         help="any nodes of the cluster (default: $QUORUMLOG_BOOTSTRAP, else localhost:7070)",
+    )
+    parser.add_argument(
+        "--tls",
+        type=Path,
+        default=os.environ.get(VARIABLE) or None,
+        metavar="FOLDER",
+        help=f"with ca.crt, tls.crt and tls.key, as `quorumlog cert` makes it (default: ${VARIABLE}, else plain text)",
     )
 
 
@@ -61,7 +70,7 @@ def open_client(arguments: argparse.Namespace) -> Client:
     """Connect as `-b` and `--timeout` say, and tell on standard error what calls wait for; raises as
     `quorumlog.connect`, and without patience where nothing listens at any address."""
     timeout = min(CONNECT_SECONDS, getattr(arguments, "timeout", CONNECT_SECONDS))
-    return connect(arguments.bootstrap, client_id=CLIENT_ID, timeout=timeout, on_waiting=Waiting())
+    return connect(arguments.bootstrap, tls=arguments.tls, client_id=CLIENT_ID, timeout=timeout, on_waiting=Waiting())
 
 
 def duration(text: str) -> float:

@@ -2,13 +2,19 @@
 
 import argparse
 import asyncio
+import contextlib
 
+from quorumlog.aio.client import Client
 from quorumlog.cli.arguments import CLIENT_ID, add_common, open_client, pair, positive_32, whole_32
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.members import add_verbs
 from quorumlog.cli.output import Progress, print_json, print_table, size
 from quorumlog.cli.waiting import Waiting
 from quorumlog.descriptions import ClusterStatus, MovingPartition, NodeStatus
+from quorumlog.errors import QuorumlogError
+
+HANDING_OVER_SECONDS = 5.0
+"""A founder that still waits has been handed the founding record by then."""
 
 
 def cluster(parser: argparse.ArgumentParser) -> None:
@@ -16,13 +22,19 @@ def cluster(parser: argparse.ArgumentParser) -> None:
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
     init = verbs.add_parser("init", help="found a cluster, once, from nodes that wait; -b is the client address of one")
-    init.add_argument(
+    founders = init.add_mutually_exclusive_group(required=True)
+    founders.add_argument(
         "--node",
         type=pair,
         action="append",
-        required=True,
         metavar="ID=PEER_ADDRESS",
         help="one for each node: its node_id and peer_address",
+    )
+    founders.add_argument(
+        "--expect",
+        type=positive_32,
+        metavar="NODES",
+        help="wait until so many are found by the setting `peers` of the one that is asked",
     )
     init.set_defaults(run=run_init)
 
@@ -50,7 +62,7 @@ def cluster(parser: argparse.ArgumentParser) -> None:
 def run_init(arguments: argparse.Namespace) -> int:
     """Found a cluster."""
     nodes: dict[int, str] = {}
-    for number, address in arguments.node:
+    for number, address in arguments.node or ():
         try:
             node_id = positive_32(number)
         except argparse.ArgumentTypeError:
@@ -59,23 +71,42 @@ def run_init(arguments: argparse.Namespace) -> int:
         if node_id in nodes:
             raise UsageError(f"--node {number} is given twice", "each node has a node_id of its own")
         nodes[node_id] = address
-    cluster_id = asyncio.run(_init(arguments, nodes))
+    status, founded_before = asyncio.run(_init(arguments, nodes or arguments.expect))
     if arguments.output == "json":
-        print_json({"cluster_id": cluster_id.hex(), "nodes": sorted(nodes)})
-    else:
-        print(f"cluster {cluster_id.hex()} founded from {len(nodes)} nodes; see quorumlog cluster status")
+        members = [node.node_id for node in status.nodes]
+        print_json({"cluster_id": status.cluster_id.hex(), "nodes": members, "founded_before": founded_before})
+        return 0
+    founded = "already founded: it has" if founded_before else "founded from"
+    print(f"cluster {status.cluster_id.hex()} {founded} {len(status.nodes)} nodes\n")
+    rows = [(node.node_id, node.address, node.host, node.rack, node.error or node.state) for node in status.nodes]
+    print_table(("node", "address", "host", "rack", "state"), rows)
     return 0
 
 
-async def _init(arguments: argparse.Namespace, nodes: dict[int, str]) -> bytes:
+async def _init(arguments: argparse.Namespace, nodes: dict[int, str] | int) -> tuple[ClusterStatus, bool]:
+    """Return the cluster, and whether it was there before: a start-up job runs again, and that is no failure."""
     # Not `connect`: a node that waits has no metadata to tell.
-    from quorumlog.aio.client import Client
-
-    client = Client(arguments.bootstrap, CLIENT_ID, Waiting())
+    client = Client(arguments.bootstrap, CLIENT_ID, Waiting(), arguments.tls)
     try:
-        return await client.cluster.init(nodes, timeout=arguments.timeout)
+        try:
+            await client.cluster.init(nodes, timeout=arguments.timeout)
+        except QuorumlogError as error:
+            if error.code == "ALREADY_FOUNDED":
+                with contextlib.suppress(QuorumlogError):
+                    status = await _once_known(client, min(arguments.timeout, HANDING_OVER_SECONDS))
+                    members = {node.node_id for node in status.nodes}
+                    if len(members) >= nodes if isinstance(nodes, int) else members >= nodes.keys():
+                        return status, True
+            raise
+        return await _once_known(client, arguments.timeout), False
     finally:
         await client.close()
+
+
+async def _once_known(client: Client, timeout_seconds: float) -> ClusterStatus:
+    """Return the status when the cluster has written down who its nodes are. Raises QuorumlogError."""
+    await client.cluster.moving(timeout=timeout_seconds)  # only a leader of the metadata answers that
+    return await client.cluster.status(timeout=timeout_seconds)
 
 
 def run_status(arguments: argparse.Namespace) -> int:

@@ -21,7 +21,7 @@ def doctor(parser: argparse.ArgumentParser) -> None:
 
 def run_doctor(arguments: argparse.Namespace) -> int:
     """Ask every node that can be found."""
-    found = asyncio.run(examine(arguments.bootstrap))
+    found = asyncio.run(examine(arguments.bootstrap, arguments.tls))
     diagnoses = judge(found)
     if arguments.output == "json":
         print_json(report_json(found, diagnoses))

@@ -2,13 +2,15 @@
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorumlog.aio.channels import Connection, diagnose
-from quorumlog.aio.client import bootstrap_addresses
+from quorumlog.aio.channels import Connection, diagnose, is_of_tls
+from quorumlog.aio.client import bootstrap_addresses, tls_of
 from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.causes import Diagnosis, by_cause
 from quorumlog.errors import ConnectionFailed, QuorumlogError, TimedOut
@@ -28,28 +30,28 @@ class Examination:
     failures: dict[str, QuorumlogError] = field(default_factory=dict)
 
 
-async def examine(bootstrap: str | Sequence[str] | None) -> Examination:
+async def examine(bootstrap: str | Sequence[str] | None, tls: TlsFolder | None = None) -> Examination:
     """Ask the bootstrap addresses, and every node that an answer names.
 
     Each is asked for itself, without the metadata of a healthy cluster: any node that still answers names the others.
 
     Raises:
-        InvalidRequest: `bootstrap` is no address.
+        InvalidRequest: `bootstrap` is no address, or the files of `tls` cannot be used.
     """
     addresses = bootstrap_addresses(bootstrap)
-    cluster = Cluster(addresses, CLIENT_ID, random.Random())
+    cluster = Cluster(addresses, CLIENT_ID, random.Random(), tls=tls_of(bootstrap, tls))
     found = Examination()
     try:
         wave = list(dict.fromkeys(addresses))
         while wave:
             await asyncio.gather(*(_ask(cluster, address, found) for address in wave))
-            # The same node may be named in two ways; what it answered once is enough.
-            met = {answer.node_id for answer in found.answers.values()}
-            named = {node.address: node.node_id for answer in found.answers.values() for node in answer.nodes}
-            asked = {*found.answers, *found.failures}
-            wave = [address for address, node_id in named.items() if address not in asked and node_id not in met]
+            # Also those that have answered under another name: clients are sent to the one that they advertise.
+            named = dict.fromkeys(node.address for answer in found.answers.values() for node in answer.nodes)
+            wave = [address for address in named if address not in found.answers and address not in found.failures]
     finally:
         await cluster.close()
+    once = {(answer.cluster_id, answer.incarnation): address for address, answer in found.answers.items()}
+    found.answers = {address: found.answers[address] for address in once.values()}
     return found
 
 
@@ -59,8 +61,8 @@ async def _ask(cluster: Cluster, address: str, found: Examination) -> None:
 
     try:
         found.answers[address] = await cluster.ask(address, call, ATTEMPT_SECONDS)
-    except (ConnectionFailed, TimedOut):
-        found.failures[address] = await diagnose(address)
+    except (ConnectionFailed, TimedOut) as error:
+        found.failures[address] = error if is_of_tls(error) else await diagnose(address)
     except QuorumlogError as error:
         found.failures[address] = error
 
@@ -72,19 +74,24 @@ def judge(found: Examination) -> list[Diagnosis]:
         for answer in found.answers.values()
         for finding in answer.findings
     )
-    diagnoses = [*by_cause(_unreachable(found), told), *_cluster(found.answers.values())]
+    diagnoses = [*by_cause(_unreachable(found), told), *_cluster(found.answers.values()), *_namesakes(found)]
     return sorted(diagnoses, key=lambda diagnosis: _rank(diagnosis.severity))
 
 
 def _unreachable(found: Examination) -> dict[str, Diagnosis]:
     """By subject: who does not answer."""
     names = {node.address: node.node_id for answer in found.answers.values() for node in answer.nodes}
+    answering = {answer.node_id: address for address, answer in found.answers.items()}
     unreachable = {}
     for address, error in found.failures.items():
         subject = f"node {names[address]}" if address in names else address
         if subject in unreachable:
             subject = address  # two nodes tell different addresses of a third
-        unreachable[subject] = Diagnosis("PROBLEM", subject, error.message, error.hint, address, _stage(error))
+        message, fix = error.message, error.hint
+        if (elsewhere := answering.get(names.get(address, 0))) is not None:
+            message = f"it answers at {elsewhere}, but clients are sent to {address}: {message}"
+            fix = "set its client_advertised to an address at which they reach it, or open the way there"
+        unreachable[subject] = Diagnosis("PROBLEM", subject, message, fix, address, _stage(error))
     return unreachable
 
 
@@ -113,6 +120,17 @@ def _cluster(answers: Iterable[pb.StatusResponse]) -> Iterable[Diagnosis]:
             f"its nodes run different releases: {', '.join(versions)}",
             "finish the upgrade",
         )
+
+
+def _namesakes(found: Examination) -> Iterable[Diagnosis]:
+    """Nodes under one id, unless it is whole clusters that were mixed up."""
+    if len({answer.cluster_id for answer in found.answers.values()} - {b""}) > 1:
+        return
+    for node_id, count in Counter(answer.node_id for answer in found.answers.values()).items():
+        if count > 1:
+            where = ", ".join(sorted(address for address, one in found.answers.items() if one.node_id == node_id))
+            fix = "give every node a node_id of its own, and the one that gets another an empty data folder"
+            yield Diagnosis("PROBLEM", f"node {node_id}", f"{count} nodes have this node_id: at {where}", fix)
 
 
 def _severity(number: int) -> str:

@@ -4,6 +4,7 @@ Nothing large is imported before `main` runs: Ctrl-C while the rest is loaded en
 stream that is closed is seen to before a library opens something under its number.
 """
 
+import os
 import sys
 from collections.abc import Sequence
 
@@ -17,6 +18,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if arguments is None:
             guard_streams()
+            # gRPC would write a line for each handshake that fails, around the one that says why.
+            os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
             arguments = sys.argv[1:]
         from quorumlog.cli.program import run
 

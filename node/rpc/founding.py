@@ -9,7 +9,8 @@ from typing import Final
 import grpc
 
 from quorumlog.node.rpc.answers import ERROR_METADATA_KEY
-from quorumlog.node.rpc.options import CHANNEL_OPTIONS
+from quorumlog.node.rpc.failures import failure_of
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub
 from quorumlog.proto.errors import make_error
@@ -19,9 +20,11 @@ CALL_SECONDS: Final = 5.0
 REASON_SECONDS: Final = 1.0
 
 
-async def identify_all(peers: Mapping[int, str]) -> list[peer_pb2.IdentifyResponse] | client_pb2.Error:
+async def identify_all(
+    transport: Transport, peers: Mapping[int, str]
+) -> list[peer_pb2.IdentifyResponse] | client_pb2.Error:
     """Ask the nodes at these peer addresses who they are; an error when one does not answer or is not free."""
-    answers = await asyncio.gather(*(_identify(node_id, address) for node_id, address in peers.items()))
+    answers = await asyncio.gather(*(_identify(transport, node_id, address) for node_id, address in peers.items()))
     free = []
     for answer in answers:
         if isinstance(answer, client_pb2.Error):
@@ -30,8 +33,8 @@ async def identify_all(peers: Mapping[int, str]) -> list[peer_pb2.IdentifyRespon
     return free
 
 
-async def _identify(node_id: int, address: str) -> peer_pb2.IdentifyResponse | client_pb2.Error:
-    answer = await identify(address, f"node {node_id}")
+async def _identify(transport: Transport, node_id: int, address: str) -> peer_pb2.IdentifyResponse | client_pb2.Error:
+    answer = await identify(transport, address, f"node {node_id}")
     if isinstance(answer, client_pb2.Error):
         return answer
     if answer.node_id != node_id:
@@ -45,18 +48,34 @@ async def _identify(node_id: int, address: str) -> peer_pb2.IdentifyResponse | c
 
 
 async def identify(
-    address: str, name: str, seconds: float = CALL_SECONDS
+    transport: Transport, address: str, name: str, seconds: float = CALL_SECONDS
 ) -> peer_pb2.IdentifyResponse | client_pb2.Error:
-    """Ask the node at a peer address who it is; an error, which calls it `name`, when it does not answer."""
-    async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
+    """Ask the node at a peer address who it is; an error, which calls it `name`, when it does not answer, or waits and
+    would not be found where it says that it is."""
+    answer = await ask_who(transport, address, seconds)
+    if isinstance(answer, str):
+        message = f"{name} does not answer at its peer address {address}: {answer}"
+        return make_error(
+            client_pb2.INVALID_REQUEST, message, hint="start it, and give peer addresses, not client addresses"
+        )
+    if answer.cluster_id or answer.peer_address == address:
+        return answer
+    there = await ask_who(transport, answer.peer_address, seconds)
+    if isinstance(there, str) or there.incarnation != answer.incarnation:
+        why = there if isinstance(there, str) else f"another node answers there, as node {there.node_id}"
+        message = f"node {answer.node_id} answers at {address}, but advertises {answer.peer_address}: {why}"
+        hint = "set its peer_advertised to an address at which the other nodes reach it, and start it again"
+        return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)
+    return answer
+
+
+async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb2.IdentifyResponse | str:
+    """Who answers at a peer address, or why nobody does."""
+    async with transport.dial(address, None) as channel:
         try:
             return await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=seconds, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
-            return make_error(
-                client_pb2.INVALID_REQUEST,
-                f"{name} does not answer at its peer address {address}: {await _reason(channel, error, seconds)}",
-                hint="start it, and give peer addresses, not client addresses",
-            )
+            return await _reason(channel, error, seconds)
 
 
 async def identify_through(channel: grpc.aio.Channel) -> peer_pb2.IdentifyResponse | None:
@@ -88,20 +107,20 @@ async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seco
             await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=min(seconds, REASON_SECONDS))
         except grpc.aio.AioRpcError as error:
             failure = error
-    details = failure.details() or failure.code().name
     if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
         return "what listens there is not the peer port of a node"
-    if "refused" in details.lower():
-        return "connection refused, so nothing listens there"
     if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return f"no answer within {seconds:g} s"
-    return details
+    return failure_of(failure.details() or failure.code().name).words
 
 
-async def init_at(address: str, request: client_pb2.InitClusterRequest) -> client_pb2.InitClusterResponse:
-    """Have the node at a client address found the cluster; its answer, or its error."""
+async def init_at(
+    transport: Transport, node: internal_pb2.NodeDescriptor, request: client_pb2.InitClusterRequest
+) -> client_pb2.InitClusterResponse:
+    """Have a node found the cluster; its answer, or its error."""
+    address = node.client_address
     try:
-        async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
+        async with transport.dial(address, node.node_id) as channel:
             return await AdminStub(channel).InitCluster(request, timeout=2 * CALL_SECONDS, wait_for_ready=True)
     except grpc.aio.AioRpcError as failure:
         for name, value in failure.trailing_metadata() or ():

@@ -13,10 +13,13 @@ import grpc
 
 from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.rpc.convert import frame_of
+from quorumlog.node.rpc.failures import Failure, failure_of
 from quorumlog.node.rpc.options import CHANNEL_OPTIONS, HELLO_SECONDS, PATIENT_PING_TIMEOUT_MS
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.node.rpc.window import Window
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
+from quorumlog.proto.tls import TlsFiles
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +33,8 @@ hundreds: a peer that is frozen must not cost their sum."""
 FRAME_PACKETS_MAX: Final = 64
 RECONNECT_SECONDS_MIN: Final = 0.05
 RECONNECT_SECONDS_MAX: Final = 1.0
+ATTEMPTS_IN_VAIN_MIN: Final = 5
+"""Before a peer is said to be out of reach: one that has just started is reached by the second at the latest."""
 
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[peer_pb2.Frame, peer_pb2.HelloAnswer]"
 
@@ -62,6 +67,8 @@ class _Lane:
                 await self._run_once()
             except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError) as error:
                 log.debug("stream %s to node %d broke: %s", self._lane.value, self._link.node_id, _reason(error))
+                if self._lane is Lane.CONTROL and not self.connected:
+                    self._link.on_unreached(_reason(error))
             except Exception:
                 # Whatever it was, a lane that ended here for good would part this node from its peer for good.
                 log.exception("stream %s to node %d broke", self._lane.value, self._link.node_id)
@@ -143,7 +150,7 @@ class PeerLink:
         self.node = node
         self.incarnation = owner.incarnation
         self._owner = owner
-        self._channels: dict[tuple[Lane, bool], tuple[str, grpc.aio.Channel]] = {}
+        self._channels: dict[tuple[Lane, bool], tuple[tuple[str, TlsFiles | None], grpc.aio.Channel]] = {}
         self._bulk_broke_alone = False
         self._lanes = {lane: _Lane(self, lane) for lane in Lane}
         self._tasks: list[asyncio.Task[None]] = []
@@ -151,6 +158,9 @@ class PeerLink:
         """How the peer last turned this node away; None while it does not."""
         self.stranger: str | None = None
         """Why the peer is not who it is taken for: it waits and does not take the record, or serves as another."""
+        self.unreached: Failure | None = None
+        """Why no stream to the peer comes about, once that has been so for some attempts."""
+        self._attempts_in_vain = 0
 
     def start(self) -> None:
         """Begin to connect."""
@@ -172,16 +182,17 @@ class PeerLink:
         """A lane's channel to the peer's present address. Each has a connection of its own: on a shared one a heartbeat
         would wait behind all entries that the socket has taken, which are seconds on a full link.
         """
-        address = self.node.peer_address
+        address, transport = self.node.peer_address, self._owner.transport
         # A ping waits there too, so a frame that outlasts its timeout would be broken off each time. While the control
         # lane holds, it is the link that is slow, not the peer that is gone.
         patient = lane is Lane.BULK and self._bulk_broke_alone
         kind = lane, patient
-        if kind not in self._channels or self._channels[kind][0] != address:
+        made_of = address, transport.files  # a channel would connect again with the certificate that it was made with
+        if kind not in self._channels or self._channels[kind][0] != made_of:
             options = dict(CHANNEL_OPTIONS)
             if patient:
                 options["grpc.http2.ping_timeout_ms"] = PATIENT_PING_TIMEOUT_MS
-            self._channels[kind] = address, grpc.aio.insecure_channel(address, options=tuple(options.items()))
+            self._channels[kind] = made_of, transport.dial(address, self.node_id, tuple(options.items()))
         return self._channels[kind][1]
 
     def hello(self, lane: Lane) -> peer_pb2.Hello:
@@ -194,6 +205,7 @@ class PeerLink:
         The cluster has admitted the node anew since that process began, or did so after the last of it that is known
         here; then the peer introduces itself, and there will be another link.
         """
+        self.expect_anew()
         if welcome.incarnation != self.node.incarnation:
             self.on_record_refused(
                 f"node {self.node_id} answers at {self.node.peer_address} with incarnation "
@@ -206,6 +218,7 @@ class PeerLink:
 
     async def on_refused(self, refusal: peer_pb2.Refusal) -> None:
         """The peer turned the stream away: it waits to be founded, or belongs elsewhere."""
+        self.expect_anew()
         if self.refusal != refusal:
             # A peer that waits is about to be handed the founding record: ordinary at every founding.
             level = logging.WARNING if refusal.final else logging.INFO
@@ -226,6 +239,19 @@ class PeerLink:
             log.warning("node %d is not who it is taken for: %s", self.node_id, reason)
         self.stranger = reason
 
+    def on_unreached(self, details: str) -> None:
+        """An attempt to open a stream has ended without an answer, for what gRPC says here."""
+        self._attempts_in_vain += 1
+        if self._attempts_in_vain >= ATTEMPTS_IN_VAIN_MIN:
+            failure = failure_of(details)
+            if failure.of_tls and failure != self.unreached:
+                log.warning("node %d at %s: %s", self.node_id, self.node.peer_address, failure.words)
+            self.unreached = failure
+
+    def expect_anew(self) -> None:
+        """The peer has answered, or dialled this node: that it could not be reached before says nothing any more."""
+        self._attempts_in_vain, self.unreached = 0, None
+
     def on_disconnected(self, lane: Lane) -> None:
         """A lane broke."""
         self._bulk_broke_alone = lane is Lane.BULK and self._lanes[Lane.CONTROL].connected
@@ -236,6 +262,7 @@ class PeerLinks:
     """All streams out of this node.
 
     Args:
+        transport: makes the channels.
         hello: makes the first frame for (peer, lane).
         on_up, on_down: hear of lanes coming and going, with the session of the peer's process.
         on_waiting_peer: a peer is not founded yet; whoever holds the founding record hands it over.
@@ -246,6 +273,7 @@ class PeerLinks:
         self,
         *,
         incarnation: bytes,
+        transport: Transport,
         hello: Callable[[int, Lane], peer_pb2.Hello],
         on_up: Callable[[int, int], None],
         on_down: Callable[[int], None],
@@ -253,6 +281,7 @@ class PeerLinks:
         on_older_copy: Callable[[peer_pb2.Refusal], None],
     ) -> None:
         self.incarnation = incarnation
+        self.transport = transport
         self.hello = hello
         self.on_up = on_up
         self.on_down = on_down
@@ -287,6 +316,11 @@ class PeerLinks:
         link = self._links.get(peer)
         if link is not None:
             link.send(lane, packet)
+
+    def on_dialled_by(self, peer: int) -> None:
+        """A stream of that peer was welcomed."""
+        if (link := self._links.get(peer)) is not None:
+            link.expect_anew()
 
     @property
     def all(self) -> Iterable[PeerLink]:

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
+from quorumlog.node.rpc.access import certified_node
 from quorumlog.node.rpc.convert import packet_of
 from quorumlog.node.rpc.window import Receipts
 from quorumlog.proto import internal_pb2, peer_pb2
@@ -78,7 +79,7 @@ class PeerService(PeerServicer):
         if not isinstance(first, peer_pb2.Frame) or not first.HasField("hello"):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first frame of a peer stream must be `hello`")
         hello = first.hello
-        refusal = self._host.refuse(hello)
+        refusal = _refuse_impostor(hello, certified_node(context)) or self._host.refuse(hello)
         if refusal is not None:
             await context.write(peer_pb2.HelloAnswer(refusal=refusal))
             return
@@ -144,3 +145,11 @@ class PeerService(PeerServicer):
         if not founding.voters or not {node.node_id for node in founding.nodes}.issuperset(founding.voters):
             return peer_pb2.FoundResponse(message="the founding record names no voters, or some that are not its nodes")
         return await self._host.found(founding, admitted)
+
+
+def _refuse_impostor(hello: peer_pb2.Hello, certified: int | None) -> peer_pb2.Refusal | None:
+    """`certified` is None without TLS alone: with it `Guard` lets nobody else come this far."""
+    if certified in (None, hello.node_id):
+        return None
+    message = f"one that calls itself node {hello.node_id} has the certificate of node {certified}: give it its own"
+    return peer_pb2.Refusal(message=message, final=True)

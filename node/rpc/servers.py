@@ -11,12 +11,14 @@ from grpc_reflection.v1alpha import reflection
 
 from quorumlog.node.config import NodeConfig, split_address
 from quorumlog.node.errors import NodeError
+from quorumlog.node.rpc.access import Guard
 from quorumlog.node.rpc.admin_service import AdminService
 from quorumlog.node.rpc.groups_service import GroupsService
 from quorumlog.node.rpc.log_service import LogService
 from quorumlog.node.rpc.options import SERVER_OPTIONS
 from quorumlog.node.rpc.peer_service import PeerHost, PeerService
 from quorumlog.node.rpc.service import ClientHost
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.proto import client_pb2
 from quorumlog.proto.client_pb2_grpc import (
     add_AdminServicer_to_server,
@@ -43,8 +45,9 @@ class PortTaken(NodeError):
 class Servers:
     """Listens for clients and peers."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, transport: Transport) -> None:
         self._host = host
+        self._transport = transport
         self._health = health.aio.HealthServicer()
         self._for_clients: grpc.aio.Server | None = None
         self._for_peers: grpc.aio.Server | None = None
@@ -58,23 +61,25 @@ class Servers:
         """Answer clients from now on, if only that the node starts. A second call does nothing. Raises PortTaken."""
         if self._for_clients is not None:
             return
-        server = _server()
+        server = self._server()
         add_LogServicer_to_server(LogService(self._host), server)
         add_GroupsServicer_to_server(GroupsService(self._host), server)
         add_AdminServicer_to_server(AdminService(self._host), server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
         await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
-        self.client_address = _listen(server, config.client_address, "client_address")
+        self.client_address = self._listen(
+            server, config.client_address, "client_address", certificates_required=config.tls_client_certificates
+        )
         self._for_clients = server
         await server.start()
 
     def listen_for_peers(self, config: NodeConfig) -> None:
         """Take the port, so that the address is known; nobody is answered there yet. Raises PortTaken."""
-        server = _server()
+        server = self._server()
         self.peers = PeerService(self._host, config.node_id)
         add_PeerServicer_to_server(self.peers, server)
-        self.peer_address = _listen(server, config.peer_address, "peer_address")
+        self.peer_address = self._listen(server, config.peer_address, "peer_address", certificates_required=True)
         self._for_peers = server
 
     async def serve(self) -> None:
@@ -92,18 +97,18 @@ class Servers:
         servers = (self._for_clients, self._for_peers)
         await asyncio.gather(*(server.stop(STOP_GRACE_SECONDS) for server in servers if server is not None))
 
+    def _server(self) -> grpc.aio.Server:
+        # In plain text nobody can be told from anybody: the two ports are all that keeps clients and peers apart.
+        guards = () if self._transport.files is None else (Guard(),)
+        return grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX, interceptors=guards)
 
-def _server() -> grpc.aio.Server:
-    return grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
-
-
-def _listen(server: grpc.aio.Server, address: str, setting: str) -> str:
-    host, _ = split_address(address, setting)
-    try:
-        port = server.add_insecure_port(address)
-    except RuntimeError as error:
-        raise PortTaken(
-            f"{setting} {address} cannot be listened on: it is taken by another process, or is not an address of this "
-            "machine; choose another port, or stop the process that has it"
-        ) from error
-    return f"{host}:{port}"
+    def _listen(self, server: grpc.aio.Server, address: str, setting: str, *, certificates_required: bool) -> str:
+        host, _ = split_address(address, setting)
+        try:
+            port = self._transport.listen(server, address, certificates_required=certificates_required)
+        except RuntimeError as error:
+            raise PortTaken(
+                f"{setting} {address} cannot be listened on: it is taken by another process, or is not an address of "
+                "this machine; choose another port, or stop the process that has it"
+            ) from error
+        return f"{host}:{port}"

@@ -280,8 +280,8 @@ def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster
     assert program.json("doctor")["findings"][0]["message"] == "it belongs to no cluster and waits"
     assert len(program.json(*init)["cluster_id"]) == 32
     cluster.until_ready()
-    again = program.run(*init, code=1)
-    assert "it was founded before" in again.stderr
+    assert "already founded: it has 3 nodes" in program.run(*init).stdout
+    assert "it was founded before" in program.run(*init, "--node", "4=127.0.0.1:1", code=1).stderr
 
     dead = cluster.nodes[2]
     dead.kill()

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from quorumlog.node.admission import Admission
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
 from tests.node.broker.lone_broker import LoneBroker
@@ -26,14 +27,14 @@ def test_a_former_member_cannot_be_added_with_the_data_that_it_had(
         lone.until(lambda: bool(outcomes))
         good(outcomes[0])
 
-    async def identify(address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
+    async def identify(transport: Transport, address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
         assert (address, name) == ("node2:7170", "the node")
         return peer_pb2.IdentifyResponse(
             node_id=2, incarnation=incarnation(9), cluster_id=lone.broker.founding.cluster_id, peer_address=address
         )
 
     monkeypatch.setattr("quorumlog.node.admission.identify", identify)
-    admission = Admission(lone.broker, wake=lone.settle, meet=lambda node: None)
+    admission = Admission(lone.broker, Transport(None), wake=lone.settle, meet=lambda node: None)
     response = asyncio.run(admission.add(pb.AddNodeRequest(address="node2:7170")))
     assert "runs on the data folder of a former member" in response.error.message
     assert "empty data folder" in response.error.hint
@@ -51,11 +52,11 @@ def test_a_node_that_may_have_missed_an_admission_calls_nobody_a_former_member(
     isolate(world, node)
     world.run(seconds)
 
-    async def identify(address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
+    async def identify(transport: Transport, address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
         return peer_pb2.IdentifyResponse(node_id=4, incarnation=incarnation(9), cluster_id=world.founding.cluster_id)
 
     monkeypatch.setattr("quorumlog.node.admission.identify", identify)
-    admission = Admission(node.broker, wake=lambda: world.run(10.0), meet=lambda node: None)
+    admission = Admission(node.broker, Transport(None), wake=lambda: world.run(10.0), meet=lambda node: None)
     assert asyncio.run(admission.add(pb.AddNodeRequest(address="node4:7170"))).error.retriable
 
 
@@ -64,13 +65,13 @@ def test_a_node_that_is_asked_to_add_itself_says_that_it_is_a_member(monkeypatch
     lone = LoneBroker()
     myself = lone.broker.catalogue.nodes[1]
 
-    async def identify(address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
+    async def identify(transport: Transport, address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
         return peer_pb2.IdentifyResponse(
             node_id=1, incarnation=myself.incarnation, cluster_id=lone.broker.founding.cluster_id, peer_address=address
         )
 
     monkeypatch.setattr("quorumlog.node.admission.identify", identify)
-    admission = Admission(lone.broker, wake=lambda: None, meet=lambda node: None)
+    admission = Admission(lone.broker, Transport(None), wake=lambda: None, meet=lambda node: None)
     response = asyncio.run(admission.add(pb.AddNodeRequest(address="node1:7170")))
     assert not response.HasField("error"), response.error
     assert response.node.node_id == 1

@@ -27,7 +27,7 @@ class Server(server.NodeServer):
         pass
 
 server.NodeServer = Server
-sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]))))
+sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]), insecure=False)))
 """
 SALVAGES = """
 import argparse, asyncio, signal, sys
@@ -50,7 +50,7 @@ class Server:
         pass
 
 server.NodeServer = Server
-sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]))))
+sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]), insecure=False)))
 """
 
 

@@ -12,6 +12,7 @@ from quorumlog.node.clock import ManualClock
 from quorumlog.node.founding import FoundingDesk
 from quorumlog.node.metadata import decisions
 from quorumlog.node.report import waiting_status
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.node.storage.database import MemoryDatabase
 from quorumlog.node.storage.identity import IDENTITY_NAME, load_identity
 from quorumlog.node.storage.memory_files import MemoryFileSystem
@@ -62,7 +63,9 @@ class Waiting:
         self.opened = open_node(files, database or MemoryDatabase(files, rng.randbytes), NodeId(1), rng.randbytes)
         self.began: list[internal_pb2.Founding] = []
         self.descriptor = descriptor(1, self.opened.identity.incarnation)
-        self.desk = FoundingDesk(self.opened, self.descriptor, ManualClock(0.0), self._begin, lambda: False)
+        self.desk = FoundingDesk(
+            self.opened, self.descriptor, ManualClock(0.0), Transport(None), (), self._begin, lambda: False
+        )
 
     def _begin(self, opened: Opened, founding: internal_pb2.Founding) -> None:
         self.began.append(founding)

@@ -18,6 +18,7 @@ from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_M
 from quorumlog.node.rpc.links import PeerLinks
 from quorumlog.node.rpc.options import CHANNEL_OPTIONS, SERVER_OPTIONS
 from quorumlog.node.rpc.peer_service import PeerService
+from quorumlog.node.rpc.transport import Transport
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 from tests.node.rpc.test_peer_service import FORMER, Host
@@ -69,6 +70,7 @@ def links_of_node_2(reached: asyncio.Queue[int]) -> PeerLinks:
     """`reached` gets the peer of every lane that comes up."""
     return PeerLinks(
         incarnation=FORMER,
+        transport=Transport(None),
         hello=lambda peer, lane: peer_pb2.Hello(node_id=2, incarnation=FORMER, session_id=5),
         on_up=lambda peer, session_id: reached.put_nowait(peer),
         on_down=lambda peer: None,

@@ -50,6 +50,7 @@ def test_a_peer_that_is_gone_before_its_receipt_is_written_has_only_disconnected
     host, frames = Host(), WINDOW_FRAMES_MIN // 2
     hello = peer_pb2.Frame(hello=peer_pb2.Hello(node_id=2, incarnation=FORMER))
     context = AsyncMock()  # a real stream cannot be made to end just between that read and that write
+    context.auth_context = dict
     context.read.side_effect = [hello, *[peer_pb2.Frame(incarnation=FORMER)] * frames]
     context.write.side_effect = [None, grpc.aio.InternalError()]
     asyncio.run(PeerService(host, 1).Stream(AsyncMock(), context))

@@ -1,0 +1,117 @@
+"""A client's folder for TLS, and why a handshake fails: gRPC tells little more than that it has."""
+
+import asyncio
+import contextlib
+import os
+import ssl
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from quorumlog.aio.timeouts import within
+from quorumlog.errors import ConnectionFailed, InvalidRequest
+from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
+
+TlsFolder: TypeAlias = str | os.PathLike[str]
+
+VARIABLE: Final = "QUORUMLOG_CLIENT_TLS"
+_HANDSHAKE_SECONDS: Final = 2.0
+_HOW: Final = f"tls=FOLDER, --tls FOLDER or {VARIABLE}"
+_MAKE: Final = "`quorumlog cert FOLDER --client NAME` makes a client's folder"
+_WRONG_NAME_CODES: Final = (62, 64)
+"""OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
+
+
+class ClientTls:
+    """What a client believes and shows.
+
+    Raises:
+        InvalidRequest: the folder's files cannot be used.
+    """
+
+    def __init__(self, folder: TlsFolder) -> None:
+        self._folder = Path(folder).absolute()
+        try:
+            self.files = read_tls(self._folder)
+            self._context = self._context_of(self.files)
+        except (ssl.SSLError, ValueError) as error:
+            raise InvalidRequest(
+                f"{self._folder}: {AUTHORITIES_NAME} has to hold certificates in PEM, {CERTIFICATE_NAME} one, and "
+                f"{KEY_NAME} the key of that one without a password: {error}",
+                hint=_MAKE,
+            ) from error
+        except OSError as error:
+            raise InvalidRequest(f"cannot read {error.filename}: {error.strerror}", hint=_MAKE) from error
+
+    def look_again(self) -> None:
+        """Take what the folder has now, unless it is half written or gone: certificates end before programs do."""
+        with contextlib.suppress(OSError, ValueError):
+            if (files := read_tls(self._folder)) != self.files:
+                self._context, self.files = self._context_of(files), files
+
+    def _context_of(self, files: TlsFiles) -> ssl.SSLContext:
+        context = _context()
+        context.load_verify_locations(cadata=files.authorities.decode("ascii", "ignore"))
+        if files.certificate or files.key:
+            context.load_cert_chain(self._folder / CERTIFICATE_NAME, self._folder / KEY_NAME, password=b"")
+        return context
+
+    async def failure(self, address: str) -> ConnectionFailed | None:
+        """Return what TLS has against a connection to `address`; None where that is nothing, or not certain."""
+        try:
+            welcome = await _shake_hands(address, self._context)
+        except ssl.SSLCertVerificationError as error:
+            hint = f"{self._folder / AUTHORITIES_NAME} must hold the cluster's authority, and both clocks be right"
+            if error.verify_code in _WRONG_NAME_CODES:
+                hint = "connect by a name that it has, or make it anew with this one: quorumlog cert --node ID=HOST"
+            return _failed(address, "tls", f"the certificate of {address} is not taken: {error.verify_message}", hint)
+        except ssl.SSLError as error:
+            if error.reason not in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
+                return None
+            return _failed(address, "tls", f"{address} does not speak TLS", f"connect without {_HOW}")
+        except OSError:
+            return None
+        if welcome:
+            return None
+        if not self.files.certificate:
+            return _failed(address, "auth", f"{address} wants a certificate, and {self._folder} has none", _MAKE)
+        message = f"{address} does not take the certificate in {self._folder}"
+        return _failed(address, "auth", message, f"it has ended, or is of another authority; {_MAKE}")
+
+
+async def lack_of_tls(address: str) -> ConnectionFailed | None:
+    """Return the error for a client without TLS, if that is what `address` speaks."""
+    context = _context()
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # nothing is sent, or believed
+    try:
+        await _shake_hands(address, context)
+    except OSError:
+        return None
+    return _failed(address, "tls", f"{address} expects TLS", f"name a folder with its authority: {_HOW}")
+
+
+def _context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+async def _shake_hands(address: str, context: ssl.SSLContext) -> bool:
+    """Return whether the server speaks afterwards: in TLS 1.3 a client is through before it has been judged.
+
+    Raises:
+        OSError: the handshake has failed, or taken too long.
+    """
+    host, _, port = address.rpartition(":")
+    async with within(_HANDSHAKE_SECONDS):
+        reader, writer = await asyncio.open_connection(host.strip("[]"), port, ssl=context)
+        try:
+            return bool(await reader.read(1))
+        except (ssl.SSLError, ConnectionResetError):
+            return False
+        finally:
+            writer.transport.abort()
+
+
+def _failed(address: str, stage: str, message: str, hint: str) -> ConnectionFailed:
+    return ConnectionFailed(message, hint=hint, address=address, stage=stage, refused=True)

@@ -1,0 +1,72 @@
+"""Three processes with TLS, as an operator sets them up and keeps them."""
+
+import shutil
+from pathlib import Path
+
+import quorumlog
+from tests.integration.cluster import LocalCluster, eventually
+from tests.integration.conftest import MakeCluster
+from tests.integration.test_cli import Program
+
+TAKEN = "has taken new files for TLS"
+
+
+def deliver(cluster: LocalCluster, source: Path, target: Path, *names: str) -> None:
+    """Copy files over those of all nodes and of the client, and wait until the nodes have taken them."""
+    before = [node.output().count(TAKEN) for node in cluster.nodes]
+    for own in ("node-1", "node-2", "node-3", "client-billing"):
+        for name in names:
+            shutil.copy(source / own / name, target / own / name)
+    for node, count in zip(cluster.nodes, before, strict=True):
+        eventually(f"node {node.node_id} takes {names}", lambda: node.output().count(TAKEN) > count)  # noqa: B023
+
+
+def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster, used, new = make_cluster(), tmp_path / "used", tmp_path / "new"
+    program = Program(cluster.bootstrap)
+    everybody = [*(f"--node={number}=127.0.0.1" for number in (1, 2, 3)), "--client=billing"]
+    program.run("cert", used, *everybody)
+    program.environment["QUORUMLOG_CLIENT_TLS"] = str(used / "client-billing")
+    for node in cluster.nodes:
+        node.configure(tls=used / f"node-{node.node_id}", peers=[one.peer_address for one in cluster.nodes])
+    cluster.start()
+    founded = program.json("cluster", "init", "--expect", 3)
+    assert (founded["nodes"], founded["founded_before"]) == ([1, 2, 3], False)
+
+    with quorumlog.connect(cluster.bootstrap, tls=used / "client-billing") as client, client.producer() as producer:
+        sent: list[bytes] = []
+
+        def send(value: bytes) -> None:
+            producer.send("orders", value).result()
+            sent.append(value)
+
+        client.topics.create("orders", partitions=1, replicas=3)
+        send(b"under the first authority")
+
+        program.run("cert", new)
+        only_new = (new / "authority/ca.crt").read_bytes()
+        (new / "authority/ca.crt").write_bytes(only_new + (used / "authority/ca.crt").read_bytes())
+        program.run("cert", new, *everybody)
+        deliver(cluster, new, used, "ca.crt")
+        send(b"both are believed")
+        deliver(cluster, new, used, "tls.key", "tls.crt")
+        send(b"all have certificates of the second")
+        for path in new.glob("*/ca.crt"):
+            path.write_bytes(only_new)
+        deliver(cluster, new, used, "ca.crt")
+        send(b"the first is believed no more")
+
+        # Only new connections show what was taken: node 1 and the client have never been started again.
+        cluster.node(2).kill()
+        cluster.node(2).start()
+        cluster.node(3).kill()
+        send(b"by nodes 1 and 2")
+        eventually("node 2 has caught up", lambda: not client.cluster.status().nodes[1].error)
+        cluster.node(3).start()
+        cluster.node(1).kill()
+        send(b"by nodes 2 and 3")
+
+    assert program.lines("consume", "orders", "-g", "billing", "-n", len(sent)) == [one.decode() for one in sent]
+    assert program.json("cluster", "init", "--expect", 3) == founded | {"founded_before": True}

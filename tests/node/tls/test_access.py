@@ -1,0 +1,149 @@
+"""Every call of the contracts against everybody, on both ports of a node with TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from pathlib import Path
+
+import grpc
+import pytest
+from google.protobuf.descriptor import MethodDescriptor
+from grpc_health.v1 import health_pb2
+from grpc_reflection.v1alpha import reflection_pb2
+
+from quorumlog.node.rpc.access import RULES, Role
+from quorumlog.node.rpc.answers import ERROR_METADATA_KEY
+from quorumlog.node.rpc.failures import failure_of
+from quorumlog.node.rpc.founding import ask_who, descriptor_of, hand_over, identify_through
+from quorumlog.node.rpc.peer_service import PROTOCOL_VERSION
+from quorumlog.node.rpc.transport import Transport
+from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
+from quorumlog.proto.peer_pb2_grpc import PeerStub
+from quorumlog.proto.tls import read_tls
+from tests.node.tls.pki import Pki, running, trust
+
+
+def calls_of(*contracts: object) -> set[str]:
+    services = [one for contract in contracts for one in contract.DESCRIPTOR.services_by_name.values()]  # type: ignore[attr-defined]
+    methods: list[MethodDescriptor] = [method for service in services for method in service.methods]
+    return {f"/{method.containing_service.full_name}/{method.name}" for method in methods}
+
+
+OF_CLIENTS = calls_of(client_pb2, health_pb2, reflection_pb2) - {"/grpc.health.v1.Health/List"}
+"""Without the one that the library for health does not serve."""
+OF_PEERS = calls_of(peer_pb2, internal_pb2)
+
+
+def dial(address: str, folder: Path | None) -> grpc.aio.Channel:
+    if folder is None:
+        return grpc.aio.insecure_channel(address)
+    files = read_tls(folder)
+    credentials = grpc.ssl_channel_credentials(files.authorities, files.key or None, files.certificate or None)
+    return grpc.aio.secure_channel(address, credentials)
+
+
+async def is_served(channel: grpc.aio.Channel, method: str) -> bool:
+    """Whether an empty request reaches the node's own code, which answers it or says what is wrong with it."""
+    # On the wire, calls of all shapes begin like this.
+    call: grpc.aio.UnaryStreamCall[bytes, bytes] = channel.unary_stream(method, bytes, bytes)(b"", timeout=30)
+    with contextlib.suppress(grpc.aio.AioRpcError):
+        if await call.read() is not grpc.aio.EOF:
+            call.cancel()
+            return True
+    code = (await call.code()).name
+    if code in ("OK", "INVALID_ARGUMENT") or ERROR_METADATA_KEY in dict(tuple(await call.trailing_metadata())):
+        return True
+    assert code in ("PERMISSION_DENIED", "UNAVAILABLE", "UNIMPLEMENTED"), await call.details()
+    return False
+
+
+async def served(address: str, folder: Path | None) -> set[str]:
+    async with dial(address, folder) as channel:
+        return {method for method in sorted(OF_CLIENTS | OF_PEERS) if await is_served(channel, method)}
+
+
+def test_every_call_has_a_rule_and_those_of_peers_are_for_nodes() -> None:
+    assert RULES.keys() == OF_CLIENTS | OF_PEERS, "say in node/rpc/access.py who may make it"
+    assert {method for method, role in RULES.items() if role is Role.NODE} == OF_PEERS
+
+
+@pytest.mark.parametrize("certificates", [True, False], ids=["mutual", "clients need no certificate"])
+def test_everybody_is_served_what_is_theirs_and_nothing_else(pki: Pki, tmp_path: Path, certificates: bool) -> None:
+    anonymous = set() if certificates else OF_CLIENTS
+    callers: dict[str, tuple[Path | None, set[str], set[str]]] = {
+        "plain text": (None, set(), set()),
+        "nobody": (pki.nobody(), anonymous, set()),
+        "a node of another authority": (trust(Pki(tmp_path / "other").node(2), pki), anonymous, set()),
+        "a client": (pki.client(), OF_CLIENTS, set()),
+        "a client that is called like a node": (pki.client("node-2.quorumlog.internal"), OF_CLIENTS, set()),
+        "a node": (pki.node(2), OF_CLIENTS, OF_PEERS),
+    }
+
+    async def story() -> None:
+        async with running(1, tmp_path / "data", tls=pki.node(1), tls_client_certificates=certificates) as node:
+            me = node.identify()
+            for caller, (folder, at_client_port, at_peer_port) in callers.items():
+                assert await served(me.client_address, folder) == at_client_port, caller
+                assert await served(me.peer_address, folder) == at_peer_port, caller
+
+    asyncio.run(story())
+
+
+def test_a_call_without_a_rule_is_served_to_nobody(pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    forgotten = {"/quorumlog.v1.Admin/Recover", "/quorumlog.peer.v1.Peer/Found"}
+    for method in forgotten:
+        monkeypatch.delitem(RULES, method)
+
+    async def story() -> None:
+        async with running(1, tmp_path / "data", tls=pki.node(1)) as node:
+            me, folder = node.identify(), pki.node(2)
+            reached = await served(me.client_address, folder) | await served(me.peer_address, folder)
+            assert reached == (OF_CLIENTS | OF_PEERS) - forgotten
+
+    asyncio.run(story())
+
+
+def test_a_client_cannot_make_a_node_its_own(pki: Pki, tmp_path: Path) -> None:
+    async def story() -> None:
+        async with running(1, tmp_path / "data", tls=pki.node(1)) as node:
+            me = descriptor_of(node.identify())
+            record = internal_pb2.Founding(cluster_id=b"c" * 16, nodes=[me], voters=[1], groups_partitions=1)
+            async with dial(me.peer_address, pki.client()) as channel:
+                await hand_over(channel, record)
+            assert node.status().state == "waiting"
+            async with dial(me.peer_address, pki.node(2)) as channel:
+                await hand_over(channel, record)
+            assert node.identify().cluster_id == record.cluster_id, "the same words of a node do it"
+
+    asyncio.run(story())
+
+
+def test_a_node_cannot_speak_as_another(pki: Pki, tmp_path: Path) -> None:
+    async def refusal(address: str, node_id: int) -> str:
+        hello = peer_pb2.Hello(protocol_version=PROTOCOL_VERSION, node_id=node_id, to_node_id=1)
+        async with dial(address, pki.node(2)) as channel:
+            (answer,) = [one async for one in PeerStub(channel).Stream(iter([peer_pb2.Frame(hello=hello)]))]
+            return answer.refusal.message
+
+    async def story() -> None:
+        async with running(1, tmp_path / "data", tls=pki.node(1)) as node:
+            address = node.identify().peer_address
+            assert "calls itself node 3 has the certificate of node 2" in await refusal(address, 3)
+            assert "waits" in await refusal(address, 2)
+            assert [hello.node_id for hello in node.identify().greeted_by] == [2]
+
+    asyncio.run(story())
+
+
+def test_a_node_cannot_listen_as_another(pki: Pki, tmp_path: Path) -> None:
+    async def story() -> None:
+        async with running(1, tmp_path / "data", tls=pki.node(1)) as node:
+            address, transport = node.identify().peer_address, Transport(read_tls(pki.node(2)))
+            async with transport.dial(address, 3) as to_another, transport.dial(address, 1) as to_it:
+                with pytest.raises(grpc.aio.AioRpcError) as failed:
+                    await PeerStub(to_another).Identify(peer_pb2.IdentifyRequest())
+                assert "has not the certificate of that node" in failure_of(failed.value.details() or "").words
+                assert await identify_through(to_it) == await ask_who(transport, address, 30) == node.identify()
+
+    asyncio.run(story())

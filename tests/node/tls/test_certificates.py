@@ -1,0 +1,217 @@
+"""Certificates are made by one command, and a node says what is wrong with its own before anybody dials."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import stat
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from quorumlog.cli.main import main
+from quorumlog.node.clock import ManualClock, SystemClock
+from quorumlog.node.config import NodeConfig
+from quorumlog.node.errors import CertificateUnusable
+from quorumlog.node.rotation import Rotation
+from quorumlog.node.tls.checking import read_checked
+from quorumlog.node.tls.names import node_named
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.tls import read_tls
+from tests.node.tls.pki import ANY_PORT, YEAR, Pki, trust
+
+DAY_SECONDS = 86_400
+
+
+def check(folder: Path, host: str = "127.0.0.1") -> None:
+    read_checked(folder, 1, host, datetime.now(UTC))
+
+
+# ------------------------------------------------------------------------------------------------------ quorumlog cert
+
+
+def test_one_command_makes_authority_nodes_and_clients(tmp_path: Path) -> None:
+    assert main(["cert", str(tmp_path), "--node", "1=10.0.0.1,One.example.org,[::1]", "--client", "billing"]) == 0
+    for host in ("10.0.0.1", "one.example.org", "::1"):
+        check(tmp_path / "node-1", host)
+    modes = {str(path.relative_to(tmp_path)): stat.S_IMODE(path.stat().st_mode) for path in tmp_path.glob("*/*")}
+    assert modes == {
+        "authority/ca.crt": 0o644,
+        "authority/ca.key": 0o600,
+        **{f"{own}/{name}": 0o644 for own in ("node-1", "client-billing") for name in ("ca.crt", "tls.crt")},
+        **{f"{own}/tls.key": 0o600 for own in ("node-1", "client-billing")},
+    }
+
+
+def test_repeating_it_renews_those_that_are_named_under_the_same_authority(tmp_path: Path) -> None:
+    assert main(["cert", str(tmp_path), "--node", "1=a", "--node", "2=b"]) == 0
+    first, second = read_tls(tmp_path / "node-1"), read_tls(tmp_path / "node-2")
+    assert main(["cert", str(tmp_path), "--node", "1=a"]) == 0
+    renewed = read_tls(tmp_path / "node-1")
+    assert (renewed.authorities, read_tls(tmp_path / "node-2")) == (first.authorities, second)
+    assert renewed.key != first.key
+
+
+def test_an_authority_that_has_lost_its_key_is_not_replaced(pki: Pki, capsys: pytest.CaptureFixture[str]) -> None:
+    before = read_tls(pki.node(1))
+    (pki.folder / "authority/ca.key").unlink()
+    assert main(["cert", str(pki.folder), "--node", "1=a"]) == 1
+    assert "put them back, or make a new one in another folder" in capsys.readouterr().err
+    assert read_tls(pki.folder / "node-1") == before
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ("--node 1", "is not ID=HOST"),
+        ("--node 0=a", "is not ID=HOST"),
+        ("--node 1=a:7070", "leave out any port"),
+        ("--node 1=node-2.quorumlog.internal", "say which node a certificate is for"),
+        ("--node 1=*.Quorumlog.internal", "say which node a certificate is for"),
+        ("--client node-2.quorumlog.internal", "say which node a certificate is for"),
+        ("--client ../up", "is no name for a client"),
+        ("--days 0", "from 1 to 3650"),
+    ],
+)
+def test_what_cannot_be_issued_is_refused(
+    tmp_path: Path, given: str, said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["cert", str(tmp_path), *given.split()])
+    assert said in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+
+
+# -------------------------------------------------------------------------------------------------------- a node's own
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["node.quorumlog.internal"],
+        ["*.quorumlog.internal"],
+        ["node-01.quorumlog.internal"],
+        ["node-1.quorumlog.internal.example.org"],
+        ["my-node-1.quorumlog.internal"],
+        ["node-1.quorumlog.internal", "node-2.quorumlog.internal"],
+    ],
+)
+def test_names_that_are_nearly_those_of_one_node_are_nobodys(names: list[str]) -> None:
+    assert node_named(names) is None
+
+
+def without(folder: Path, *names: str) -> Path:
+    for name in names:
+        (folder / name).unlink()
+    return folder
+
+
+def with_file(folder: Path, name: str, content: bytes) -> Path:
+    (folder / name).write_bytes(content)
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("make", "said"),
+    [
+        (lambda pki: pki.folder / "none", "cannot read .*none/ca.crt: No such file"),
+        (lambda pki: without(pki.node(1), "tls.key"), "cannot read .*tls.key"),
+        (lambda pki: pki.nobody(), "tls.crt is missing"),
+        (lambda pki: with_file(pki.node(1), "ca.crt", b"\xff"), "ca.crt is missing, or holds no certificate"),
+        (lambda pki: with_file(pki.node(1), "tls.key", b""), "tls.key is no private key"),
+        (lambda pki: with_file(pki.node(1), "tls.key", read_tls(pki.node(2)).key), "is not the key of tls.crt"),
+        (lambda pki: pki.node(2), "is that of node 2, and this is node 1"),
+        (lambda pki: pki.client(), "is not a node's: it needs the DNS names node-1.quorumlog.internal"),
+        (lambda pki: pki.node(1, "10.0.0.1"), "does not name 127.0.0.1, where clients are sent"),
+        (lambda pki: trust(pki.node(1), Pki(pki.folder / "other")), "signed by none of the authorities"),
+        (lambda pki: Pki(pki.folder / "old", 2 * YEAR).node(1), "is valid from .* clock says"),
+        (lambda pki: Pki(pki.folder / "early", -YEAR).node(1), "is valid from .* clock says"),
+    ],
+)
+def test_files_that_a_node_cannot_work_with_are_named_with_the_fix(
+    pki: Pki, make: Callable[[Pki], Path], said: str
+) -> None:
+    with pytest.raises(CertificateUnusable, match=f"{said}.*quorumlog cert FOLDER --node 1=127.0.0.1"):
+        check(make(pki))
+
+
+def test_a_wildcard_stands_for_one_label(pki: Pki) -> None:
+    check(pki.node(1, "*.example.org"), "One.example.org")
+    with pytest.raises(CertificateUnusable, match="does not name"):
+        check(pki.folder / "node-1", "one.two.example.org")
+
+
+def test_a_certificate_of_another_kind_of_authority_will_do(tmp_path: Path) -> None:
+    """RSA, an authority in between, no usages."""
+    key, now = rsa.generate_private_key(65537, 2048), datetime.now(UTC)
+
+    def signed(subject: str, issuer: str, extension: x509.ExtensionType) -> bytes:
+        names = (x509.Name.from_rfc4514_string(f"CN={name}") for name in (issuer, subject))
+        builder = x509.CertificateBuilder(*names, key.public_key(), 1, now - YEAR, now + YEAR)  # type: ignore[arg-type, call-arg]
+        return builder.add_extension(extension, False).sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+    names = [x509.DNSName(name) for name in ("node-1.quorumlog.internal", "node.quorumlog.internal", "one")]
+    own, signs = signed("own", "between", x509.SubjectAlternativeName(names)), x509.BasicConstraints(True, None)
+    with_file(tmp_path, "ca.crt", signed("root", "root", signs))
+    with_file(tmp_path, "tls.key", key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
+    check(with_file(tmp_path, "tls.crt", own + signed("between", "root", signs)), "one")
+    with pytest.raises(CertificateUnusable, match="signed by none"):
+        check(with_file(tmp_path, "tls.crt", own), "one")
+
+
+def test_config_check_looks_at_the_certificate_and_at_who_could_listen(
+    pki: Pki, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    settings = {"NODE_ID": "1", "DATA": "data", "CLIENT_ADDRESS": "localhost:7070", "PEER_ADDRESS": "10.0.0.1:7170"}
+    for name, value in settings.items():
+        monkeypatch.setenv(f"QUORUMLOG_{name}", value)
+    assert main(["config", "check"]) == 1
+    assert "peer_address = '10.0.0.1:7170' is open to other machines" in capsys.readouterr().err
+    assert main(["node"]) == 2
+    assert "--insecure" in capsys.readouterr().err
+    assert main(["config", "check", "--insecure"]) == 0
+    monkeypatch.setenv("QUORUMLOG_TLS", str(pki.node(1)))
+    assert main(["config", "check"]) == 1
+    assert "does not name localhost" in capsys.readouterr().err
+    pki.node(1, "localhost")
+    assert main(["config", "check"]) == 0
+
+
+# ------------------------------------------------------------------------------------------------------------ rotation
+
+
+def rotating(folder: Path) -> tuple[Rotation, ManualClock]:
+    clock = ManualClock(wall_ms=SystemClock().wall_ms())
+    return Rotation(NodeConfig(1, folder, ANY_PORT, ANY_PORT, tls=folder), clock), clock
+
+
+def test_files_that_are_half_replaced_are_told_of_and_taken_once_they_are_whole(pki: Pki) -> None:
+    folder = shutil.copytree(pki.node(1), pki.folder / "in use")
+    rotation, _ = rotating(folder)
+    former, renewed = read_tls(folder), read_tls(pki.node(1))
+    with_file(folder, "tls.key", renewed.key)
+    asyncio.run(rotation.look())
+    (finding,) = rotation.findings()
+    assert (rotation.transport.files, finding.severity) == (former, pb.WARNING)
+    assert "tls.key is not the key of tls.crt" in finding.fix
+    with_file(folder, "tls.crt", renewed.certificate)
+    asyncio.run(rotation.look())
+    assert (rotation.transport.files, list(rotation.findings())) == (renewed, [])
+
+
+@pytest.mark.parametrize(
+    ("lifetime_days", "days", "severities"),
+    [(365, 334, []), (365, 336, [pb.WARNING]), (365, 366, [pb.PROBLEM]), (9, 6, []), (9, 7, [pb.WARNING])],
+)
+def test_the_end_of_a_certificate_is_told_in_time(
+    pki: Pki, lifetime_days: int, days: int, severities: list[int]
+) -> None:
+    rotation, clock = rotating(pki.node(1, lifetime=timedelta(days=lifetime_days)))
+    clock.advance(days * DAY_SECONDS)
+    assert [finding.severity for finding in rotation.findings()] == severities

@@ -1,0 +1,127 @@
+"""What clients and operators are told when TLS does not fit, and that new files need no restart on either side."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from quorumlog import aio
+from quorumlog.cli.examine import examine, judge
+from quorumlog.errors import ConnectionFailed, InvalidRequest
+from quorumlog.node.server import NodeServer
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.waiting import Wait
+from tests.node.test_server import found
+from tests.node.tls.pki import YEAR, Pki, running, trust
+
+
+def give_up_if_hopeless(wait: Wait) -> None:
+    if wait.hopeless:
+        raise wait.cause
+
+
+@pytest.mark.parametrize(
+    ("of_node", "of_client", "host", "stage", "said"),
+    [
+        (lambda pki: pki.node(1), lambda pki: None, "127.0.0.1", "tls", "expects TLS.*--tls FOLDER"),
+        (lambda pki: None, lambda pki: pki.client(), "127.0.0.1", "tls", "does not speak TLS"),
+        (lambda pki: pki.node(1), lambda pki: pki.nobody(), "127.0.0.1", "auth", "wants a certificate"),
+        (lambda pki: pki.node(1), lambda pki: pki.client(), "localhost", "tls", "mismatch.*a name that it has"),
+        (
+            lambda pki: pki.node(1),
+            lambda pki: Pki(pki.folder / "other").client(),
+            "127.0.0.1",
+            "tls",
+            "ca.crt must hold the cluster's authority",
+        ),
+        (
+            lambda pki: pki.node(1),
+            lambda pki: trust(Pki(pki.folder / "other").client(), pki),
+            "127.0.0.1",
+            "auth",
+            "does not take the certificate in",
+        ),
+        (
+            lambda pki: trust(pki.node(1), pki, Pki(pki.folder / "old", 2 * YEAR)),
+            lambda pki: trust(Pki(pki.folder / "old", 2 * YEAR).client(), pki),
+            "127.0.0.1",
+            "auth",
+            "it has ended",
+        ),
+    ],
+)
+def test_a_client_is_told_what_does_not_fit(
+    pki: Pki,
+    tmp_path: Path,
+    of_node: Callable[[Pki], Path | None],
+    of_client: Callable[[Pki], Path | None],
+    host: str,
+    stage: str,
+    said: str,
+) -> None:
+    async def story() -> None:
+        async with running(1, tmp_path / "data", tls=of_node(pki)) as node:
+            address, folder = node.identify().client_address.replace("127.0.0.1", host), of_client(pki)
+            with pytest.raises(ConnectionFailed, match=said) as failed:
+                await aio.connect(address, tls=folder, on_waiting=give_up_if_hopeless)
+            (diagnosis,) = judge(await examine(address, folder))
+            assert failed.value.stage == diagnosis.stage == stage
+
+    asyncio.run(story())
+
+
+def test_files_that_a_client_cannot_use_are_refused_before_it_dials(pki: Pki) -> None:
+    async def connect(folder: object) -> None:
+        await aio.connect("127.0.0.1:1", tls=folder)  # type: ignore[arg-type]
+
+    mixed = pki.client()
+    shutil.copy(pki.node(1) / "tls.key", mixed)
+    for folder, said in ((mixed, "the key of that one"), (pki.folder, "cannot read .*ca.crt"), (True, "is no folder")):
+        with pytest.raises(InvalidRequest, match=said):
+            asyncio.run(connect(folder))
+
+
+def test_the_variable_is_for_the_cluster_of_the_environment_alone(
+    pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story() -> None:
+        async with running(1, tmp_path / "1", tls=pki.node(1)) as secure, running(2, tmp_path / "2") as plain:
+            monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", secure.identify().client_address)
+            monkeypatch.setenv("QUORUMLOG_CLIENT_TLS", str(pki.client()))
+            for bootstrap in (None, plain.identify().client_address):
+                await (await aio.connect(bootstrap, on_waiting=give_up_if_hopeless)).close()
+
+    asyncio.run(story())
+
+
+async def finding_of(node: NodeServer, words: str) -> pb.Finding:
+    async with asyncio.timeout(60):
+        while not (told := [one for one in node.status().findings if words in one.message]):  # noqa: ASYNC110 - nothing else tells it
+            await asyncio.sleep(0.05)
+    return told[0]
+
+
+@pytest.mark.parametrize(
+    ("of_peer", "said"),
+    [
+        (lambda pki: Pki(pki.folder / "other").node(2), "is of no authority in ca.crt here"),
+        (lambda pki: None, "does not speak TLS"),
+    ],
+)
+def test_a_peer_that_comes_back_with_other_tls_is_named(
+    pki: Pki, tmp_path: Path, of_peer: Callable[[Pki], Path | None], said: str
+) -> None:
+    async def story() -> None:
+        async with running(1, tmp_path / "1", tls=pki.node(1), stop_timeout_seconds=0) as node:
+            async with running(2, tmp_path / "2", tls=pki.node(2), stop_timeout_seconds=0) as peer:
+                await found(node, peer)
+                address = peer.identify().peer_address
+            async with running(2, tmp_path / "2", tls=of_peer(pki), peer_address=address):
+                finding = await finding_of(node, said)
+                assert (finding.severity, finding.subject) == (pb.PROBLEM, "node 2")
+
+    asyncio.run(story())
