@@ -3,6 +3,8 @@
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 BIN := .venv/bin
 LOCK := requirements-dev.lock
+# Apart, because the fuzzer is built for x86-64 Linux alone, in one release for each Python.
+FUZZ_LOCK := requirements-fuzz.lock
 
 # What is installed is named by a hash of what decides it, so that changing any of it installs again. The list of files is
 # part of it because a strict editable install links file by file (in exchange, type checkers see the package).
@@ -16,7 +18,7 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 PROCESSES := tests/integration tests/packaging
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages chaos chaos-long judge convict mutants proto bench lock
+.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick chaos chaos-long judge convict mutants proto bench lock
 
 # Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
@@ -86,6 +88,14 @@ search: setup ## every order in which two or three replicas can come to grief, t
 outages: setup ## SEEDS=n FIRST=k: whole servers and clients under virtual time, and one fault that lasts
 	$(BIN)/python -m quorumlog.chaos.outages --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST))
 
+fuzz: FUZZ := --seconds 600 --keep
+fuzz-quick: FUZZ := --seconds 60
+fuzz: ## ten minutes of bytes for every decoder, led by coverage; keeps the inputs that reach further
+fuzz-quick: ## the same for a minute, and keeps nothing
+fuzz fuzz-quick: setup
+	$(BIN)/pip install --quiet --require-hashes --requirement $(FUZZ_LOCK)
+	$(BIN)/python -m tests.fuzz $(FUZZ)
+
 # A run that is invalid (exit code 4) proves nothing, as when the machine was busy with something else: another one is made.
 chaos: setup ## real processes under a mix of all faults, about three minutes; SEED=k repeats the schedule of a run
 	for try in $(if $(SEED),1,1 2 3); do \
@@ -115,3 +125,5 @@ bench: setup ## throughput and latency of three nodes on this machine
 lock: ## resolve the lock file anew (needs uv)
 	uv pip compile --quiet --generate-hashes --python-version 3.11 --no-header --no-annotate --upgrade \
 		--extra dev --extra node --extra fast --output-file $(LOCK) pyproject.toml
+	printf '%s\n' 'atheris==3.0.0; python_version < "3.12"' 'atheris==3.1.0; python_version >= "3.12"' \
+		| uv pip compile --quiet --generate-hashes --universal --python-version 3.11 --no-header --no-annotate --output-file $(FUZZ_LOCK) -

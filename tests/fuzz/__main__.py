@@ -1,0 +1,69 @@
+"""`python -m tests.fuzz`: varies the kept inputs of each decoder, led by coverage, until one breaks it."""
+
+from __future__ import annotations
+
+import argparse
+import base64
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from tests.fuzz.corpus import FOLDER, read_corpus, write_corpus
+from tests.fuzz.targets import TARGETS
+
+LIMITS: Final = ("-max_len=2048", "-rss_limit_mb=512", "-timeout=30")
+"""An input of two kilobytes that takes such memory, or such time, is a finding."""
+
+
+def engine(target: str, work: Path, *options: object) -> subprocess.CompletedProcess[str]:
+    here = Path(__file__).parent
+    command = [here / "engine.py", *LIMITS, f"-exact_artifact_path={work / 'found'}", *options]
+    environment = os.environ | {
+        "FUZZ_TARGET": target,
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "PYTHONPATH": str(here.parents[1]),
+    }
+    return subprocess.run(list(map(str, command)), env=environment, capture_output=True, errors="replace", check=False)
+
+
+def fuzz(target: str, work: Path, seconds: int, *, keep: bool) -> bool:
+    """Return whether nothing was found."""
+    (grown := work / "grown").mkdir()
+    for number, data in enumerate(read_corpus(target)):
+        (grown / str(number)).write_bytes(data)
+    done = engine(target, work, f"-max_total_time={seconds}", grown)
+    ran = re.search(r"#(\d+)\s+DONE\s+cov: (\d+)", done.stderr)
+    if done.returncode != 0 or ran is None:
+        print(f"{target} FAILED", *(done.stderr + done.stdout).splitlines()[-30:], sep="\n")
+        if (work / "found").exists():
+            line = base64.b64encode((work / "found").read_bytes()).decode()
+            print(f"add this line to {FOLDER / target}.base64, and `pytest tests/fuzz` replays it:\n{line}")
+        return False
+    print(f"{target:18}{int(ran[1]):>10,} inputs {ran[2]:>5} edges", flush=True)
+    if keep:
+        (fewest := work / "fewest").mkdir()
+        engine(target, work, "-merge=1", "-use_counters=0", fewest, grown).check_returncode()
+        write_corpus(target, [*read_corpus(target), *(path.read_bytes() for path in fewest.iterdir())])
+    return True
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("targets", nargs="*", default=TARGETS, help=f"of {', '.join(TARGETS)}; default all")
+    parser.add_argument("--seconds", type=int, required=True, help="for all of them together")
+    parser.add_argument("--keep", action="store_true", help="add to the kept inputs the fewest that reach all it has")
+    arguments = parser.parse_args()
+    failed = 0
+    for target in arguments.targets:
+        with tempfile.TemporaryDirectory() as work:
+            failed += not fuzz(target, Path(work), -(-arguments.seconds // len(arguments.targets)), keep=arguments.keep)
+    print(f"targets {len(arguments.targets)} failed {failed}")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,165 @@
+"""Every decoder of a node as a function of any bytes, which passes over the errors that it is said to raise.
+
+Checksums are put right first, where a stranger or a disk's firmware could: no fuzzer gets past one by chance.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from quorumlog.node.config import ConfigError
+from quorumlog.node.config_sources import load_config
+from quorumlog.node.coordination import commands, wire
+from quorumlog.node.errors import EntryCorrupt, StorageCorrupt
+from quorumlog.node.groups.state import GroupsState
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.replica.partition import PartitionMachine
+from quorumlog.node.rpc.convert import frame_of, packet_of
+from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.storage import entry, identity, votes, watermark
+from quorumlog.proto import client_pb2, peer_pb2
+from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, unpack_stored
+from quorumlog.proto.compression import INFLATED_RATIO_MAX, inflate
+from quorumlog.proto.crc32c import crc32c
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.rows import batch_to_rows, rows_to_batch
+
+LIMITS: Final = BatchLimits(1 << 20, 1 << 20, INFLATED_RATIO_MAX)
+BETWEEN_COMMANDS: Final = b"\xfe\xfe"
+
+
+def batch(data: bytes) -> None:
+    """What passes the door can be read by everybody."""
+    try:
+        sent = client_pb2.RecordBatch.FromString(data)
+        if 0 <= sent.format < 256 and 0 <= sent.compression < 256 and sent.flags < 1 << 16:
+            sent.crc = check_crc(header_of(sent), sent.payload)
+        check_batch(sent, LIMITS)
+    except (DecodeError, BatchInvalid):
+        return
+    sent.base_offset = 0  # as the leader stamps it
+    assert len(batch_to_rows(sent, LIMITS)) == sent.count
+
+
+def rows(data: bytes) -> None:
+    """What is packed comes out as it went in."""
+    try:
+        sent = client_pb2.Rows.FromString(data)
+        packed = rows_to_batch(sent, now_ms=1)
+        check_batch(packed, LIMITS)
+    except (DecodeError, BatchInvalid):
+        return
+    for went, came in zip(sent.records, batch_to_rows(packed, LIMITS), strict=True):
+        went.offset, went.leader_epoch, went.timestamp_ms = came.offset, 0, went.timestamp_ms or 1
+        assert went == came
+
+
+def compressed(data: bytes) -> None:
+    for codec in (client_pb2.GZIP, client_pb2.SNAPPY, client_pb2.LZ4, client_pb2.ZSTD):
+        with suppress(BatchInvalid):
+            assert len(inflate(codec, data, 1 << 16, INFLATED_RATIO_MAX)) <= 1 << 16
+
+
+def frame(data: bytes) -> None:
+    try:
+        sent = peer_pb2.Frame.FromString(data)
+        for message in sent.raft:
+            message.entries[:] = [_sealed(stored) for stored in message.entries]
+        packet = packet_of(sent, 2, 1)
+    except (DecodeError, EntryCorrupt, ValueError):
+        return
+    assert packet_of(frame_of([packet], b""), 2, 1).raft == packet.raft
+
+
+def stored_entry(data: bytes) -> None:
+    for stored in (data, _sealed(data)):
+        with suppress(EntryCorrupt, BatchInvalid):
+            header = entry.decode_header(stored)
+            entry.check_entry(stored, header.group_id, header.index)
+            unpack_stored(entry.payload_of(stored))
+
+
+def _sealed(stored: bytes) -> bytes:
+    """An entry with the length and both sums that fit it."""
+    payload = entry.payload_of(stored)
+    header = stored[: entry.HEADER_BYTES - 12] + crc32c(payload).to_bytes(4) + len(payload).to_bytes(4)
+    return header + crc32c(header).to_bytes(4) + payload
+
+
+def _commands(kind: type[Catalogue | GroupsState], data: bytes) -> None:
+    """Whatever can be read can be applied, and leaves a state that a snapshot brings back."""
+    machine, restored = kind(), kind()
+    for index, payload in enumerate(data.split(BETWEEN_COMMANDS), 1):
+        try:
+            command = machine.decode(payload)
+        except UnknownCommand:
+            continue
+        machine.apply(index, command)  # type: ignore[arg-type]  # each takes what it has decoded
+    restored.restore(machine.snapshot())
+    assert restored.digest() == machine.digest()
+
+
+def cluster_commands(data: bytes) -> None:
+    _commands(Catalogue, data)
+
+
+def group_commands(data: bytes) -> None:
+    _commands(GroupsState, data)
+
+
+def snapshot(data: bytes) -> None:
+    with suppress(UnknownCommand):
+        Catalogue().restore(data)
+    with suppress(UnknownCommand):
+        GroupsState().restore(data)
+    with suppress(DecodeError):
+        PartitionMachine().restore(data)
+
+
+def coordination(data: bytes) -> None:
+    with suppress(commands.Malformed):
+        wire.decode(data)
+    with suppress(commands.Malformed):
+        commands.decode_command(data)
+
+
+def node_files(data: bytes) -> None:
+    """With the sums as they are: these files are the node's own, and what is written under a right sum is believed."""
+    with suppress(StorageCorrupt, identity.FormatTooNew):
+        identity.decode_identity(data, "identity")
+    with suppress(StorageCorrupt):
+        votes._decode_file(data, "votes")
+    with suppress(StorageCorrupt):
+        votes.decode_hard_state(data, 1)
+    watermark.decode_slot(data)
+
+
+def settings(data: bytes) -> None:
+    with tempfile.NamedTemporaryFile() as file, suppress(ConfigError):
+        file.write(data)
+        file.flush()
+        load_config(Path(file.name), {}).check_private()
+
+
+TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
+    target.__name__: target
+    for target in (
+        batch,
+        rows,
+        compressed,
+        frame,
+        stored_entry,
+        cluster_commands,
+        group_commands,
+        snapshot,
+        coordination,
+        node_files,
+        settings,
+    )
+}
