@@ -3,9 +3,11 @@
 import argparse
 import asyncio
 import contextlib
+import sys
 
 from quorumlog.aio.client import Client
 from quorumlog.cli.arguments import CLIENT_ID, add_common, open_client, pair, positive_32, whole_32
+from quorumlog.cli.doctor import consult, describe_diagnosis
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.members import add_verbs
 from quorumlog.cli.output import Progress, print_json, print_table, size
@@ -38,7 +40,7 @@ def cluster(parser: argparse.ArgumentParser) -> None:
     )
     init.set_defaults(run=run_init)
 
-    status = verbs.add_parser("status", help="what every node says about itself")
+    status = verbs.add_parser("status", help="what every node says about itself, and what is wrong")
     status.set_defaults(run=run_status)
 
     transfer = verbs.add_parser(
@@ -110,7 +112,7 @@ async def _once_known(client: Client, timeout_seconds: float) -> ClusterStatus:
 
 
 def run_status(arguments: argparse.Namespace) -> int:
-    """Print what every node says."""
+    """Print what every node says, and for people what `doctor` warns of."""
     with open_client(arguments) as client:
         status = client.cluster.status(timeout=arguments.timeout)
     if arguments.output == "json":
@@ -130,9 +132,19 @@ def run_status(arguments: argparse.Namespace) -> int:
         print_table(
             ("topic", "partition", "shall be on", "leaving", "missing"), [_moving_row(one) for one in status.moving]
         )
-    for subject, message, fix in _problems(status):
-        print(f"\nPROBLEM  {subject}: {message}\n{'':8} fix: {fix}")
+    sys.stdout.flush()  # a second look takes seconds
+    for trouble in asyncio.run(_troubles(arguments)):
+        print(f"\n{trouble}")
     return 0
+
+
+async def _troubles(arguments: argparse.Namespace) -> list[str]:
+    try:
+        async with asyncio.timeout(arguments.deadline.left()):
+            _, diagnoses = await consult(arguments.bootstrap, arguments.tls)
+    except TimeoutError:
+        return ["--timeout has left no time to look for troubles: see quorumlog doctor"]
+    return [describe_diagnosis(diagnosis) for diagnosis in diagnoses if diagnosis.severity != "INFO"]
 
 
 def _moving_row(one: MovingPartition) -> tuple[str | int | None, ...]:
@@ -143,12 +155,6 @@ def _moving_row(one: MovingPartition) -> tuple[str | int | None, ...]:
         ",".join(map(str, one.leaving)),
         max(0, one.replicas_wanted - len(one.replicas)),
     )
-
-
-def _problems(status: ClusterStatus) -> list[tuple[str, str, str]]:
-    """What the nodes call a problem; what several say in the same words comes once."""
-    found = (finding for node in status.nodes for finding in node.findings if finding.severity == "PROBLEM")
-    return list(dict.fromkeys((finding.subject, finding.message, finding.fix) for finding in found))
 
 
 def _row(node: NodeStatus) -> tuple[str | int | None, ...]:

@@ -5,11 +5,14 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 
+from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, add_output
+from quorumlog.cli.backlogs import BACKLOG_SECONDS, diagnoses_of, has_backlog
 from quorumlog.cli.causes import Diagnosis
 from quorumlog.cli.errors import FAILED
-from quorumlog.cli.examine import SEVERITIES, Examination, examine, judge
+from quorumlog.cli.examine import SEVERITIES, Examination
 from quorumlog.cli.output import print_json
+from quorumlog.cli.sample import take_sample
 
 
 def doctor(parser: argparse.ArgumentParser) -> None:
@@ -21,13 +24,29 @@ def doctor(parser: argparse.ArgumentParser) -> None:
 
 def run_doctor(arguments: argparse.Namespace) -> int:
     """Ask every node that can be found."""
-    found = asyncio.run(examine(arguments.bootstrap, arguments.tls))
-    diagnoses = judge(found)
+    found, diagnoses = asyncio.run(consult(arguments.bootstrap, arguments.tls))
     if arguments.output == "json":
         print_json(report_json(found, diagnoses))
     else:
         print(report(found, diagnoses))
     return FAILED if any(diagnosis.severity == "PROBLEM" for diagnosis in diagnoses) else 0
+
+
+async def consult(
+    bootstrap: str | Sequence[str] | None, tls: TlsFolder | None = None
+) -> tuple[Examination, list[Diagnosis]]:
+    """Return what was found and what is wrong, after a second look where anything is behind; raises as `examine`."""
+    earlier = later = await take_sample(bootstrap, tls)
+    if has_backlog(earlier):
+        await asyncio.sleep(BACKLOG_SECONDS)
+        later = await take_sample(bootstrap, tls)
+    return later.found, diagnoses_of(earlier, later)
+
+
+def describe_diagnosis(diagnosis: Diagnosis) -> str:
+    """Return two lines: what is wrong, and the fix."""
+    stage = f" (failed at: {diagnosis.stage})" if diagnosis.stage else ""
+    return f"{diagnosis.severity:8} {diagnosis.subject}: {diagnosis.message}{stage}\n{'':8} fix: {diagnosis.fix}"
 
 
 def report(found: Examination, diagnoses: Sequence[Diagnosis]) -> str:
@@ -36,13 +55,7 @@ def report(found: Examination, diagnoses: Sequence[Diagnosis]) -> str:
     replicas = sum(len(answer.replicas) for answer in found.answers.values())
     if not diagnoses:
         return f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas are well"
-    lines = []
-    for diagnosis in diagnoses:
-        stage = f" (failed at: {diagnosis.stage})" if diagnosis.stage else ""
-        lines += [
-            f"{diagnosis.severity:8} {diagnosis.subject}: {diagnosis.message}{stage}",
-            f"{'':8} fix: {diagnosis.fix}",
-        ]
+    lines = [describe_diagnosis(diagnosis) for diagnosis in diagnoses]
     count = Counter(diagnosis.severity for diagnosis in diagnoses)
     summary = ", ".join(f"{severity} {count[severity]}" for severity in SEVERITIES)
     lines.append(

@@ -13,6 +13,8 @@ from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.causes import Diagnosis, by_cause
+from quorumlog.cli.consumers import Coordinated, ask_coordinator
+from quorumlog.clock import monotonic
 from quorumlog.errors import ConnectionFailed, QuorumlogError, TimedOut
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import starts
@@ -28,10 +30,15 @@ class Examination:
 
     answers: dict[str, pb.StatusResponse] = field(default_factory=dict)
     failures: dict[str, QuorumlogError] = field(default_factory=dict)
+    coordinated: Coordinated = field(default_factory=Coordinated)
+    answering_seconds: float = 0.0
+    """Of the slowest node that did answer."""
 
 
-async def examine(bootstrap: str | Sequence[str] | None, tls: TlsFolder | None = None) -> Examination:
-    """Ask the bootstrap addresses, and every node that an answer names.
+async def examine(
+    bootstrap: str | Sequence[str] | None, tls: TlsFolder | None = None, *, groups: bool = False
+) -> Examination:
+    """Ask the bootstrap addresses, and every node that an answer names; `groups`: for their consumer groups too.
 
     Each is asked for itself, without the metadata of a healthy cluster: any node that still answers names the others.
 
@@ -44,27 +51,33 @@ async def examine(bootstrap: str | Sequence[str] | None, tls: TlsFolder | None =
     try:
         wave = list(dict.fromkeys(addresses))
         while wave:
-            await asyncio.gather(*(_ask(cluster, address, found) for address in wave))
+            await asyncio.gather(*(_ask(cluster, address, found, groups) for address in wave))
             # Also those that have answered under another name: clients are sent to the one that they advertise.
             named = dict.fromkeys(node.address for answer in found.answers.values() for node in answer.nodes)
             wave = [address for address in named if address not in found.answers and address not in found.failures]
     finally:
         await cluster.close()
-    once = {(answer.cluster_id, answer.incarnation): address for address, answer in found.answers.items()}
-    found.answers = {address: found.answers[address] for address in once.values()}
+    # Each node once, at the address where it was met first.
+    once = {(answer.cluster_id, answer.incarnation): address for address, answer in reversed(found.answers.items())}
+    found.answers = {address: answer for address, answer in found.answers.items() if address in once.values()}
     return found
 
 
-async def _ask(cluster: Cluster, address: str, found: Examination) -> None:
+async def _ask(cluster: Cluster, address: str, found: Examination, groups: bool) -> None:
     async def call(connection: Connection, seconds: float) -> pb.StatusResponse:
         return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
 
+    began = monotonic()
     try:
         found.answers[address] = await cluster.ask(address, call, ATTEMPT_SECONDS)
     except (ConnectionFailed, TimedOut) as error:
         found.failures[address] = error if is_of_tls(error) else await diagnose(address)
     except QuorumlogError as error:
         found.failures[address] = error
+    else:
+        if groups:
+            await ask_coordinator(cluster, address, found.coordinated)
+        found.answering_seconds = max(found.answering_seconds, monotonic() - began)
 
 
 def judge(found: Examination) -> list[Diagnosis]:
@@ -74,8 +87,12 @@ def judge(found: Examination) -> list[Diagnosis]:
         for answer in found.answers.values()
         for finding in answer.findings
     )
-    diagnoses = [*by_cause(_unreachable(found), told), *_cluster(found.answers.values()), *_namesakes(found)]
-    return sorted(diagnoses, key=lambda diagnosis: _rank(diagnosis.severity))
+    return worst_first([*by_cause(_unreachable(found), told), *_cluster(found.answers.values()), *_namesakes(found)])
+
+
+def worst_first(diagnoses: Iterable[Diagnosis]) -> list[Diagnosis]:
+    """Return them by severity, and otherwise in their order."""
+    return sorted(diagnoses, key=lambda diagnosis: SEVERITIES.index(diagnosis.severity))
 
 
 def _unreachable(found: Examination) -> dict[str, Diagnosis]:
@@ -136,7 +153,3 @@ def _namesakes(found: Examination) -> Iterable[Diagnosis]:
 def _severity(number: int) -> str:
     known = pb.Severity.DESCRIPTOR.values_by_number.get(number)
     return str(known.name) if known is not None else "PROBLEM"  # newer than this program: better too loud
-
-
-def _rank(severity: str) -> int:
-    return SEVERITIES.index(severity)

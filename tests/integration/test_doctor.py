@@ -89,7 +89,7 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
     assert "quorumlog cluster recover" in finding.fix
 
     overview = quorumlog("cluster", "status", node=survivor, code=0)
-    assert overview[-2:] == [f"PROBLEM  nodes 2, 3: {finding.message}", f"         fix: {finding.fix}"]
+    assert overview[-2:] == [problem, fix]
 
 
 def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(cluster: LocalCluster) -> None:

@@ -1,0 +1,48 @@
+"""Each partition as one thing, from what its replicas say on several nodes."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from quorumlog.proto import client_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True)
+class Partition:
+    """`replicas` are those on nodes that have answered, by node id; `leader` is None where none of them leads."""
+
+    replicas: Mapping[int, pb.ReplicaStatus]
+    leader: int | None
+    latest: pb.ReplicaStatus
+    """The leader's; without one, the replica that knows most to be committed."""
+
+    @property
+    def name(self) -> str:
+        """As nodes call it in their findings."""
+        return f"{self.latest.topic} partition {self.latest.partition}"
+
+    def followers_behind(self, index: int) -> list[int]:
+        """Return the voters that the leader hears, and that lack entries up to `index`."""
+        peers = (peer for peer in self.latest.peers if peer.alive and peer.node_id in self.latest.voters)
+        return [peer.node_id for peer in peers if peer.match_index < index]
+
+    def is_in_repair(self, node_id: int) -> bool:
+        """Return whether a node has said so of its replica."""
+        return node_id in self.replicas and not self.replicas[node_id].counting
+
+
+def partitions_of(answers: Iterable[pb.StatusResponse]) -> dict[int, Partition]:
+    """Return them by the id of their Raft group, which a topic that is made again does not share."""
+    replicas: dict[int, dict[int, pb.ReplicaStatus]] = {}
+    for answer in answers:
+        for replica in answer.replicas:
+            replicas.setdefault(replica.group_id, {})[answer.node_id] = replica
+    return {group_id: _partition(by_node) for group_id, by_node in sorted(replicas.items())}
+
+
+def _partition(replicas: Mapping[int, pb.ReplicaStatus]) -> Partition:
+    leading = [node_id for node_id, replica in replicas.items() if replica.role == "leader"]
+    if not leading:
+        return Partition(replicas, None, max(replicas.values(), key=lambda replica: replica.commit_index))
+    # One that was deposed may not know it yet.
+    leader = max(leading, key=lambda node_id: replicas[node_id].leader_epoch)
+    return Partition(replicas, leader, replicas[leader])
