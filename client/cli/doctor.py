@@ -10,9 +10,10 @@ from quorumlog.cli.arguments import add_bootstrap, add_output
 from quorumlog.cli.backlogs import BACKLOG_SECONDS, diagnoses_of, has_backlog
 from quorumlog.cli.causes import Diagnosis
 from quorumlog.cli.errors import FAILED
-from quorumlog.cli.examine import SEVERITIES, Examination
+from quorumlog.cli.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
 from quorumlog.cli.output import print_json
 from quorumlog.cli.sample import take_sample
+from quorumlog.clock import monotonic
 
 
 def doctor(parser: argparse.ArgumentParser) -> None:
@@ -37,7 +38,8 @@ async def consult(
 ) -> tuple[Examination, list[Diagnosis]]:
     """Return what was found and what is wrong, after a second look where anything is behind; raises as `examine`."""
     earlier = later = await take_sample(bootstrap, tls)
-    if has_backlog(earlier):
+    # Whoever has had to wait for a silent node has something more urgent to hear, and would wait for it again.
+    if has_backlog(earlier) and monotonic() - earlier.at < ATTEMPT_SECONDS:
         await asyncio.sleep(BACKLOG_SECONDS)
         later = await take_sample(bootstrap, tls)
     return later.found, diagnoses_of(earlier, later)

@@ -100,7 +100,7 @@ def _unreachable(found: Examination) -> dict[str, Diagnosis]:
     names = {node.address: node.node_id for answer in found.answers.values() for node in answer.nodes}
     answering = {answer.node_id: address for address, answer in found.answers.items()}
     unreachable = {}
-    for address, error in found.failures.items():
+    for address, error in sorted(found.failures.items()):  # not as they came, which differs from look to look
         subject = f"node {names[address]}" if address in names else address
         if subject in unreachable:
             subject = address  # two nodes tell different addresses of a third
