@@ -2815,6 +2815,7 @@ class StatusResponse(_message.Message):
     MOVING_FIELD_NUMBER: _builtins.int
     CLUSTER_VOTERS_FIELD_NUMBER: _builtins.int
     HEARD_LATELY_FIELD_NUMBER: _builtins.int
+    PRODUCED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
     incarnation: _builtins.bytes
@@ -2847,6 +2848,10 @@ class StatusResponse(_message.Message):
     def heard_lately(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """nodes that this one hears, or that may only be restarting"""
 
+    @_builtins.property
+    def produced(self) -> Global___ProducedStatus:
+        """unset while it is no member"""
+
     def __init__(
         self,
         *,
@@ -2864,14 +2869,69 @@ class StatusResponse(_message.Message):
         moving: _abc.Iterable[Global___MovingPartition] | None = ...,
         cluster_voters: _abc.Iterable[_builtins.int] | None = ...,
         heard_lately: _abc.Iterable[_builtins.int] | None = ...,
+        produced: Global___ProducedStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "storage", b"storage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "replicas", b"replicas", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "replicas", b"replicas", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class ProducedStatus(_message.Message):
+    """The batches that a node has appended as a leader and seen committed, since its start."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    LATENCIES_FIELD_NUMBER: _builtins.int
+    records: _builtins.int
+    size_bytes: _builtins.int
+    """as they are stored: compressed if they came so"""
+    @_builtins.property
+    def latencies(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatencyBucket]:
+        """from the arrival of a batch to its commit; each is in one of them"""
+
+    def __init__(
+        self,
+        *,
+        records: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        latencies: _abc.Iterable[Global___LatencyBucket] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["latencies", b"latencies", "records", b"records", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProducedStatus: _TypeAlias = ProducedStatus  # noqa: Y015
+
+@_typing.final
+class LatencyBucket(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECONDS_MAX_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    seconds_max: _builtins.float
+    """infinite in the last one"""
+    batches: _builtins.int
+    def __init__(
+        self,
+        *,
+        seconds_max: _builtins.float = ...,
+        batches: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "seconds_max", b"seconds_max"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LatencyBucket: _TypeAlias = LatencyBucket  # noqa: Y015
 
 @_typing.final
 class MovingPartition(_message.Message):

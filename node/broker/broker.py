@@ -328,6 +328,7 @@ class Broker(ReplicaHooks):
             liveness=self.liveness,
             admin=self.admin,
             gate=self.gate,
+            produced=self.producing.produced,
             findings=self.findings,
             snapshots=self.snapshots,
             scrubbing=self.scrubbing,

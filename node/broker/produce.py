@@ -9,6 +9,7 @@ from typing import Final
 from quorumlog.node.broker.directory import Directory, Found
 from quorumlog.node.broker.limits import INFLATED_SIZE_BYTES_MAX
 from quorumlog.node.broker.liveness import Liveness
+from quorumlog.node.broker.produced import Produced
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import ReplicaStopped
 from quorumlog.node.metadata.configs import effective
@@ -62,14 +63,16 @@ class ProducePath:
         self._timers = timers
         self._gate = gate
         self._timeout_seconds = timeout_seconds
+        self.produced = Produced()
 
     def produce(self, request: client_pb2.ProduceRequest, reply: Reply) -> None:
         """Append every batch of the request; `reply` gets one result per batch, each when it is decided, in any
         order.
         """
         timeout_seconds = request.timeout_ms / 1000 if request.timeout_ms else self._timeout_seconds
+        arrived_at = self._clock.now()
         for position, batch in enumerate(request.batches):
-            answer = _Answer(request.correlation_id, position, reply)
+            answer = _Answer(request.correlation_id, position, reply, arrived_at)
             if self._gate.stopping:
                 stopping = f"node {self._directory.node_id} is stopping"
                 answer.fail(make_error(client_pb2.SHUTTING_DOWN, stopping, outcome=client_pb2.NOT_APPENDED))
@@ -174,6 +177,7 @@ class ProducePath:
         if not isinstance(result, Committed):
             return answer.fail(self._directory.not_leader(found, client_pb2.OUTCOME_UNKNOWN))
         header = result.header
+        self.produced.count(header.count, header.payload_length, self._clock.now() - answer.arrived_at)
         return answer.give(header.base_offset, header.term, header.append_time_ms, _log_start(found.replica))
 
     def _answer_judgement(
@@ -273,12 +277,13 @@ def _sequence_error(header: BatchHeader, judgement: Judgement, attempt: int) -> 
 class _Answer:
     """The one answer to one batch."""
 
-    __slots__ = ("_batch", "_correlation_id", "_reply", "given", "tells_time", "timer")
+    __slots__ = ("_batch", "_correlation_id", "_reply", "arrived_at", "given", "tells_time", "timer")
 
-    def __init__(self, correlation_id: int, batch: int, reply: Reply) -> None:
+    def __init__(self, correlation_id: int, batch: int, reply: Reply, arrived_at: float) -> None:
         self._correlation_id = correlation_id
         self._batch = batch
         self._reply = reply
+        self.arrived_at = arrived_at
         self.given = False
         self.tells_time = False
         self.timer: Timer | None = None

@@ -11,6 +11,7 @@ from quorumlog.node.broker.hosting import Hosting
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.mending import Mending
 from quorumlog.node.broker.produce import ProduceGate
+from quorumlog.node.broker.produced import Produced
 from quorumlog.node.broker.scrubbing import Scrubbing
 from quorumlog.node.broker.snapshots import Snapshots
 from quorumlog.node.clock import Clock
@@ -35,6 +36,7 @@ class StatusPath:
         liveness: Liveness,
         admin: AdminPath,
         gate: ProduceGate,
+        produced: Produced,
         findings: Findings,
         snapshots: Snapshots,
         scrubbing: Scrubbing,
@@ -48,6 +50,7 @@ class StatusPath:
         self._liveness = liveness
         self._admin = admin
         self._gate = gate
+        self._produced = produced
         self._findings = findings
         self._snapshots = snapshots
         self._scrubbing = scrubbing
@@ -63,6 +66,7 @@ class StatusPath:
             incarnation=self._hosting.incarnation,
             state=self._state(),
             cluster_leader=self._directory.leader_of(CLUSTER_GROUP_ID),
+            produced=self._produced.status(),
         )
         response.nodes.extend(self._admin.node_info(node) for _, node in sorted(catalogue.nodes.items()))
         response.replicas.extend(self._replica(replica) for _, replica in sorted(self._multi.replicas.items()))
