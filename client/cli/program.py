@@ -27,6 +27,7 @@ EXTRAS = {
     "config": ("node", "write, check and explain the settings of a node"),
     "dev": ("node", "run a cluster on this machine, to try things out"),
     "node": ("node", "run one server process"),
+    "top": ("top", "watch health, throughput, latency, lag, leaders and disks"),
 }
 """Verbs of parts that need more than the client: which extra brings them, and what they are."""
 

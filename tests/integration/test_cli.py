@@ -251,6 +251,34 @@ def test_doctor_is_content_with_a_healthy_cluster(program: Program) -> None:
     assert report["unreachable"] == []
 
 
+def test_top_prints_one_plain_frame_where_the_output_is_no_terminal(program: Program) -> None:
+    frame = program.run("top", "--interval", 0.1).stdout
+    assert "\x1b" not in frame
+    assert frame.count(" member ") == 3
+    assert "0 without leader" in frame
+
+
+def test_top_gives_the_terminal_back_when_it_is_interrupted(program: Program) -> None:
+    screen, terminal = os.openpty()
+    environment = {**program.environment, "TERM": "xterm"}
+    with (
+        open(screen, "rb", buffering=0) as shown,
+        subprocess.Popen(command("top"), env=environment, stdin=terminal, stdout=terminal, stderr=terminal) as process,
+    ):
+        os.close(terminal)
+        drawn = b""
+        try:
+            while b"LEADS" not in drawn:
+                drawn += shown.read(4096)
+        finally:
+            process.send_signal(signal.SIGINT)
+        with contextlib.suppress(OSError):  # so a terminal ends
+            while more := shown.read(4096):
+                drawn += more
+    assert process.returncode == 130
+    assert drawn.endswith(b"\x1b[?25h\x1b[?1049l"), "the cursor, and the former screen"
+
+
 def test_the_bench_measures_a_cluster_that_is_there(program: Program, shared: LocalCluster) -> None:
     for workload, api in (("produce", "send_many"), ("produce", "send"), ("latency", "send_many"), ("consume", "send")):
         arguments = ("bench", workload, "-b", shared.bootstrap, "--seconds", 0.3, "-p", 3, "--api", api)

@@ -145,6 +145,8 @@ def test_a_verb_whose_extra_is_missing_says_what_to_install(plain: Path, outside
     done = run(plain / "quorumlog", "chaos", "run", folder=outside, check=False)
     assert done.returncode == 2
     assert done.stderr == "quorumlog: chaos run needs: pip install 'quorumlog[chaos]'\n"
+    done = run(plain / "quorumlog", "top", folder=outside, check=False)
+    assert (done.returncode, done.stderr) == (2, "quorumlog: top needs: pip install 'quorumlog[top]'\n")
 
 
 def test_type_checkers_see_the_types(plain: Path, outside: Path) -> None:

@@ -75,6 +75,7 @@ THIRD_PARTY = {
     "grpc_status": ("node/rpc/",),
     "google": ("node/", "client/", "proto/"),
     "matplotlib": ("chaos/report/picture.py",),
+    "rich": ("client/top/screen.py",),
     "google_crc32c": ("proto/crc32c.py",),
     "cramjam": ("proto/compression.py",),
 }

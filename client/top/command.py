@@ -1,0 +1,88 @@
+"""`quorumlog top`."""
+
+import argparse
+import asyncio
+import sys
+from collections import deque
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from typing import Final
+
+from quorumlog.aio.client import bootstrap_addresses
+from quorumlog.cli.arguments import add_bootstrap, duration
+from quorumlog.cli.backlogs import diagnoses_of
+from quorumlog.cli.errors import FAILED
+from quorumlog.cli.examine import Examination
+from quorumlog.cli.sample import take_sample
+from quorumlog.clock import monotonic
+from quorumlog.top import screen
+from quorumlog.top.view import View, view_of
+
+REST_PER_ANSWER: Final = 5.0
+"""Times as long as the slowest node took to answer: with many partitions, telling their status keeps it from work."""
+
+MEMORY_SECONDS: Final = 30.0
+"""Backlogs are judged over about so long. The doctor's few seconds would have a slow consumer come and go."""
+
+
+def top(parser: argparse.ArgumentParser) -> None:
+    """Watch a cluster until Ctrl-C: its health, throughput, latency, lag, leaders, replicas and disks."""
+    add_bootstrap(parser)
+    parser.add_argument(
+        "--interval",
+        type=duration,
+        default=2.0,
+        metavar="SECONDS",
+        help="between two looks (default 2); longer where nodes take long to answer",
+    )
+    parser.add_argument(
+        "--once",
+        action="store_true",
+        help="print one frame, as where the output is no terminal; exit code 1 if there is a problem",
+    )
+    parser.set_defaults(run=run_top)
+
+
+def run_top(arguments: argparse.Namespace) -> int:
+    """Draw until interrupted, or print one frame."""
+    views = watch(bootstrap_addresses(arguments.bootstrap), arguments.interval)
+    if not arguments.once and screen.can_redraw():
+        asyncio.run(_draw(views))
+    view = asyncio.run(_first_with_rates(views))
+    sys.stdout.write(screen.printed(view))
+    return FAILED if view.verdict.severity == "PROBLEM" else 0
+
+
+async def _draw(views: AsyncGenerator[View, None]) -> None:
+    with screen.whole_terminal() as show:
+        async for view in views:
+            show(view)
+
+
+async def _first_with_rates(views: AsyncGenerator[View, None]) -> View:
+    async with aclosing(views):
+        await anext(views)
+        return await anext(views)
+
+
+async def watch(bootstrap: Sequence[str], interval_seconds: float) -> AsyncGenerator[View, None]:
+    """Yield a view after each look, without end; the first has no rates."""
+    previous = sample = await take_sample(bootstrap)
+    remembered = deque([sample])
+    others: list[str] = []
+    while True:
+        yield view_of(previous, sample, diagnoses_of(remembered[0], sample))
+        if sample.found.answers:
+            others = _others(bootstrap, sample.found)
+        due_seconds = sample.at + interval_seconds - monotonic()
+        await asyncio.sleep(max(due_seconds, REST_PER_ANSWER * sample.found.answering_seconds))
+        previous, sample = sample, await take_sample([*bootstrap, *others])
+        remembered.append(sample)
+        while remembered[1].at <= sample.at - MEMORY_SECONDS:
+            remembered.popleft()
+
+
+def _others(bootstrap: Sequence[str], found: Examination) -> list[str]:
+    """The addresses of the nodes besides those that were named, which may be the next to die."""
+    named = {answer.node_id for address, answer in found.answers.items() if address in bootstrap}
+    return [node.address for answer in found.answers.values() for node in answer.nodes if node.node_id not in named]
