@@ -328,7 +328,7 @@ async def diagnose(address: str) -> ConnectionFailed:
     writer.close()
     return ConnectionFailed(
         f"{address} accepts connections but does not answer as a quorumlog node",
-        hint="check that it is the client port of a node (7070 by default), and is not paused",
+        hint="see whether the node is paused or swaps, and that this is a client port (7070 by default)",
         address=address,
         stage="protocol",
     )

@@ -9,6 +9,7 @@ from contextlib import aclosing
 from typing import Final
 
 from quorumlog.aio.client import bootstrap_addresses
+from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, duration
 from quorumlog.cli.backlogs import diagnoses_of
 from quorumlog.cli.errors import FAILED
@@ -45,7 +46,7 @@ def top(parser: argparse.ArgumentParser) -> None:
 
 def run_top(arguments: argparse.Namespace) -> int:
     """Draw until interrupted, or print one frame."""
-    views = watch(bootstrap_addresses(arguments.bootstrap), arguments.interval)
+    views = watch(bootstrap_addresses(arguments.bootstrap), arguments.interval, arguments.tls)
     if not arguments.once and screen.can_redraw():
         asyncio.run(_draw(views))
     view = asyncio.run(_first_with_rates(views))
@@ -65,9 +66,11 @@ async def _first_with_rates(views: AsyncGenerator[View, None]) -> View:
         return await anext(views)
 
 
-async def watch(bootstrap: Sequence[str], interval_seconds: float) -> AsyncGenerator[View, None]:
+async def watch(
+    bootstrap: Sequence[str], interval_seconds: float, tls: TlsFolder | None = None
+) -> AsyncGenerator[View, None]:
     """Yield a view after each look, without end; the first has no rates."""
-    previous = sample = await take_sample(bootstrap)
+    previous = sample = await take_sample(bootstrap, tls)
     remembered = deque([sample])
     others: list[str] = []
     while True:
@@ -76,7 +79,7 @@ async def watch(bootstrap: Sequence[str], interval_seconds: float) -> AsyncGener
             others = _others(bootstrap, sample.found)
         due_seconds = sample.at + interval_seconds - monotonic()
         await asyncio.sleep(max(due_seconds, REST_PER_ANSWER * sample.found.answering_seconds))
-        previous, sample = sample, await take_sample([*bootstrap, *others])
+        previous, sample = sample, await take_sample([*bootstrap, *others], tls)
         remembered.append(sample)
         while remembered[1].at <= sample.at - MEMORY_SECONDS:
             remembered.popleft()

@@ -44,6 +44,7 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
 
         client.topics.create("orders", partitions=1, replicas=3)
         send(b"under the first authority")
+        assert "orders" in program.run("top", "--once", "--interval", 0.1).stdout
 
         program.run("cert", new)
         only_new = (new / "authority/ca.crt").read_bytes()
