@@ -121,7 +121,8 @@ def _convert(name: str, value: object, folder: Path) -> object:
         case "float", int() | float() if not isinstance(value, bool):
             return float(str(value))  # by its digits: a whole number too large for a float is infinite then
         case "Path", str(text) if text and "\0" not in text:
-            return (folder / text).resolve()
+            # Certificates are exchanged by turning a link; the data folder of a node that runs must not be.
+            return (folder / text).absolute() if name == "tls" else (folder / text).resolve()
         case "tuple[str, ...]", list(texts) if all(isinstance(text, str) for text in texts):
             return tuple(texts)
         case _:

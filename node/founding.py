@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from quorumlog.node.clock import Clock
+from quorumlog.node.config import NodeConfig
 from quorumlog.node.discovery import founders_in, look_around
 from quorumlog.node.metadata import decisions
-from quorumlog.node.rpc.founding import descriptor_of, identify_all, init_at
+from quorumlog.node.rpc.founding import descriptor_of, identify_all, init_at, refuse_astray
 from quorumlog.node.rpc.transport import Transport
 from quorumlog.node.storage.identity import Founder, Founding, FoundingRefused, save_identity
 from quorumlog.node.storage.opened import Opened
@@ -61,7 +62,7 @@ class FoundingDesk:
         opened: the data folder.
         descriptor: this node as it wants to be known.
         transport: reaches other nodes.
-        peers: where those that wait are looked for.
+        config: of this node.
         begin: called once, with the folder and the record, when this process knows that the node is a member.
         stopping: whether the node stops; then it takes no record any more.
     """
@@ -72,7 +73,7 @@ class FoundingDesk:
         descriptor: internal_pb2.NodeDescriptor,
         clock: Clock,
         transport: Transport,
-        peers: Sequence[str],
+        config: NodeConfig,
         begin: Callable[[Opened, internal_pb2.Founding], None],
         stopping: Callable[[], bool],
     ) -> None:
@@ -80,7 +81,7 @@ class FoundingDesk:
         self._descriptor = descriptor
         self._clock = clock
         self._transport = transport
-        self._peers = peers
+        self._config = config
         self._begin = begin
         self._stopping = stopping
         self._node_id = descriptor.node_id
@@ -118,7 +119,9 @@ class FoundingDesk:
         if self._stopping() or self._is_member():
             return self._refuse_init()
         if request.expected_nodes and not request.nodes:
-            sight = await look_around(self._transport, self._peers)
+            # Not for itself: a machine often has its own name for an address of loopback, where nothing listens.
+            others = [peer for peer in self._config.peers if peer != self._descriptor.peer_address]
+            sight = await look_around(self._transport, others)
             found = founders_in(sight, self._descriptor, request.expected_nodes)
             if isinstance(found, client_pb2.Error):
                 return client_pb2.InitClusterResponse(error=found)
@@ -132,6 +135,12 @@ class FoundingDesk:
         answers = await identify_all(self._transport, peers)
         if isinstance(answers, client_pb2.Error):
             return client_pb2.InitClusterResponse(error=answers)
+        if (
+            peers
+            and self._config.peer_advertised
+            and (astray := await refuse_astray(self._transport, self._descriptor))
+        ):
+            return client_pb2.InitClusterResponse(error=astray)
         founders = [self._descriptor, *map(descriptor_of, answers)]
         greeted = {self._node_id: self.greeted_by.values(), **{one.node_id: one.greeted_by for one in answers}}
         if (claimed := _refuse_claimed(founders, greeted)) is not None:

@@ -126,7 +126,7 @@ class NodeServer:
         descriptor = self._describe(opened.identity.incarnation)
         self._greeting = Greeting(descriptor, self._session_id, opened.lineage)
         self._desk = FoundingDesk(
-            opened, descriptor, self._clock, self._transport, config.peers, self._begin, lambda: self._opened is None
+            opened, descriptor, self._clock, self._transport, config, self._begin, lambda: self._opened is None
         )
         if not self._desk.recall():
             log.info("node %d waits to be founded into a cluster, or added to one", config.node_id)
@@ -430,7 +430,7 @@ class NodeServer:
             response = waiting_status(self._opened, self._desk)
         if self._rotation is not None:
             response.findings.extend(self._rotation.findings())
-        response.version = self.version
+        response.version, response.session_id = self.version, self._session_id
         response.storage.disk_free_bytes = self._disk.look()
         response.storage.uptime_seconds = self._clock.now() - self._started_at
         return response

@@ -32,6 +32,9 @@ _DIAGNOSIS_SECONDS = 5.0
 # The first answer of a node may take this long on a loaded machine, whatever the patience of whoever asks first.
 _GREETING_SECONDS = 10.0
 _IDENTIFY_SECONDS = 2.0
+_HUNG_UP = re.compile(
+    "socket closed|reset by peer|broken pipe|end of tcp|ssl|tls|handshake read|verification", re.IGNORECASE
+)
 
 _OPTIONS = [
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -83,6 +86,7 @@ class Connection:
         self.admin = pb_grpc.AdminStub(self.channel)
         self._client_id = client_id
         self._greeting: asyncio.Task[None] | None = None
+        self._was_greeted = False
 
     async def greet(self, cluster_id: bytes, timeout: float) -> None:
         """Say hello, once as long as the node stays connected; later calls wait for the first. It goes on when
@@ -125,25 +129,33 @@ class Connection:
                 return  # it has no cluster to speak of yet; whatever is asked of it says so
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 failed = await self._peer_port() or failed
-            elif _was_answered(failed):
+            elif self._may_be_of_tls(error):
                 found = lack_of_tls(self.address) if self._tls is None else self._tls.failure(self.address)
                 failed = await found or failed
             raise failed from error
         if answer.HasField("error") and answer.error.code != pb.OK:
             raise from_wire(answer.error)
+        self._was_greeted = True
+
+    def _may_be_of_tls(self, error: aio.AioRpcError) -> bool:
+        """Whether a handshake of our own is worth its time, which a client that looks for another leader has not:
+        somebody was there, and it is not known to speak plain text."""
+        if error.code() is not grpc.StatusCode.UNAVAILABLE or (self._tls is None and self._was_greeted):
+            return False
+        return _HUNG_UP.search((error.details() or "").replace(self.address, "")) is not None
 
     async def _peer_port(self) -> Fatal | None:
         """Return the error for the port at which nodes talk to each other, which knows the client's; None if this is
         none."""
         try:
             node = await PeerStub(self.channel).Identify(peer_pb2.IdentifyRequest(), timeout=_IDENTIFY_SECONDS)
-        except aio.AioRpcError:
-            return None
-        return Fatal(
-            f"{self.address} is the port at which node {node.node_id} talks to the other nodes, not one for clients",
-            hint=f"use its client_address: {node.client_address}",
-            code="UNSUPPORTED_VERSION",
-        )
+            who, hint = f"node {node.node_id}", f"use its client_address: {node.client_address}"
+        except aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.PERMISSION_DENIED:
+                return None
+            who, hint = "a node", "use its client_address"
+        message = f"{self.address} is the port at which {who} talks to the other nodes, not one for clients"
+        return Fatal(message, hint=hint, code="UNSUPPORTED_VERSION")
 
     async def close(self) -> None:
         """Close the channel; calls on it fail."""
@@ -151,11 +163,6 @@ class Connection:
             self._greeting.cancel()
             await asyncio.gather(self._greeting, return_exceptions=True)
         await self.channel.close()
-
-
-def _was_answered(error: QuorumlogError) -> bool:
-    """Whether somebody was there and no connection came about all the same."""
-    return isinstance(error, ConnectionFailed) and not error.refused and "time" not in error.message.lower()
 
 
 def _succeeded(task: asyncio.Task[None]) -> bool:

@@ -72,10 +72,12 @@ class ClientTls:
             return None
         if welcome:
             return None
+        # gRPC sends no alert, so a proxy with nobody behind it looks the same.
+        message = f"{address} hangs up after the handshake, as when it"
         if not self.files.certificate:
-            return _failed(address, "auth", f"{address} wants a certificate, and {self._folder} has none", _MAKE)
-        message = f"{address} does not take the certificate in {self._folder}"
-        return _failed(address, "auth", message, f"it has ended, or is of another authority; {_MAKE}")
+            return _failed(address, "auth", f"{message} wants a certificate: {self._folder} has none", _MAKE)
+        hint = f"see whether it has ended, or is of another authority; {_MAKE}"
+        return _failed(address, "auth", f"{message} does not take the certificate in {self._folder}", hint)
 
 
 async def lack_of_tls(address: str) -> ConnectionFailed | None:

@@ -68,11 +68,14 @@ def _explained(roots: list[Diagnosis], consequences: list[Diagnosis]) -> Diagnos
         subject = roots[0].subject
     else:
         subject = f"nodes {', '.join(sorted((root.subject.removeprefix('node ') for root in roots), key=int))}"
+    fixes = [*(root.fix for root in roots), *([_GONE_FOR_GOOD] if consequences else [])]
+    if consequences and all(root.stage in ("tls", "auth") for root in roots):
+        fixes = [one.fix for one in consequences]  # it runs, and its peers know better than a client what does not fit
     return Diagnosis(
         "PROBLEM",
         subject,
         _joined(diagnosis.message for diagnosis in (*roots, *consequences)),
-        _joined([*(root.fix for root in roots), *([_GONE_FOR_GOOD] if consequences else [])]),
+        _joined(fixes),
         ", ".join(root.address for root in roots),
         ", ".join(dict.fromkeys(root.stage for root in roots if root.stage)),
     )

@@ -8,7 +8,7 @@ import sys
 from quorumlog.aio.client import Client
 from quorumlog.cli.arguments import CLIENT_ID, add_common, open_client, pair, positive_32, whole_32
 from quorumlog.cli.doctor import consult, describe_diagnosis
-from quorumlog.cli.errors import UsageError
+from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.members import add_verbs
 from quorumlog.cli.output import Progress, print_json, print_table, size
 from quorumlog.cli.waiting import Waiting
@@ -90,25 +90,38 @@ async def _init(arguments: argparse.Namespace, nodes: dict[int, str] | int) -> t
     # Not `connect`: a node that waits has no metadata to tell.
     client = Client(arguments.bootstrap, CLIENT_ID, Waiting(), arguments.tls)
     try:
-        try:
-            await client.cluster.init(nodes, timeout=arguments.timeout)
-        except QuorumlogError as error:
-            if error.code == "ALREADY_FOUNDED":
-                with contextlib.suppress(QuorumlogError):
-                    status = await _once_known(client, min(arguments.timeout, HANDING_OVER_SECONDS))
-                    members = {node.node_id for node in status.nodes}
-                    if len(members) >= nodes if isinstance(nodes, int) else members >= nodes.keys():
-                        return status, True
-            raise
-        return await _once_known(client, arguments.timeout), False
+        cluster_id = await client.cluster.init(nodes, timeout=arguments.timeout)
+    except QuorumlogError as error:
+        if error.code == "ALREADY_FOUNDED":
+            with contextlib.suppress(QuorumlogError):
+                return _as_meant(await _once_led(arguments, min(arguments.timeout, HANDING_OVER_SECONDS)), nodes), True
+        raise
     finally:
         await client.close()
+    try:
+        return await _once_led(arguments, arguments.timeout), False
+    except QuorumlogError as error:
+        message = f"cluster {cluster_id.hex()} is founded, but has no leader yet: {error.message}"
+        raise CommandFailed(message, "see quorumlog doctor") from error
 
 
-async def _once_known(client: Client, timeout_seconds: float) -> ClusterStatus:
+def _as_meant(status: ClusterStatus, nodes: dict[int, str] | int) -> ClusterStatus:
+    """Return a cluster that was founded before. Raises CommandFailed where it lacks nodes."""
+    members = [node.node_id for node in status.nodes]
+    if len(members) >= nodes if isinstance(nodes, int) else nodes.keys() <= set(members):
+        return status
+    message = f"cluster {status.cluster_id.hex()} was founded before, and has only the nodes {members}"
+    raise CommandFailed(message, "have the others added: quorumlog cluster add PEER_ADDRESS")
+
+
+async def _once_led(arguments: argparse.Namespace, timeout_seconds: float) -> ClusterStatus:
     """Return the status when the cluster has written down who its nodes are. Raises QuorumlogError."""
-    await client.cluster.moving(timeout=timeout_seconds)  # only a leader of the metadata answers that
-    return await client.cluster.status(timeout=timeout_seconds)
+    client = Client(arguments.bootstrap, CLIENT_ID, tls=arguments.tls)  # silent: a first election is nothing to tell of
+    try:
+        await client.cluster.moving(timeout=timeout_seconds)  # only a leader of the metadata answers that
+        return await client.cluster.status(timeout=timeout_seconds)
+    finally:
+        await client.close()
 
 
 def run_status(arguments: argparse.Namespace) -> int:

@@ -58,7 +58,7 @@ async def examine(
     finally:
         await cluster.close()
     # Each node once, at the address where it was met first.
-    once = {(answer.cluster_id, answer.incarnation): address for address, answer in reversed(found.answers.items())}
+    once = {(answer.node_id, answer.session_id): address for address, answer in reversed(found.answers.items())}
     found.answers = {address: answer for address, answer in found.answers.items() if address in once.values()}
     return found
 

@@ -18,8 +18,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if arguments is None:
             guard_streams()
-            # gRPC would write a line for each handshake that fails, around the one that says why.
-            os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+            # gRPC would write a line for each handshake that fails, around the one that says why; and into
+            # a node's log whatever a stranger gives as the name that it has dialled.
+            os.environ.setdefault("GRPC_VERBOSITY", "NONE")
             arguments = sys.argv[1:]
         from quorumlog.cli.program import run
 

@@ -60,18 +60,35 @@ async def identify(
         )
     if answer.cluster_id or answer.peer_address == address:
         return answer
-    there = await ask_who(transport, answer.peer_address, seconds)
-    if isinstance(there, str) or there.incarnation != answer.incarnation:
-        why = there if isinstance(there, str) else f"another node answers there, as node {there.node_id}"
-        message = f"node {answer.node_id} answers at {address}, but advertises {answer.peer_address}: {why}"
-        hint = "set its peer_advertised to an address at which the other nodes reach it, and start it again"
-        return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)
-    return answer
+    return await refuse_astray(transport, descriptor_of(answer), seconds) or answer
+
+
+async def refuse_astray(
+    transport: Transport, node: internal_pb2.NodeDescriptor, seconds: float = CALL_SECONDS
+) -> client_pb2.Error | None:
+    """The error for a node that is not at the peer address which it advertises."""
+    there = await ask_who(transport, node.peer_address, seconds)
+    if not isinstance(there, str) and there.incarnation == node.incarnation:
+        return None
+    why = there if isinstance(there, str) else f"another node answers there, as node {there.node_id}"
+    message = f"node {node.node_id} is not reached at {node.peer_address}, which it advertises: {why}"
+    hint = "set its peer_advertised to an address at which all nodes reach it, itself too, and start it again"
+    return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)
 
 
 async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb2.IdentifyResponse | str:
-    """Who answers at a peer address, or why nobody does."""
-    async with transport.dial(address, None) as channel:
+    """Who answers at a peer address, or why nobody does. With TLS it is asked twice: who it is, and to prove that."""
+    answer = await _ask(transport, address, None, seconds)
+    if isinstance(answer, str) or transport.files is None:
+        return answer
+    proved = await _ask(transport, address, answer.node_id, seconds)
+    return answer if not isinstance(proved, str) else f"one that calls itself node {answer.node_id}, but {proved}"
+
+
+async def _ask(
+    transport: Transport, address: str, node_id: int | None, seconds: float
+) -> peer_pb2.IdentifyResponse | str:
+    async with transport.dial(address, node_id) as channel:
         try:
             return await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=seconds, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:

@@ -11,11 +11,12 @@ from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from quorumlog.node.errors import CertificateUnusable
-from quorumlog.node.tls.names import ANY_NODE_NAME, node_name, node_named
+from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, node_name, node_named
 from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
 
 
@@ -52,6 +53,10 @@ def _check(files: TlsFiles, node_id: int, client_host: str, now: datetime) -> Ch
         raise CertificateUnusable(f"{KEY_NAME} is no private key in PEM without a password") from error
     if key.public_key() != own.public_key():
         raise CertificateUnusable(f"{KEY_NAME} is not the key of {CERTIFICATE_NAME}")
+    if not isinstance(key, rsa.RSAPrivateKey) and not (
+        isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
+    ):
+        raise CertificateUnusable(f"{KEY_NAME} is none of RSA, P-256 and P-384, which are all that gRPC can use")
     _check_names(own, node_id, client_host)
     with suppress(x509.ExtensionNotFound):  # then it is good for everything
         usages = own.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
@@ -85,10 +90,10 @@ def _check_names(own: x509.Certificate, node_id: int, client_host: str) -> None:
     named = node_named(names)
     if named not in (None, node_id):
         raise CertificateUnusable(f"{CERTIFICATE_NAME} is that of node {named}, and this is node {node_id}")
-    if named is None or ANY_NODE_NAME not in names:
+    if {name for name in names if DOMAIN in name.lower()} != {node_name(node_id), ANY_NODE_NAME}:
         raise CertificateUnusable(
             f"{CERTIFICATE_NAME} is not a node's: it needs the DNS names {node_name(node_id)} and {ANY_NODE_NAME}, and "
-            "that of no other node"
+            f"no other one in {DOMAIN}"
         )
     try:
         covered = x509.IPAddress(ip_address(client_host)) in alternatives

@@ -46,6 +46,8 @@ def run_cert(arguments: argparse.Namespace) -> int:
         authority = Authority(folder / AUTHORITY_FOLDER, datetime.fromtimestamp(SystemClock().wall_ms() / 1000, UTC))
         made = "a new authority: whoever has this folder can pass for any node" if authority.is_new else "as it was"
         print(f"{folder / AUTHORITY_FOLDER}  {made}")
+        for other in authority.others:
+            print(f"  its ca.crt, and each that is made now, also believes {other.subject.rfc4514_string()}")
         for node_id, hosts in arguments.node:
             ends = authority.issue_to_node(own := folder / f"node-{node_id}", node_id, hosts, lifetime)
             print(f"{own}  until {ends:%F}, for the setting tls of node {node_id}")

@@ -33,11 +33,14 @@ _CLIENT: Final = re.compile(r"[A-Za-z0-9._@-]{1,64}")
 def check_host(host: str) -> x509.GeneralName:
     """A host as a node's certificate names it. Raises ValueError, in words for users."""
     try:
-        return x509.IPAddress(ip_address(host.strip("[]")))
+        address = ip_address(host.strip("[]"))
     except ValueError:
         if not _HOST.fullmatch(host.lower()):
             raise ValueError(f"{host!r} is neither a host name nor an IP address; leave out any port") from None
-    return x509.DNSName(_not_reserved(host.lower()))
+        return x509.DNSName(_not_reserved(host.lower()))
+    if address.is_unspecified:
+        raise ValueError(f"nobody dials {host}: name the host of client_advertised")
+    return x509.IPAddress(address)
 
 
 def check_client(name: str) -> str:
@@ -57,7 +60,7 @@ class Authority:
     """Signs certificates. Whoever has its key can make one for any node.
 
     Args:
-        folder: where it is kept. Without one there, it is made; without its key, never.
+        folder: where it is kept. It is made where there is nothing of one.
         now: from when on what it makes is valid.
 
     Raises:
@@ -68,14 +71,14 @@ class Authority:
     def __init__(self, folder: Path, now: datetime) -> None:
         self._now = now
         certificate_path, key_path = folder / AUTHORITIES_NAME, folder / AUTHORITY_KEY_NAME
-        self.is_new = not certificate_path.exists()
+        self.is_new = not certificate_path.exists() and not key_path.exists()
         if self.is_new:
             key = ec.generate_private_key(ec.SECP256R1())
-            _write(key_path, _key_pem(key), 0o600)  # first: a key without a certificate has signed nothing
+            _write(key_path, _key_pem(key), 0o600)
             _write(certificate_path, _pem(_self_signed(key, now)), 0o644)
-        self._trusted = certificate_path.read_bytes()
-        """More than its own certificate while one authority takes the place of another."""
-        self._key, self._certificate = _load(key_path, self._trusted)
+        self._key, self._certificate, self.others = _load(key_path, certificate_path)
+        """Believed beside it, while one authority takes the place of another."""
+        self._trusted = b"".join(map(_pem, (self._certificate, *self.others)))
         if self._certificate.not_valid_after_utc <= now:
             raise CertificateUnusable(f"the authority in {folder} has ended: make a new one in another folder")
 
@@ -103,19 +106,23 @@ class Authority:
         return ends
 
 
-def _load(key_path: Path, trusted: bytes) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+def _load(
+    key_path: Path, certificate_path: Path
+) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate, list[x509.Certificate]]:
+    """The key, its certificate, and the other ones in that file."""
     unusable = CertificateUnusable(
         f"{key_path} and {AUTHORITIES_NAME} beside it are not those of one authority that `quorumlog cert` has made: "
         "put them back, or make a new one in another folder"
     )
     try:
         key = serialization.load_pem_private_key(key_path.read_bytes(), password=None)
-        own = [one for one in x509.load_pem_x509_certificates(trusted) if one.public_key() == key.public_key()]
+        trusted = x509.load_pem_x509_certificates(certificate_path.read_bytes())
+        own = [one for one in trusted if one.public_key() == key.public_key()]
     except (FileNotFoundError, ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise unusable from error
     if not own or not isinstance(key, ec.EllipticCurvePrivateKey):
         raise unusable
-    return key, own[0]
+    return key, own[0], [one for one in trusted if one not in own]
 
 
 def _self_signed(key: ec.EllipticCurvePrivateKey, now: datetime) -> x509.Certificate:

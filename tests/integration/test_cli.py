@@ -309,7 +309,7 @@ def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster
     assert len(program.json(*init)["cluster_id"]) == 32
     cluster.until_ready()
     assert "already founded: it has 3 nodes" in program.run(*init).stdout
-    assert "it was founded before" in program.run(*init, "--node", "4=127.0.0.1:1", code=1).stderr
+    assert "has only the nodes [1, 2, 3]" in program.run(*init, "--node", "4=127.0.0.1:1", code=1).stderr
 
     dead = cluster.nodes[2]
     dead.kill()

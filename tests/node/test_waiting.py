@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
+from pathlib import Path
 
 import pytest
 
 from quorumlog.node.clock import ManualClock
+from quorumlog.node.config import NodeConfig
 from quorumlog.node.founding import FoundingDesk
 from quorumlog.node.metadata import decisions
 from quorumlog.node.report import waiting_status
@@ -63,8 +65,9 @@ class Waiting:
         self.opened = open_node(files, database or MemoryDatabase(files, rng.randbytes), NodeId(1), rng.randbytes)
         self.began: list[internal_pb2.Founding] = []
         self.descriptor = descriptor(1, self.opened.identity.incarnation)
+        config = NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0")
         self.desk = FoundingDesk(
-            self.opened, self.descriptor, ManualClock(0.0), Transport(None), (), self._begin, lambda: False
+            self.opened, self.descriptor, ManualClock(0.0), Transport(None), config, self._begin, lambda: False
         )
 
     def _begin(self, opened: Opened, founding: internal_pb2.Founding) -> None:

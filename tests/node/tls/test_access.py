@@ -147,3 +147,17 @@ def test_a_node_cannot_listen_as_another(pki: Pki, tmp_path: Path) -> None:
                 assert await identify_through(to_it) == await ask_who(transport, address, 30) == node.identify()
 
     asyncio.run(story())
+
+
+def test_a_node_that_calls_itself_another_is_not_taken_for_it(
+    pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story() -> None:
+        async with running(4, tmp_path / "data", tls=pki.node(4)) as node:
+            address = node.identify().peer_address
+            monkeypatch.setattr(node, "identify", lambda: peer_pb2.IdentifyResponse(node_id=3, peer_address=address))
+            told = await ask_who(Transport(read_tls(pki.node(1))), address, 2)
+            assert isinstance(told, str)
+            assert told.startswith("one that calls itself node 3, but")
+
+    asyncio.run(story())

@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from quorumlog.cli.main import main
 from quorumlog.node.clock import ManualClock, SystemClock
 from quorumlog.node.config import NodeConfig
+from quorumlog.node.config_sources import load_config
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.rotation import Rotation
 from quorumlog.node.tls.checking import read_checked
@@ -58,9 +59,16 @@ def test_repeating_it_renews_those_that_are_named_under_the_same_authority(tmp_p
     assert renewed.key != first.key
 
 
-def test_an_authority_that_has_lost_its_key_is_not_replaced(pki: Pki, capsys: pytest.CaptureFixture[str]) -> None:
+def test_another_authority_that_is_handed_on_is_named(pki: Pki, capsys: pytest.CaptureFixture[str]) -> None:
+    trust(pki.folder / "authority", pki, Pki(pki.folder / "former"))
+    assert main(["cert", str(pki.folder), "--client", "billing"]) == 0
+    assert "also believes CN=quorumlog authority" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("lost", ["ca.key", "ca.crt"])
+def test_half_an_authority_is_not_replaced(pki: Pki, lost: str, capsys: pytest.CaptureFixture[str]) -> None:
     before = read_tls(pki.node(1))
-    (pki.folder / "authority/ca.key").unlink()
+    (pki.folder / "authority" / lost).unlink()
     assert main(["cert", str(pki.folder), "--node", "1=a"]) == 1
     assert "put them back, or make a new one in another folder" in capsys.readouterr().err
     assert read_tls(pki.folder / "node-1") == before
@@ -71,6 +79,7 @@ def test_an_authority_that_has_lost_its_key_is_not_replaced(pki: Pki, capsys: py
     [
         ("--node 1", "is not ID=HOST"),
         ("--node 0=a", "is not ID=HOST"),
+        ("--node 1=0.0.0.0", "nobody dials 0.0.0.0"),
         ("--node 1=a:7070", "leave out any port"),
         ("--node 1=node-2.quorumlog.internal", "say which node a certificate is for"),
         ("--node 1=*.Quorumlog.internal", "say which node a certificate is for"),
@@ -147,22 +156,30 @@ def test_a_wildcard_stands_for_one_label(pki: Pki) -> None:
         check(pki.folder / "node-1", "one.two.example.org")
 
 
-def test_a_certificate_of_another_kind_of_authority_will_do(tmp_path: Path) -> None:
-    """RSA, an authority in between, no usages."""
-    key, now = rsa.generate_private_key(65537, 2048), datetime.now(UTC)
+def foreign(folder: Path, key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey, *more_names: str) -> Path:
+    """Node 1's folder by another kind of authority: one in between, and no usages."""
+    now = datetime.now(UTC)
 
     def signed(subject: str, issuer: str, extension: x509.ExtensionType) -> bytes:
-        names = (x509.Name.from_rfc4514_string(f"CN={name}") for name in (issuer, subject))
-        builder = x509.CertificateBuilder(*names, key.public_key(), 1, now - YEAR, now + YEAR)  # type: ignore[arg-type, call-arg]
+        by, to = (x509.Name.from_rfc4514_string(f"CN={name}") for name in (issuer, subject))
+        builder = x509.CertificateBuilder().issuer_name(by).subject_name(to).public_key(key.public_key())
+        builder = builder.serial_number(1).not_valid_before(now - YEAR).not_valid_after(now + YEAR)
         return builder.add_extension(extension, False).sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
-    names = [x509.DNSName(name) for name in ("node-1.quorumlog.internal", "node.quorumlog.internal", "one")]
+    names = map(x509.DNSName, ("node-1.quorumlog.internal", "node.quorumlog.internal", "one", *more_names))
     own, signs = signed("own", "between", x509.SubjectAlternativeName(names)), x509.BasicConstraints(True, None)
-    with_file(tmp_path, "ca.crt", signed("root", "root", signs))
-    with_file(tmp_path, "tls.key", key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
-    check(with_file(tmp_path, "tls.crt", own + signed("between", "root", signs)), "one")
-    with pytest.raises(CertificateUnusable, match="signed by none"):
-        check(with_file(tmp_path, "tls.crt", own), "one")
+    with_file(folder, "ca.crt", signed("root", "root", signs))
+    with_file(folder, "tls.key", key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
+    return with_file(folder, "tls.crt", own + signed("between", "root", signs))
+
+
+def test_another_kind_of_authority_will_do_unless_grpc_would_fail_or_be_fooled(tmp_path: Path) -> None:
+    key = rsa.generate_private_key(65537, 2048)
+    check(foreign(tmp_path, key), "one")
+    with pytest.raises(CertificateUnusable, match=r"no other one in quorumlog\.internal"):
+        check(foreign(tmp_path, key, "*.quorumlog.internal"), "one")
+    with pytest.raises(CertificateUnusable, match="all that gRPC can use"):
+        check(foreign(tmp_path, ec.generate_private_key(ec.SECP521R1())), "one")
 
 
 def test_config_check_looks_at_the_certificate_and_at_who_could_listen(
@@ -203,6 +220,18 @@ def test_files_that_are_half_replaced_are_told_of_and_taken_once_they_are_whole(
     with_file(folder, "tls.crt", renewed.certificate)
     asyncio.run(rotation.look())
     assert (rotation.transport.files, list(rotation.findings())) == (renewed, [])
+
+
+def test_a_link_that_is_turned_to_other_files_is_followed(pki: Pki, tmp_path: Path) -> None:
+    link = tmp_path / "current"
+    link.symlink_to(shutil.copytree(pki.node(1), tmp_path / "first"))
+    settings = {"NODE_ID": "1", "DATA": "data", "CLIENT_ADDRESS": ANY_PORT, "PEER_ADDRESS": ANY_PORT, "TLS": str(link)}
+    config = load_config(None, {f"QUORUMLOG_{name}": value for name, value in settings.items()})
+    rotation = Rotation(config, SystemClock())
+    link.unlink()
+    link.symlink_to(pki.node(1))
+    asyncio.run(rotation.look())
+    assert rotation.transport.files == read_tls(pki.folder / "node-1")
 
 
 @pytest.mark.parametrize(

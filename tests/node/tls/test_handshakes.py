@@ -11,7 +11,7 @@ import pytest
 
 from quorumlog import aio
 from quorumlog.cli.examine import examine, judge
-from quorumlog.errors import ConnectionFailed, InvalidRequest
+from quorumlog.errors import ConnectionFailed, Fatal, InvalidRequest
 from quorumlog.node.server import NodeServer
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
@@ -74,6 +74,15 @@ def test_a_client_is_told_what_does_not_fit(
     asyncio.run(story())
 
 
+def test_a_client_at_the_peer_port_is_told_so(pki: Pki, tmp_path: Path) -> None:
+    async def story() -> None:
+        async with running(1, tmp_path / "data", tls=pki.node(1)) as node:
+            with pytest.raises(Fatal, match="is the port at which a node talks to the other nodes"):
+                await aio.connect(node.identify().peer_address, tls=pki.client())
+
+    asyncio.run(story())
+
+
 def test_files_that_a_client_cannot_use_are_refused_before_it_dials(pki: Pki) -> None:
     async def connect(folder: object) -> None:
         await aio.connect("127.0.0.1:1", tls=folder)  # type: ignore[arg-type]
@@ -119,9 +128,14 @@ def test_a_peer_that_comes_back_with_other_tls_is_named(
         async with running(1, tmp_path / "1", tls=pki.node(1), stop_timeout_seconds=0) as node:
             async with running(2, tmp_path / "2", tls=pki.node(2), stop_timeout_seconds=0) as peer:
                 await found(node, peer)
-                address = peer.identify().peer_address
-            async with running(2, tmp_path / "2", tls=of_peer(pki), peer_address=address):
+                me = peer.identify()
+                addresses = {"peer_address": me.peer_address, "client_address": me.client_address}
+                while not node.status().nodes:  # noqa: ASYNC110 - nothing else tells it
+                    await asyncio.sleep(0.01)
+            async with running(2, tmp_path / "2", tls=of_peer(pki), **addresses):
                 finding = await finding_of(node, said)
                 assert (finding.severity, finding.subject) == (pb.PROBLEM, "node 2")
+                worst = judge(await examine(node.identify().client_address, pki.client()))[0]
+                assert finding.fix in worst.fix
 
     asyncio.run(story())
