@@ -102,6 +102,11 @@ class NodeConfig:
         "all that a client can, deleting topics and removing nodes as well.",
         True,
     )
+    http_address: str = _setting(
+        "Where it answers /livez, /readyz and /metrics: host:port. To anybody and in plain text, whatever tls says.",
+        "",
+        example='"127.0.0.1:7270"',
+    )
     host: str = _setting(
         "The machine that it runs on, if its host name does not tell. Replicas of a partition are kept on different "
         "ones where there are enough.",
@@ -208,6 +213,8 @@ class NodeConfig:
             split_address(getattr(self, name), name)
         for peer in self.peers:
             split_address(peer, "peers")
+        if self.http_address:
+            split_address(self.http_address, "http_address")
         for name in ("client_advertised", "peer_advertised"):
             if getattr(self, name) and split_address(getattr(self, name), name)[1] == 0:
                 raise ConfigError(f"{name} = {getattr(self, name)!r} names no port that others could connect to")

@@ -37,6 +37,7 @@ from quorumlog.node.storage.files import DataFolder
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.opening import open_node
 from quorumlog.node.storage.rocks import RocksStorage
+from quorumlog.node.telemetry.telemetry import Telemetry
 from quorumlog.node.twins import Twins
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
@@ -83,6 +84,7 @@ class NodeServer:
             self._rotation = Rotation(config, self._clock)
         self._transport = Transport(None) if self._rotation is None else self._rotation.transport
         self._servers = Servers(self, self._transport)
+        self.telemetry = Telemetry(self, self._clock)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
         self.starting = True
@@ -117,6 +119,8 @@ class NodeServer:
     async def start(self) -> None:
         """Open the data folder and serve. Raises NodeError: the message says what is wrong and what to do."""
         config = self.config
+        await self.telemetry.start(config.http_address)
+        self._servers.observer = self.telemetry.observer
         opened = self._opened = await self._open()
         for finding in findings_of_opening(opened, f"node {config.node_id}"):
             log.warning("%s; %s", finding.message, finding.fix)
@@ -159,6 +163,7 @@ class NodeServer:
             return await opening
         except BaseException:
             await self._servers.stop()
+            await self.telemetry.stop()
             raise
 
     def _describe(self, incarnation: bytes) -> internal_pb2.NodeDescriptor:
@@ -197,7 +202,7 @@ class NodeServer:
             timers=driver.timers,
             rng=random.Random(secrets.randbits(64)),
             coordination=self._make_plane([node.node_id for node in founding.nodes]),
-            syncer=driver.syncer,
+            syncer=self.telemetry.timed(driver.syncer),
             cold_reader=driver.cold_reader,
             quarantine=self._twins,
             send=self._links.send,
@@ -223,6 +228,7 @@ class NodeServer:
             self._carrier.start()
         self._on_nodes_changed()
         driver.carry(broker)
+        self.telemetry.watch(broker, opened.storage, driver.cold_reader, lambda: self._disk.free_bytes)
         self._tasks.append(asyncio.create_task(self._watch_disk(broker, driver)))
         log.info("node %d serves cluster %s", self.node_id, founding.cluster_id.hex())
 
@@ -261,6 +267,7 @@ class NodeServer:
             await self._links.stop()
         if self._plane is not None:
             self._plane.stop()
+        await self.telemetry.stop()
         hangs = StorageFailed(f"{self.config.data}: the disk does not answer; check it (dmesg, smartctl)")
         if driver is not None and driver.failed:
             # Not yet where this is found to be an older copy: that is being written down, unless the disk hangs.

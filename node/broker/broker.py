@@ -119,6 +119,7 @@ class Broker(ReplicaHooks):
         self.catalogue = Catalogue()
         self.outbox = Outbox(self._send_packet)
         self.gate = ProduceGate()
+        self.elections_won = 0
         self._descriptor = descriptor
         self._send = send
         self._reclaim = reclaim
@@ -571,6 +572,7 @@ class Broker(ReplicaHooks):
 
     def on_role(self, replica: Replica) -> None:
         """Tell whoever waits at a leader that is none any more."""
+        self.elections_won += replica.leads
         if replica.partition is not None:
             self._progressed[replica.group_id] = replica
         self.groups.on_role(replica)

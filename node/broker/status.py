@@ -64,7 +64,7 @@ class StatusPath:
             node_id=self._hosting.node_id,
             cluster_id=catalogue.cluster_id,
             incarnation=self._hosting.incarnation,
-            state=self._state(),
+            state=self.state(),
             cluster_leader=self._directory.leader_of(CLUSTER_GROUP_ID),
             produced=self._produced.status(),
         )
@@ -95,7 +95,8 @@ class StatusPath:
         response.storage.entries_mended = self._mending.mended
         return response
 
-    def _state(self) -> str:
+    def state(self) -> str:
+        """The state of this node in one word."""
         if self._gate.stopping:
             return "stopping"
         catalogue = self._directory.catalogue

@@ -7,9 +7,11 @@ from collections.abc import Callable
 from typing import Final
 
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.produce import Reply
 from quorumlog.node.broker.subscribe import Subscription
 from quorumlog.node.rpc.answers import Context, fail, unknown_fields, unknown_produce_fields
-from quorumlog.node.rpc.service import STREAM_QUEUE_MAX, ClientService, Outgoing, read_and_write
+from quorumlog.node.rpc.observing import Observer
+from quorumlog.node.rpc.service import STREAM_QUEUE_MAX, ClientHost, ClientService, Outgoing, read_and_write
 from quorumlog.proto import client_pb2
 from quorumlog.proto.client_pb2_grpc import LogServicer
 from quorumlog.proto.errors import make_error
@@ -21,6 +23,10 @@ PRODUCE_IN_FLIGHT_MAX: Final = 4096
 
 class LogService(ClientService, LogServicer):
     """Produce, fetch, offsets, metadata."""
+
+    def __init__(self, host: ClientHost, observer: Observer | None = None) -> None:
+        super().__init__(host)
+        self._observer = observer
 
     async def Hello(  # noqa: N802 # the name in the contract
         self, request: client_pb2.HelloRequest, context: Context
@@ -70,7 +76,7 @@ class LogService(ClientService, LogServicer):
                 in_flight += len(request.batches)
                 strange = unknown_produce_fields(request)
                 if strange is None:
-                    broker.producing.produce(request, on_result)
+                    self._produce(broker, request, on_result)
                 else:
                     for position in range(len(request.batches)):
                         on_result(
@@ -104,15 +110,26 @@ class LogService(ClientService, LogServicer):
                     response.results.sort(key=lambda one: one.batch)
                     reply(response)
 
-            broker.producing.produce(request, on_result)
+            self._produce(broker, request, on_result)
 
         return await self.unary(request, context, ask)
+
+    def _produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> None:
+        if self._observer is None:
+            broker.producing.produce(request, reply)
+        else:
+            self._observer.produce(broker, request, reply)
 
     async def Fetch(  # noqa: N802 # the name in the contract
         self, request: client_pb2.FetchRequest, context: Context
     ) -> client_pb2.FetchResponse:
         """Long poll."""
-        return await self.unary(request, context, lambda broker, reply: broker.fetching.fetch(request, reply))
+        response: client_pb2.FetchResponse = await self.unary(
+            request, context, lambda broker, reply: broker.fetching.fetch(request, reply)
+        )
+        if self._observer is not None:
+            self._observer.on_fetched(response)
+        return response
 
     async def Subscribe(  # type: ignore[override]  # noqa: N802 # as above
         self, request_iterator: object, context: Context
@@ -160,6 +177,8 @@ class LogService(ClientService, LogServicer):
 
     async def _write_pushed(self, context: Context, outgoing: Outgoing, subscription: Subscription | None) -> None:
         while responses := await outgoing.take(1):
+            if self._observer is not None:
+                self._observer.on_fetched(responses[0])
             await context.write(responses[0])
             if subscription is not None:
                 subscription.on_written(responses[0])

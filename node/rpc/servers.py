@@ -6,7 +6,7 @@ import asyncio
 from typing import Final, Protocol
 
 import grpc
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from quorumlog.node.config import NodeConfig, split_address
@@ -14,12 +14,13 @@ from quorumlog.node.errors import NodeError
 from quorumlog.node.rpc.access import Guard
 from quorumlog.node.rpc.admin_service import AdminService
 from quorumlog.node.rpc.groups_service import GroupsService
+from quorumlog.node.rpc.health import SERVICES, HealthService
 from quorumlog.node.rpc.log_service import LogService
+from quorumlog.node.rpc.observing import CallWatch, Observer
 from quorumlog.node.rpc.options import SERVER_OPTIONS
 from quorumlog.node.rpc.peer_service import PeerHost, PeerService
 from quorumlog.node.rpc.service import ClientHost
 from quorumlog.node.rpc.transport import Transport
-from quorumlog.proto import client_pb2
 from quorumlog.proto.client_pb2_grpc import (
     add_AdminServicer_to_server,
     add_GroupsServicer_to_server,
@@ -31,7 +32,6 @@ STOP_GRACE_SECONDS: Final = 0.5
 CALLS_MAX: Final = 20_000
 """Calls and streams at a time on each server, over all connections: what the broker keeps for those that wait (polls,
 subscriptions, reads, sessions) is bounded by it. One more is answered RESOURCE_EXHAUSTED."""
-SERVICES: Final = tuple(service.full_name for service in client_pb2.DESCRIPTOR.services_by_name.values())
 
 
 class Host(ClientHost, PeerHost, Protocol):
@@ -48,7 +48,8 @@ class Servers:
     def __init__(self, host: Host, transport: Transport) -> None:
         self._host = host
         self._transport = transport
-        self._health = health.aio.HealthServicer()
+        self.observer: Observer | None = None
+        """Is told what clients ask, if it is there before they are answered."""
         self._for_clients: grpc.aio.Server | None = None
         self._for_peers: grpc.aio.Server | None = None
         self.peers: PeerService | None = None
@@ -61,13 +62,12 @@ class Servers:
         """Answer clients from now on, if only that the node starts. A second call does nothing. Raises PortTaken."""
         if self._for_clients is not None:
             return
-        server = self._server()
-        add_LogServicer_to_server(LogService(self._host), server)
+        server = self._server(self.observer)
+        add_LogServicer_to_server(LogService(self._host, self.observer), server)
         add_GroupsServicer_to_server(GroupsService(self._host), server)
         add_AdminServicer_to_server(AdminService(self._host), server)
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        health_pb2_grpc.add_HealthServicer_to_server(HealthService(self._host), server)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
-        await self._set_health(health_pb2.HealthCheckResponse.NOT_SERVING)
         self.client_address = self._listen(
             server, config.client_address, "client_address", certificates_required=config.tls_client_certificates
         )
@@ -83,24 +83,22 @@ class Servers:
         self._for_peers = server
 
     async def serve(self) -> None:
-        """Answer peers too, and tell health checks that the node has started."""
+        """Answer peers too."""
         assert self._for_peers is not None, "the port is taken first"
         await self._for_peers.start()
-        await self._set_health(health_pb2.HealthCheckResponse.SERVING)
-
-    async def _set_health(self, status: health_pb2.HealthCheckResponse.ServingStatus) -> None:
-        for name in ("", *SERVICES):
-            await self._health.set(name, status)
 
     async def stop(self) -> None:
         """Take no more calls; those under way get a moment."""
         servers = (self._for_clients, self._for_peers)
         await asyncio.gather(*(server.stop(STOP_GRACE_SECONDS) for server in servers if server is not None))
 
-    def _server(self) -> grpc.aio.Server:
+    def _server(self, observer: Observer | None = None) -> grpc.aio.Server:
         # In plain text nobody can be told from anybody: the two ports are all that keeps clients and peers apart.
         guards = () if self._transport.files is None else (Guard(),)
-        return grpc.aio.server(options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX, interceptors=guards)
+        watches = () if observer is None else (CallWatch(observer),)
+        return grpc.aio.server(
+            options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(*guards, *watches)
+        )
 
     def _listen(self, server: grpc.aio.Server, address: str, setting: str, *, certificates_required: bool) -> str:
         host, _ = split_address(address, setting)

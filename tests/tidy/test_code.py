@@ -69,6 +69,7 @@ THIRD_PARTY = {
     "uvloop": ("node/commands.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/telemetry/"),
+    "prometheus_client": ("node/telemetry/otel_metrics.py",),
     "grpc": ("node/rpc/", "client/", "proto/", "chaos/workloads/", "chaos/sight.py", "chaos/outages/rpc.py"),
     "grpc_health": ("node/rpc/",),
     "grpc_reflection": ("node/rpc/",),

@@ -30,8 +30,7 @@ def calls_of(*contracts: object) -> set[str]:
     return {f"/{method.containing_service.full_name}/{method.name}" for method in methods}
 
 
-OF_CLIENTS = calls_of(client_pb2, health_pb2, reflection_pb2) - {"/grpc.health.v1.Health/List"}
-"""Without the one that the library for health does not serve."""
+OF_CLIENTS = calls_of(client_pb2, health_pb2, reflection_pb2)
 OF_PEERS = calls_of(peer_pb2, internal_pb2)
 
 

@@ -1,0 +1,77 @@
+"""When records were appended: from memory at once, from the disk a few in each sample."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from quorumlog.node.broker.cold_reads import ColdReader
+from quorumlog.node.errors import StorageCorrupt
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.entry import decode_header
+from quorumlog.node.storage.group_read import ReadPlan, read_records
+from quorumlog.node.storage.interface import Storage
+from quorumlog.raft import Entry
+
+READS_MAX: Final = 32
+READS_SECONDS: Final = 1.0
+"""A sample waits no longer for the disk; what comes later serves the next one."""
+
+Place = tuple[int, int]
+"""Group id and offset."""
+
+
+class AppendTimes:
+    """Remembers what was read for as long as it is asked for, so that a consumer which stands still costs one read."""
+
+    def __init__(self, cold: ColdReader) -> None:
+        self._cold = cold
+        self._known_ms: dict[Place, int] = {}
+        self._earlier_ms: dict[Place, int] = {}
+        self._plans: dict[Place, ReadPlan] = {}
+        self._idle = asyncio.Event()
+        self._idle.set()
+
+    def begin(self) -> None:
+        """Begin a sample, and forget what the last one has not asked for."""
+        self._earlier_ms, self._known_ms, self._plans = self._known_ms, {}, {}
+
+    def want(self, replica: Replica, offset: int) -> Place:
+        """Ask for the time of a committed record. Those that are asked for first are read first."""
+        place = replica.group_id, offset
+        if place in self._earlier_ms:
+            self._known_ms[place] = self._earlier_ms[place]
+        elif entries := replica.log.cached_records(offset, replica.high_watermark, 1):
+            self._known_ms[place] = _time_ms(entries)
+        elif len(self._plans) < READS_MAX:
+            self._plans[place] = replica.log.plan_read(offset, replica.high_watermark, 1)
+        return place
+
+    async def find(self) -> dict[Place, int]:
+        """What is known of those that were asked for, in milliseconds since 1970."""
+        if self._plans and self._idle.is_set():  # else the disk has not answered the last ones yet
+            self._idle.clear()
+            self._cold.submit(partial(_read, plans=self._plans), self._on_read)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._idle.wait(), READS_SECONDS)
+        return self._known_ms
+
+    def _on_read(self, found_ms: dict[Place, int]) -> None:
+        self._known_ms.update(found_ms)
+        self._idle.set()
+
+
+def _read(storage: Storage, plans: dict[Place, ReadPlan]) -> dict[Place, int]:
+    found_ms = {}
+    for place, plan in plans.items():
+        with suppress(StorageCorrupt):  # trimmed meanwhile, or damaged, which readers and scrubbing see to
+            if entries := read_records(storage, plan):
+                found_ms[place] = _time_ms(entries)
+    return found_ms
+
+
+def _time_ms(entries: Sequence[Entry]) -> int:
+    return decode_header(entries[0].data).append_time_ms

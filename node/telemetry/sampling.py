@@ -1,0 +1,60 @@
+"""Takes samples of a node, on its loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.cold_reads import ColdReader
+from quorumlog.node.rpc.service import ClientHost
+from quorumlog.node.storage.interface import Storage
+from quorumlog.node.telemetry.ages import AppendTimes
+from quorumlog.node.telemetry.groups import survey_groups
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.readiness import why_not_ready
+from quorumlog.node.telemetry.survey import survey_database, survey_plane, survey_process, survey_replicas
+from quorumlog.node.telemetry.traffic import Traffic
+
+
+class _Member(NamedTuple):
+    broker: Broker
+    storage: Storage
+    times: AppendTimes
+    disk_free_bytes: Callable[[], int]
+
+
+class Sampler:
+    """Of a node that is no member there is only its traffic and its process."""
+
+    def __init__(self, host: ClientHost, traffic: Traffic) -> None:
+        self._host = host
+        self._traffic = traffic
+        self._started_at = traffic.clock.now()
+        self._member: _Member | None = None
+        self._taking = asyncio.Lock()
+
+    def watch(self, broker: Broker, storage: Storage, cold: ColdReader, disk_free_bytes: Callable[[], int]) -> None:
+        """The node is a member from now on."""
+        self._member = _Member(broker, storage, AppendTimes(cold), disk_free_bytes)
+
+    def let_go(self) -> None:
+        """The broker is not looked at any more."""
+        self._member = None
+
+    async def take(self) -> Sample:
+        """A sample of now; one at a time."""
+        async with self._taking:
+            sample = Sample()
+            self._traffic.report(sample)
+            survey_process(sample)
+            sample.add(Metric.UPTIME, self._traffic.clock.now() - self._started_at)
+            sample.add(Metric.READY, self._member is not None and why_not_ready(self._host) is None)
+            if (member := self._member) is not None:
+                sample.add(Metric.FREE, member.disk_free_bytes())
+                survey_database(member.storage.pressure(), sample)
+                survey_plane(member.broker, sample)
+                await survey_replicas(member.broker, sample)
+                await survey_groups(member.broker, member.times, sample)
+            return sample

@@ -1,0 +1,80 @@
+"""What is not counted as it happens but looked up when a sample is taken: replicas, disk, plane, process."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.coordination.plane import CoordinationPlane
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.interface import Pressure
+from quorumlog.node.storage.rocks_options import PENDING_COMPACTION_SLOWDOWN_BYTES
+from quorumlog.node.telemetry.metrics import Metric, Names, Sample
+from quorumlog.node.telemetry.pacing import paced
+from quorumlog.raft import LogIndex
+
+
+async def survey_replicas(broker: Broker, sample: Sample) -> None:
+    """Raft, summed up by topic and by peer."""
+    sample.add(Metric.ELECTIONS, broker.elections_won)
+    sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
+    topics = Names()
+    async for group_id in paced(sorted(broker.multi.replicas)):
+        if (replica := broker.multi.replicas.get(group_id)) is not None:
+            (topic,) = topics.labels(replica.descriptor.topic)
+            _survey_replica(broker, replica, topic, sample)
+
+
+def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample) -> None:
+    raft = replica.raft
+    missed = False
+    for member in replica.members if replica.leads else ():
+        if member != broker.node_id and (progress := raft.progress(member)) is not None:
+            sample.add(Metric.MATCH_LAG, raft.last_index - progress.match_index, str(member))
+            missed |= not broker.liveness.is_alive(member)
+    sample.raise_to(Metric.TERM, raft.term, topic)
+    sample.add(Metric.REPLICAS, 1, topic)
+    sample.add(Metric.LEADERS, replica.leads, topic)
+    sample.add(Metric.LEADERLESS, not (replica.leads or broker.liveness.is_alive(raft.leader_id)), topic)
+    sample.add(Metric.REPAIRING, not replica.counting, topic)
+    sample.add(Metric.UNDERREPLICATED, missed, topic)
+    sample.add(Metric.UNSTABLE, _unstable_bytes(replica))
+    sample.add(Metric.LOG_SIZE, max(replica.log.size_bytes, 0), topic)  # an estimate where a cut met damage
+
+
+def _unstable_bytes(replica: Replica) -> int:
+    """As far as the entries are in memory: nothing is read from the disk on the loop."""
+    log = replica.log
+    first, last = LogIndex(max(replica.raft.stable_index + 1, log.first_index())), log.last_index()
+    if first > last:
+        return 0
+    if not log.is_cached(first):
+        return log.tail_bytes
+    return sum(len(entry.data) for entry in log.entries(first, last, log.tail_bytes))
+
+
+def survey_database(pressure: Pressure, sample: Sample) -> None:
+    """How far it is behind."""
+    sample.add(Metric.PRESSURE, pressure.level)
+    sample.add(Metric.COMPACTION_DEBT, round(pressure.pending_compaction * PENDING_COMPACTION_SLOWDOWN_BYTES))
+
+
+def survey_plane(broker: Broker, sample: Sample) -> None:
+    """The coordination plane, where there is one."""
+    plane = broker.directory.coordination
+    if isinstance(plane, CoordinationPlane):
+        sample.add(Metric.PLANE_NODES, len(plane.figures()))
+        sample.add(Metric.PLANE_LED, plane.plane_leader is not None)
+        sample.add(Metric.PLANE_TERM, plane.plane_term)
+        sample.add(Metric.PLANE_FAILURES, plane.failures)
+
+
+def survey_process(sample: Sample) -> None:
+    """What the kernel says."""
+    times = os.times()
+    sample.add(Metric.CPU, times.user, "user")
+    sample.add(Metric.CPU, times.system, "system")
+    status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
+    sample.add(Metric.MEMORY, int(status["VmRSS"].removesuffix("kB")) << 10)
+    sample.add(Metric.THREADS, int(status["Threads"]))

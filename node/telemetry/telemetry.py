@@ -1,0 +1,150 @@
+"""The telemetry of one node from start to stop: what `http_address` and the OTEL_* variables ask for, and no more."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.cold_reads import ColdReader
+from quorumlog.node.clock import Clock
+from quorumlog.node.replica.multi_raft import Syncer
+from quorumlog.node.rpc.observing import Observer
+from quorumlog.node.rpc.service import ClientHost
+from quorumlog.node.storage.interface import Storage
+from quorumlog.node.telemetry.readiness import why_not_ready
+from quorumlog.node.telemetry.sampling import Sampler
+from quorumlog.node.telemetry.threads import in_own_thread
+from quorumlog.node.telemetry.traffic import TimedSyncer, Traffic
+from quorumlog.node.telemetry.web import Page, WebServer
+from quorumlog.proto.telemetry import Signal, is_disabled, is_exported, why_not_exportable
+
+if TYPE_CHECKING:
+    from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
+
+log = logging.getLogger(__name__)
+
+SIGNALS: Final[tuple[Signal, ...]] = ("METRICS",)
+NEEDS_EXTRA: Final = "needs: pip install 'quorumlog[otel]'"
+PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
+PUSH_SECONDS: Final = 60.0
+"""Unless OTEL_METRIC_EXPORT_INTERVAL says otherwise."""
+FAREWELL_SECONDS: Final = 2.0
+"""How long a node that stops waits for its collector."""
+
+
+class Telemetry:
+    """What is wrong with its variables is logged, and keeps no node from serving."""
+
+    def __init__(self, host: ClientHost, clock: Clock) -> None:
+        self._host = host
+        self._clock = clock
+        self._traffic = Traffic(clock)
+        self._sampler = Sampler(host, self._traffic)
+        self._page: PrometheusPage | None = None
+        self._no_page = f"/metrics {NEEDS_EXTRA}"
+        self._push: MetricsPush | None = None
+        self._pushing: asyncio.Task[None] | None = None
+        self._shutdowns: list[Callable[[], object]] = []
+        self.web = WebServer({"/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics})
+        self.observer: Observer | None = None
+        """None while nothing is measured."""
+
+    async def start(self, http_address: str) -> None:
+        """Before the data folder is opened, which may take hours in which the node is alive. Raises PortTaken."""
+        signals = [signal for signal in SIGNALS if _is_wanted(signal)]
+        if http_address:
+            await self.web.listen(http_address)
+        if is_disabled(os.environ):
+            self._no_page = "/metrics is off: unset OTEL_SDK_DISABLED"
+        elif signals or http_address:
+            try:
+                self._switch_on(signals, with_page=bool(http_address))
+            except ImportError as error:
+                if signals:
+                    log.warning("nothing is exported over OTLP: %s; that %s", error, NEEDS_EXTRA)
+            except (ValueError, OSError) as error:
+                log.warning("not everything is exported over OTLP: %s; correct the OTEL_* variables", error)
+
+    def _switch_on(self, signals: list[Signal], *, with_page: bool) -> None:
+        from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
+        from quorumlog.node.telemetry.otel_resource import node_resource
+
+        resource = node_resource(self._host.node_id, self._host.version)
+        self.observer = self._traffic
+        if with_page:
+            self._page = PrometheusPage(resource, self._clock)
+        if "METRICS" in signals:
+            self._push = MetricsPush(resource, self._clock)
+            self._pushing = asyncio.create_task(self._keep_pushing(self._push, _push_seconds()))
+
+    def timed(self, syncer: Syncer) -> Syncer:
+        """The syncer to give to the broker."""
+        return syncer if self.observer is None else TimedSyncer(syncer, self._traffic)
+
+    def watch(self, broker: Broker, storage: Storage, cold: ColdReader, disk_free_bytes: Callable[[], int]) -> None:
+        """The node is a member from now on."""
+        self._sampler.watch(broker, storage, cold, disk_free_bytes)
+
+    async def stop(self) -> None:
+        """Answer no more, and send what is left, without a look at a broker that may have failed. A second call does
+        nothing."""
+        await self.web.stop()
+        self._sampler.let_go()
+        if self._push is not None and self._pushing is not None:
+            self._pushing.cancel()
+            push, self._push = self._push, None
+            last = await self._sampler.take()
+            self._shutdowns.append(partial(push.finish, last))
+        shutdowns, self._shutdowns = self._shutdowns, []
+        if shutdowns:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(*map(in_own_thread, shutdowns)), FAREWELL_SECONDS)
+
+    async def _keep_pushing(self, push: MetricsPush, pause_seconds: float) -> None:
+        while True:
+            await asyncio.sleep(pause_seconds)
+            try:
+                await in_own_thread(partial(push.push, await self._sampler.take()))
+            except Exception:
+                log.exception("a sample of the metrics brought out a bug")
+
+    async def _livez(self) -> Page:
+        return Page(HTTPStatus.OK, "ok\n")
+
+    async def _readyz(self) -> Page:
+        if (reason := why_not_ready(self._host)) is not None:
+            return Page(HTTPStatus.SERVICE_UNAVAILABLE, f"node {self._host.node_id} is not ready: {reason}\n")
+        return Page(HTTPStatus.OK, "ok\n")
+
+    async def _metrics(self) -> Page:
+        if self._page is None:
+            return Page(HTTPStatus.NOT_IMPLEMENTED, f"{self._no_page}\n")
+        text = await in_own_thread(partial(self._page.render, await self._sampler.take()))
+        return Page(HTTPStatus.OK, text, PROMETHEUS_TEXT)
+
+
+def _is_wanted(signal: Signal) -> bool:
+    if not is_exported(signal, os.environ):
+        return False
+    if (reason := why_not_exportable(signal, os.environ)) is not None:
+        log.warning("no %s are exported: %s", signal.lower(), reason)
+    return reason is None
+
+
+def _push_seconds() -> float:
+    text = os.environ.get("OTEL_METRIC_EXPORT_INTERVAL")
+    if not text:
+        return PUSH_SECONDS
+    with suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text) / 1000
+    log.warning("OTEL_METRIC_EXPORT_INTERVAL=%s is ignored: give milliseconds, such as 10000", text)
+    return PUSH_SECONDS

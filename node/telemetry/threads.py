@@ -1,0 +1,26 @@
+"""Work that waits for a collector, which may never answer."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+async def in_own_thread(work: Callable[[], T]) -> T:
+    """As `asyncio.to_thread`, but the end of the process does not wait for it."""
+    result: Future[T] = Future()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(work())
+        except Exception as error:  # noqa: BLE001 # raised to whoever waits
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="telemetry", daemon=True).start()
+    return await asyncio.wrap_future(result)

@@ -1,0 +1,106 @@
+"""What is counted as it happens: calls, batches and syncs, in plain numbers on the loop."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.produce import Reply
+from quorumlog.node.clock import Clock
+from quorumlog.node.replica.multi_raft import Syncer
+from quorumlog.node.telemetry.metrics import Durations, Labels, Metric, Names, Sample
+from quorumlog.proto import client_pb2
+from quorumlog.proto.errors import kind_of
+
+
+class Traffic:
+    """The `Observer` of a node."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
+        self.syncs = Durations()
+        self._commits = Durations()
+        self._calls: dict[Labels, Durations] = defaultdict(Durations)
+        self._batches: dict[int, Durations] = defaultdict(Durations)  # by error code
+        self._topics = Names()
+        self._produced_records: Counter[Labels] = Counter()
+        self._produced_bytes: Counter[Labels] = Counter()
+        self._fetched_records: Counter[Labels] = Counter()
+        self._fetch_errors: Counter[Labels] = Counter()
+
+    def on_call(self, method: str, status: str, began: float) -> None:
+        """See Observer."""
+        self._calls[method, status].add(self.clock.now() - began)
+
+    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> None:
+        """See Observer."""
+        # Not the request itself, whose payloads would be kept until the commit.
+        batches = [(topic_name(broker, batch), *_size(batch)) for batch in request.batches]
+
+        def on_result(result: client_pb2.ProduceResult) -> None:
+            now, code = self.clock.now(), result.error.code
+            self._batches[code].add(now - arrived)
+            if code == client_pb2.OK and not result.duplicate:
+                self._commits.add(now - appended)
+                topic, count, size_bytes = batches[result.batch]
+                labels = self._topics.labels(topic)
+                self._produced_records[labels] += count
+                self._produced_bytes[labels] += size_bytes
+            reply(result)
+
+        arrived = appended = self.clock.now()
+        broker.producing.produce(request, on_result)
+        appended = self.clock.now()
+
+    def on_fetched(self, response: client_pb2.FetchResponse) -> None:
+        """See Observer."""
+        for fetched in response.partitions:
+            if fetched.HasField("error"):
+                self._fetch_errors[kind_of(fetched.error.code).name,] += 1
+            elif count := len(fetched.rows.records) + sum(batch.count for batch in fetched.batches):
+                self._fetched_records[self._topics.labels(fetched.topic)] += count
+
+    def report(self, sample: Sample) -> None:
+        """Put all that was counted so far into a sample."""
+        sample.copy_durations(Metric.SYNC, self.syncs)
+        sample.copy_durations(Metric.COMMIT, self._commits)
+        for labels, durations in self._calls.items():
+            sample.copy_durations(Metric.CALLS, durations, *labels)
+        for code, durations in self._batches.items():
+            sample.copy_durations(Metric.PRODUCE, durations, kind_of(code).name if code else "")
+        sample.numbers[Metric.PRODUCED_RECORDS].update(self._produced_records)
+        sample.numbers[Metric.PRODUCED_BYTES].update(self._produced_bytes)
+        sample.numbers[Metric.FETCHED_RECORDS].update(self._fetched_records)
+        sample.numbers[Metric.FETCH_ERRORS].update(self._fetch_errors)
+
+
+def topic_name(broker: Broker, batch: client_pb2.PartitionBatch) -> str:
+    """The name of the topic that a batch is for: its id counts, where it has one that is known here."""
+    topic = broker.catalogue.topic_by_id(batch.topic_id)
+    return batch.topic if topic is None else topic.name
+
+
+def _size(batch: client_pb2.PartitionBatch) -> tuple[int, int]:
+    """Records and bytes."""
+    if batch.HasField("rows"):
+        return len(batch.rows.records), batch.rows.ByteSize()
+    return batch.batch.count, len(batch.batch.payload)
+
+
+class TimedSyncer:
+    """A `Syncer` that counts how long another one takes."""
+
+    def __init__(self, syncer: Syncer, traffic: Traffic) -> None:
+        self._syncer = syncer
+        self._traffic = traffic
+
+    def submit(self, *, votes: bool, done: Callable[[], None]) -> None:
+        """See Syncer."""
+        began = self._traffic.clock.now()
+
+        def on_done() -> None:
+            self._traffic.syncs.add(self._traffic.clock.now() - began)
+            done()
+
+        self._syncer.submit(votes=votes, done=on_done)

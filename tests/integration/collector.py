@@ -1,0 +1,83 @@
+"""A receiver of OTLP in the test's own process, and what scrapers and probes see of a node."""
+
+from __future__ import annotations
+
+import http.client
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import grpc
+from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2, metrics_service_pb2_grpc
+from opentelemetry.proto.common.v1.common_pb2 import KeyValue
+from opentelemetry.proto.metrics.v1.metrics_pb2 import Metric
+from prometheus_client.parser import text_string_to_metric_families
+
+
+class _Service:
+    """Keeps the requests of one signal."""
+
+    def __init__(self, answer: object) -> None:
+        self._answer = answer
+        self.requests: list[Any] = []
+
+    def Export(self, request: object, context: object) -> object:  # noqa: N802 # the name in the contract
+        self.requests.append(request)
+        return self._answer
+
+
+class Collector:
+    """Listens until it is closed."""
+
+    def __init__(self) -> None:
+        self._metrics = _Service(metrics_service_pb2.ExportMetricsServiceResponse())
+        self._server = grpc.server(ThreadPoolExecutor(2))
+        metrics_service_pb2_grpc.add_MetricsServiceServicer_to_server(self._metrics, self._server)  # type: ignore[no-untyped-call]
+        self.endpoint = f"http://127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        self._server.start()
+
+    def close(self) -> None:
+        self._server.stop(None).wait()
+
+    def metrics(self, node_id: int) -> dict[str, Metric]:
+        """The latest of each that a node has sent, by name."""
+        return {
+            metric.name: metric
+            for request in self._metrics.requests.copy()
+            for sent in request.resource_metrics
+            if attributes(sent.resource.attributes).get("service.instance.id") == str(node_id)
+            for scope in sent.scope_metrics
+            for metric in scope.metrics
+        }
+
+
+def attributes(pairs: Iterable[KeyValue]) -> dict[str, object]:
+    return {pair.key: getattr(pair.value, pair.value.WhichOneof("value") or "string_value") for pair in pairs}
+
+
+def get(address: str, path: str, method: str = "GET") -> tuple[int, str]:
+    """Status and text of a page."""
+    connection = http.client.HTTPConnection(address, timeout=30)
+    try:
+        connection.request(method, path)
+        answer = connection.getresponse()
+        return answer.status, answer.read().decode()
+    finally:
+        connection.close()
+
+
+class Scrape:
+    """The /metrics of some nodes, as the parser of Prometheus reads them."""
+
+    def __init__(self, *addresses: str) -> None:
+        pages = [get(address, "/metrics") for address in addresses]
+        assert all(status == 200 for status, _ in pages), pages
+        self._samples = [
+            sample for _, text in pages for family in text_string_to_metric_families(text) for sample in family.samples
+        ]
+
+    def values(self, name: str, **labels: str) -> list[float]:
+        return [one.value for one in self._samples if one.name == name and labels.items() <= one.labels.items()]
+
+    def sum(self, name: str, **labels: str) -> float:
+        return sum(self.values(name, **labels))

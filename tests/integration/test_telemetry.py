@@ -1,0 +1,124 @@
+"""What real nodes and clients tell a scraper and a collector."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import grpc
+import pytest
+
+import quorumlog
+from quorumlog.node.telemetry.metrics import Metric
+from quorumlog.proto import client_pb2 as pb
+from tests.integration.cluster import LocalCluster, eventually, free_ports
+from tests.integration.collector import Collector, Scrape, attributes
+
+
+class Watched(NamedTuple):
+    cluster: LocalCluster
+    collector: Collector
+    http_addresses: dict[int, str]
+
+    def scrape(self) -> Scrape:
+        return Scrape(*(self.http_addresses[node.node_id] for node in self.cluster.nodes if node.process is not None))
+
+    def commit(self, group: str, topic: str, offset: int) -> None:
+        committed = pb.OffsetAndEpoch(partition=pb.TopicPartition(topic=topic), offset=offset)
+        request = pb.CommitOffsetsRequest(group=group, offsets=[committed])
+        self.cluster.coordinator(group).groups.CommitOffsets(request, timeout=30)
+
+
+@pytest.fixture(scope="module")
+def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
+    """Three nodes, of which the last test kills one."""
+    cluster, collector = LocalCluster(tmp_path_factory.mktemp("watched")), Collector()
+    addresses = {node_id: f"127.0.0.1:{port}" for node_id, port in enumerate(free_ports(3), 1)}
+    for node in cluster.nodes:
+        node.configure(http_address=addresses[node.node_id])
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.endpoint)
+            for name in ("OTEL_METRIC_EXPORT_INTERVAL", "OTEL_BSP_SCHEDULE_DELAY", "OTEL_BLRP_SCHEDULE_DELAY"):
+                patch.setenv(name, "300")
+            cluster.up()
+        yield Watched(cluster, collector, addresses)
+    finally:
+        cluster.clean_up()
+        collector.close()
+    assert cluster.bugs() == []
+    assert [node.output() for node in cluster.nodes if "Traceback" in node.output()] == []
+
+
+def test_records_calls_and_errors_are_counted(watched: Watched) -> None:
+    watched.cluster.create_topic("counted")
+    with quorumlog.connect(watched.cluster.bootstrap) as client:
+        with client.producer() as producer:
+            producer.send_many("counted", [b"x" * 100] * 7)
+        with client.consumer("counted", stop="latest") as consumer:
+            assert len(list(consumer)) == 7
+    node = watched.cluster.node(1)
+    with pytest.raises(grpc.RpcError):
+        node.admin.DescribeTopic(pb.DescribeTopicRequest(name="nope"))
+    node.log.ProduceOnce(pb.ProduceRequest(batches=[pb.PartitionBatch(topic="counted", partition=9)]))
+
+    scrape, topic = watched.scrape(), {"messaging_destination_name": "counted"}
+    assert scrape.values("quorumlog_produce_records_total", **topic) == [7]
+    assert scrape.sum("quorumlog_produce_size_bytes_total", **topic) > 700
+    assert scrape.sum("quorumlog_fetch_records_total", **topic) >= 7
+    assert scrape.values("quorumlog_produce_duration_seconds_count", error_type="UNKNOWN_PARTITION") == [1]
+    assert scrape.values(
+        "rpc_server_call_duration_seconds_count",
+        rpc_method="quorumlog.v1.Admin/DescribeTopic",
+        rpc_response_status_code="NOT_FOUND",
+    ) == [1]
+    assert scrape.sum("quorumlog_raft_commit_duration_seconds_count") >= 1
+    assert all(scrape.values("quorumlog_disk_sync_duration_seconds_sum"))
+    assert scrape.values("quorumlog_raft_replicas", **topic) == [1, 1, 1]
+    assert scrape.sum("quorumlog_raft_elections_total") >= scrape.sum("quorumlog_raft_leaders") > 0
+
+
+def test_lag_is_told_once_and_from_the_disk_too(watched: Watched) -> None:
+    watched.cluster.create_topic("lagging")
+    with quorumlog.connect(watched.cluster.bootstrap) as client, client.producer() as producer:
+        for _ in range(5):  # more than stays in memory
+            producer.send("lagging", bytes(700_000)).result()
+
+    def lag(name: str) -> list[float]:
+        return watched.scrape().values(name, messaging_consumer_group_name="slow")
+
+    for offset in (1, 4):
+        watched.commit("slow", "lagging", offset)
+        eventually("its records are told", lambda: lag("quorumlog_group_lag_records") == [5 - offset])  # noqa: B023
+        eventually("their age is told", lambda: sum(lag("quorumlog_group_lag_age_seconds")) > 0)
+    watched.commit("slow", "lagging", 5)
+    eventually("it has caught up", lambda: lag("quorumlog_group_lag_age_seconds") == [0])
+
+
+def test_a_member_that_joins_is_a_rebalance(watched: Watched) -> None:
+    watched.cluster.create_topic("shared")
+    with quorumlog.connect(watched.cluster.bootstrap) as client, client.consumer("shared", group="busy") as consumer:
+        consumer.open()
+        group = {"messaging_consumer_group_name": "busy"}
+        eventually("it has joined", lambda: watched.scrape().values("quorumlog_group_members", **group) == [1])
+        assert watched.scrape().sum("quorumlog_group_rebalances_total", **group) >= 1
+
+
+def test_a_collector_is_sent_numbers_and_histograms(watched: Watched) -> None:
+    eventually("a member's metrics come", lambda: "quorumlog.raft.term" in watched.collector.metrics(2))
+    metrics = watched.collector.metrics(2)
+    assert metrics["quorumlog.disk.free"].gauge.data_points[0].as_int > 0
+    assert metrics["process.cpu.time"].sum.is_monotonic
+    assert "quorumlog.coordination.nodes" in metrics
+    (syncs,) = metrics["quorumlog.disk.sync.duration"].histogram.data_points
+    assert syncs.count == sum(syncs.bucket_counts) > 0
+    topics = [attributes(point.attributes) for point in metrics["quorumlog.raft.term"].gauge.data_points]
+    assert {"messaging.destination.name": "__cluster"} in topics
+
+
+def test_the_readme_names_every_metric_and_no_other() -> None:
+    readme = (Path(__file__).parents[2] / "README.md").read_text()
+    rows = re.findall(r"^\| (`(?:quorumlog|rpc|process)\..*?) \|", readme, re.MULTILINE)
+    assert {name for row in rows for name in re.findall("`(.*?)`", row)} == {metric.title for metric in Metric}

@@ -1,0 +1,71 @@
+"""What switches telemetry on, and what it is while it is off."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from quorumlog.node.telemetry.metrics import NAMES_MAX, OTHERS, Names
+from quorumlog.proto.telemetry import is_exported, why_not_exportable
+
+ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4317"}
+
+
+@pytest.mark.parametrize(
+    ("environment", "exported"),
+    [
+        ({}, False),
+        ({"OTEL_SERVICE_NAME": "orders"}, False),
+        (ENDPOINT, True),
+        ({"OTEL_EXPORTER_OTLP_METRICS_ENDPOINT": "http://collector:4317"}, True),
+        ({"OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": "http://collector:4317"}, False),
+        ({"OTEL_METRICS_EXPORTER": "console, otlp"}, True),
+        ({**ENDPOINT, "OTEL_METRICS_EXPORTER": "none"}, False),
+        ({**ENDPOINT, "OTEL_SDK_DISABLED": "TRUE"}, False),
+    ],
+)
+def test_the_standard_variables_decide(environment: dict[str, str], exported: bool) -> None:
+    assert is_exported("METRICS", environment) is exported
+
+
+def test_a_protocol_that_is_not_spoken_is_named_with_the_fix() -> None:
+    environment = {"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
+    assert "not http/protobuf: set OTEL_EXPORTER_OTLP_LOGS_PROTOCOL=grpc" in str(
+        why_not_exportable("LOGS", environment)
+    )
+    assert why_not_exportable("LOGS", {**environment, "OTEL_EXPORTER_OTLP_LOGS_PROTOCOL": "grpc"}) is None
+
+
+def test_names_beyond_the_limit_share_one_series() -> None:
+    names = Names()
+    assert len({names.labels(f"topic-{number}") for number in range(5 * NAMES_MAX)}) == NAMES_MAX + 1
+    assert names.labels("topic-0") == ("topic-0",)
+    assert names.labels("one more") == (OTHERS,)
+
+
+def test_off_neither_node_nor_client_imports_opentelemetry(tmp_path: Path) -> None:
+    program = """
+        import asyncio, pathlib, sys
+        from quorumlog import aio
+        from quorumlog.node.config import NodeConfig
+        from quorumlog.node.server import NodeServer
+
+        async def main():
+            node = NodeServer(NodeConfig(1, pathlib.Path("data"), "127.0.0.1:0", "127.0.0.1:0"))
+            await node.start()
+            client = aio.Client(node.identify().client_address, "test")
+            client.producer(), client.consumer("orders")
+            await client.close()
+            await node.stop()
+
+        asyncio.run(main())
+        print([name for name in sys.modules if name.startswith(("opentelemetry", "prometheus"))])
+    """
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
+    said = subprocess.check_output([sys.executable, "-c", dedent(program)], cwd=tmp_path, env=environment, text=True)
+    assert said == "[]\n"
