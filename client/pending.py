@@ -90,8 +90,10 @@ class PendingBatch(BatchCompletion):
         keys: Sequence[bytes | None] | None,
         timestamps_ms: list[int],
         size_bytes: int,
+        first_headers: Headers = (),
     ) -> int:
-        """Append many records without headers and return the position of the first; otherwise as `add`."""
+        """Append many records and return the position of the first, which alone may have headers; otherwise as
+        `add`."""
         index = len(self.values)
         try:
             self.values.extend(values)
@@ -102,6 +104,10 @@ class PendingBatch(BatchCompletion):
                 self.keys.extend(keys)
             elif self.keys is not None:
                 self.keys.extend([None] * len(values))
+            if first_headers:
+                if self.headers is None:
+                    self.headers = {}
+                self.headers[index] = first_headers
         except BaseException:
             self._cut(index)
             raise

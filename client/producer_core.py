@@ -152,9 +152,11 @@ class ProducerCore:
         timestamps_ms: list[int],
         size_bytes: int,
         now: float,
+        first_headers: Headers = (),
     ) -> tuple[PendingBatch, int, int] | None:
         """Put records (at most one batch of them) into one partition: (batch, first position, count); None if the
         buffer is full."""
+        size_bytes += headers_size_bytes(first_headers)
         if self.lock._is_owned():
             raise interrupted()
         with self.lock:
@@ -164,7 +166,7 @@ class ProducerCore:
             if sender is None or sender.fenced is not None or self.closed:
                 sender = self._sender(topic, topic_id, partition)
             batch = self._batch(sender, size_bytes, now)
-            index = batch.extend(values, keys, timestamps_ms, size_bytes)
+            index = batch.extend(values, keys, timestamps_ms, size_bytes, first_headers)
             if batch is not sender.open:
                 self._begin(sender, batch)
             self.buffered_bytes += size_bytes

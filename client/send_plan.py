@@ -6,7 +6,7 @@ from typing import NamedTuple, TypeAlias
 from quorumlog.errors import InvalidRequest, Outcome, RecordTooLarge
 from quorumlog.partitioner import StickyPartitioner
 from quorumlog.pending import RECORD_OVERHEAD_BYTES, Headers
-from quorumlog.proto.columns import RESERVED_HEADER_PREFIX
+from quorumlog.proto.columns import RESERVED_HEADER_PREFIX, TRACE_HEADER
 
 HeadersLike: TypeAlias = Mapping[str, bytes | None] | Iterable[tuple[str, bytes | None]]
 Column: TypeAlias = Sequence[bytes | None]
@@ -62,7 +62,8 @@ def headers_of(headers: HeadersLike) -> Headers:
                 f"header name {name!r} is not valid Unicode: it holds half a surrogate pair",
                 hint="names of files come so, for example; put it into the header's value, as bytes",
             ) from None
-        if name.startswith(RESERVED_HEADER_PREFIX):
+        # Whoever forwards a record with its headers must not fail from the day on which its producer is traced.
+        if name.startswith(RESERVED_HEADER_PREFIX) and name != TRACE_HEADER:
             raise InvalidRequest(
                 f"header name {name!r} is reserved", hint=f"use a name without {RESERVED_HEADER_PREFIX!r} in front"
             )

@@ -202,6 +202,7 @@ class Consumer:
 
     def close(self, *, timeout: Timeout = 10.0) -> None:
         """Commit what is done, leave the group and let go of everything; see `quorumlog.aio.Consumer.close`."""
+        self._consumer.end_handling()
         self._portal.call(self._consumer.close(timeout=timeout))
 
     def __enter__(self) -> Self:
@@ -211,6 +212,7 @@ class Consumer:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         with leaving("consumer", error):
+            self._consumer.end_handling(error)
             self.close()
 
 

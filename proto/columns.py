@@ -19,7 +19,9 @@ RecordHeaders: TypeAlias = tuple[tuple[str, bytes | None], ...]
 """The headers of one record: (name, value) in their order, names may repeat."""
 
 RESERVED_HEADER_PREFIX: Final = "ql."
-_RESERVED_HEADERS_KNOWN: Final = frozenset(("ql.traceparent",))
+TRACE_HEADER: Final = "ql.traceparent"
+"""Holds the W3C `traceparent` of the span in which the record was sent."""
+_RESERVED_HEADERS_KNOWN: Final = frozenset((TRACE_HEADER,))
 _TIMESTAMP_MS_MAX: Final = 2**63 - 1
 
 

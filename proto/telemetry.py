@@ -1,12 +1,36 @@
 """What nodes and clients agree on about telemetry, without importing anything for it."""
 
+import logging
 from collections.abc import Mapping
 from typing import Final, Literal
 
 Signal = Literal["TRACES", "METRICS", "LOGS"]
 
+SCOPE: Final = "quorumlog"
+
+# Attributes, by the messaging conventions.
+TOPIC: Final = "messaging.destination.name"
+PARTITION: Final = "messaging.destination.partition.id"
+GROUP: Final = "messaging.consumer.group.name"
+CLIENT: Final = "messaging.client.id"
+COUNT: Final = "messaging.batch.message_count"
+OFFSET: Final = "messaging.quorumlog.offset"
+LEADER_EPOCH: Final = "messaging.quorumlog.leader_epoch"
+ERROR: Final = "error.type"
+
+LINKS_MAX: Final = 128
+"""Of one span; the SDK keeps no more."""
+
 DURATION_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Of every histogram. Those that the conventions advise begin at 5 ms, above most acknowledgements."""
+
+
+def operation(name: str, topic: str) -> dict[str, str]:
+    """The attributes that all spans have. For what a node does the conventions know no type."""
+    attributes = {"messaging.system": "quorumlog", "messaging.operation.name": name, TOPIC: topic}
+    if name in ("send", "process"):
+        attributes["messaging.operation.type"] = name
+    return attributes
 
 
 def is_disabled(environment: Mapping[str, str]) -> bool:
@@ -23,15 +47,17 @@ def is_exported(signal: Signal, environment: Mapping[str, str]) -> bool:
     return bool(_setting(signal, "ENDPOINT", environment))
 
 
-def why_not_exportable(signal: Signal, environment: Mapping[str, str]) -> str | None:
-    """What is wrong with the protocol that is asked for, and the fix; None where it is spoken."""
+def is_exportable(signal: Signal, environment: Mapping[str, str], log: logging.Logger) -> bool:
+    """Whether the protocol that is asked for is spoken; if not, that is logged with the fix."""
     protocol = _setting(signal, "PROTOCOL", environment) or "grpc"
-    if protocol == "grpc":
-        return None
-    return (
-        f"OTLP is spoken over gRPC, not {protocol}: set OTEL_EXPORTER_OTLP_{signal}_PROTOCOL=grpc, and "
-        f"OTEL_EXPORTER_OTLP_{signal}_ENDPOINT to that port of the collector, usually 4317"
-    )
+    if protocol != "grpc":
+        log.warning(
+            "no %s are exported: OTLP is spoken over gRPC, not %s; set OTEL_EXPORTER_OTLP_PROTOCOL=grpc, and the "
+            "endpoint to that port of the collector, usually 4317",
+            signal.lower(),
+            protocol,
+        )
+    return protocol == "grpc"
 
 
 def _setting(signal: Signal, name: str, environment: Mapping[str, str]) -> str | None:

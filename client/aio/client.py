@@ -26,6 +26,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import CodecUnavailable, require_codec
 from quorumlog.proto.names import NameInvalid, check_group_name
 from quorumlog.records import TopicPartition
+from quorumlog.telemetry.switch import make_consumer, make_producer
 from quorumlog.waiting import OnWaiting
 
 # Forgives a machine that is busy, or nodes that are just starting; what is wrong is told when it is over.
@@ -105,7 +106,7 @@ class Client:
             buffer_memory=buffer_memory,
             compression=_codec(compression),
         )
-        producer = Producer(self._cluster, settings)
+        producer = make_producer(self._cluster, settings)
         self._remember(producer)
         return producer
 
@@ -184,7 +185,7 @@ class Client:
                 any_replica=any_replica,
             ),
         )
-        consumer = Consumer(self._cluster, settings)
+        consumer = make_consumer(self._cluster, settings)
         self._remember(consumer)
         return consumer
 

@@ -167,6 +167,10 @@ class Consumer:
             chunk.mark_done()
             chunk.cursor.in_hand = False
 
+    def end_handling(self, error: BaseException | None = None) -> None:
+        """The calling thread or task works on what was handed out no longer, for `error` if any; only telemetry
+        cares."""
+
     async def next_chunk(self, deadline: Deadline) -> Chunk | None:
         """Return what is handed out next; None when every partition has reached its stop, or at `deadline`.
 

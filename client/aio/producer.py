@@ -231,8 +231,11 @@ class Producer:
                 return None
             raise
 
-    def try_extend(self, topic: str, chunk: Chunk, timestamp: When | None) -> tuple[BatchCompletion, int, int] | None:
-        """Put one chunk into the buffer; None if that has no room. Safe to call from any thread."""
+    def try_extend(
+        self, topic: str, chunk: Chunk, timestamp: When | None, first_headers: Headers = ()
+    ) -> tuple[BatchCompletion, int, int] | None:
+        """Put one chunk into the buffer, its first record with headers; None if that has no room. Safe to call from
+        any thread."""
         route = self._routes.get(topic)
         core, dispatcher = self._core, self._dispatcher
         if route is None or core is None or dispatcher is None or self._closed or self._process != PROCESS.generation:
@@ -241,7 +244,15 @@ class Producer:
         stamp = wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
         stamps = [stamp] * len(chunk.values)
         part = core.extend(
-            topic, route.topic_id, chunk.partition, chunk.values, chunk.keys, stamps, chunk.size_bytes, monotonic()
+            topic,
+            route.topic_id,
+            chunk.partition,
+            chunk.values,
+            chunk.keys,
+            stamps,
+            chunk.size_bytes,
+            monotonic(),
+            first_headers,
         )
         dispatcher.wake()
         return part

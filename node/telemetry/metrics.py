@@ -8,16 +8,12 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, Literal
 
-from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS
+from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS, ERROR, GROUP, TOPIC
 
 NAMES_MAX: Final = 200
 """Topics that have series of their own, and likewise groups and their subscriptions. No series is of a partition."""
 OTHERS: Final = "(others)"
 """Stands for the rest; no topic or group can be called so."""
-
-TOPIC: Final = "messaging.destination.name"
-GROUP: Final = "messaging.consumer.group.name"
-ERROR: Final = "error.type"
 
 Labels = tuple[str, ...]
 Kind = Literal["counter", "gauge", "histogram"]
@@ -69,6 +65,7 @@ class Metric(Enum):
     THREADS = "process.thread.count", "gauge", "{thread}", "Threads"
     UPTIME = "process.uptime", "gauge", "s", "Time since the start"
     LOOP_LAG = "quorumlog.loop.lag", "gauge", "s", "How late timers ring"
+    UNTRACED = "quorumlog.trace.skipped", "counter", "{batch}", "Batches that there was no time to trace"
     READY = "quorumlog.ready", "gauge", "", "1 while /readyz says so"
 
 

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
@@ -22,9 +22,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from quorumlog.node.clock import Clock
 from quorumlog.node.telemetry.metrics import Durations, Labels, Metric, Sample
-from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS
-
-SCOPE: Final = "quorumlog"
+from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS, SCOPE
 
 
 class _Instruments:

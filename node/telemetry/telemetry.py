@@ -24,14 +24,14 @@ from quorumlog.node.telemetry.sampling import Sampler
 from quorumlog.node.telemetry.threads import in_own_thread
 from quorumlog.node.telemetry.traffic import TimedSyncer, Traffic
 from quorumlog.node.telemetry.web import Page, WebServer
-from quorumlog.proto.telemetry import Signal, is_disabled, is_exported, why_not_exportable
+from quorumlog.proto.telemetry import Signal, is_disabled, is_exportable, is_exported
 
 if TYPE_CHECKING:
     from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
 
 log = logging.getLogger(__name__)
 
-SIGNALS: Final[tuple[Signal, ...]] = ("METRICS",)
+SIGNALS: Final[tuple[Signal, ...]] = ("METRICS", "TRACES")
 NEEDS_EXTRA: Final = "needs: pip install 'quorumlog[otel]'"
 PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PUSH_SECONDS: Final = 60.0
@@ -76,6 +76,7 @@ class Telemetry:
     def _switch_on(self, signals: list[Signal], *, with_page: bool) -> None:
         from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
         from quorumlog.node.telemetry.otel_resource import node_resource
+        from quorumlog.node.telemetry.otel_traces import Tracing
 
         resource = node_resource(self._host.node_id, self._host.version)
         self.observer = self._traffic
@@ -84,6 +85,9 @@ class Telemetry:
         if "METRICS" in signals:
             self._push = MetricsPush(resource, self._clock)
             self._pushing = asyncio.create_task(self._keep_pushing(self._push, _push_seconds()))
+        if "TRACES" in signals:
+            tracing = self.observer = Tracing(self._traffic, resource)
+            self._shutdowns.append(tracing.provider.shutdown)
 
     def timed(self, syncer: Syncer) -> Syncer:
         """The syncer to give to the broker."""
@@ -132,11 +136,7 @@ class Telemetry:
 
 
 def _is_wanted(signal: Signal) -> bool:
-    if not is_exported(signal, os.environ):
-        return False
-    if (reason := why_not_exportable(signal, os.environ)) is not None:
-        log.warning("no %s are exported: %s", signal.lower(), reason)
-    return reason is None
+    return is_exported(signal, os.environ) and is_exportable(signal, os.environ, log)
 
 
 def _push_seconds() -> float:

@@ -20,6 +20,7 @@ class Traffic:
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.syncs = Durations()
+        self.untraced_batches = 0
         self._commits = Durations()
         self._calls: dict[Labels, Durations] = defaultdict(Durations)
         self._batches: dict[int, Durations] = defaultdict(Durations)  # by error code
@@ -63,6 +64,7 @@ class Traffic:
 
     def report(self, sample: Sample) -> None:
         """Put all that was counted so far into a sample."""
+        sample.add(Metric.UNTRACED, self.untraced_batches)
         sample.copy_durations(Metric.SYNC, self.syncs)
         sample.copy_durations(Metric.COMMIT, self._commits)
         for labels, durations in self._calls.items():

@@ -5,12 +5,14 @@ from __future__ import annotations
 import http.client
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2, metrics_service_pb2_grpc
+from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 from opentelemetry.proto.common.v1.common_pb2 import KeyValue
 from opentelemetry.proto.metrics.v1.metrics_pb2 import Metric
+from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from prometheus_client.parser import text_string_to_metric_families
 
 
@@ -26,26 +28,47 @@ class _Service:
         return self._answer
 
 
+class Sent(NamedTuple):
+    """A span, and the `service.instance.id` of who has sent it."""
+
+    instance: object
+    span: Span
+
+
 class Collector:
     """Listens until it is closed."""
 
     def __init__(self) -> None:
         self._metrics = _Service(metrics_service_pb2.ExportMetricsServiceResponse())
+        self._traces = _Service(trace_service_pb2.ExportTraceServiceResponse())
         self._server = grpc.server(ThreadPoolExecutor(2))
         metrics_service_pb2_grpc.add_MetricsServiceServicer_to_server(self._metrics, self._server)  # type: ignore[no-untyped-call]
+        trace_service_pb2_grpc.add_TraceServiceServicer_to_server(self._traces, self._server)  # type: ignore[no-untyped-call]
         self.endpoint = f"http://127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
         self._server.start()
 
     def close(self) -> None:
         self._server.stop(None).wait()
 
-    def metrics(self, node_id: int) -> dict[str, Metric]:
-        """The latest of each that a node has sent, by name."""
+    def spans(self, name: str, trace_id: bytes | None = None) -> list[Sent]:
+        """Those of a name, in the order in which they began."""
+        found = [
+            Sent(attributes(sent.resource.attributes).get("service.instance.id"), span)
+            for request in self._traces.requests.copy()
+            for sent in request.resource_spans
+            for scope in sent.scope_spans
+            for span in scope.spans
+            if span.name == name and trace_id in (None, span.trace_id)
+        ]
+        return sorted(found, key=lambda one: one.span.start_time_unix_nano)
+
+    def metrics(self, instance: object) -> dict[str, Metric]:
+        """The latest of each that a node or a program has sent, by name."""
         return {
             metric.name: metric
             for request in self._metrics.requests.copy()
             for sent in request.resource_metrics
-            if attributes(sent.resource.attributes).get("service.instance.id") == str(node_id)
+            if attributes(sent.resource.attributes).get("service.instance.id") == str(instance)
             for scope in sent.scope_metrics
             for metric in scope.metrics
         }

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
+import subprocess
+import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,7 +19,7 @@ import quorumlog
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from tests.integration.cluster import LocalCluster, eventually, free_ports
-from tests.integration.collector import Collector, Scrape, attributes
+from tests.integration.collector import Collector, Scrape, Sent, attributes
 
 
 class Watched(NamedTuple):
@@ -33,7 +38,7 @@ class Watched(NamedTuple):
 
 @pytest.fixture(scope="module")
 def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
-    """Three nodes, of which the last test kills one."""
+    """Three nodes, of which the last test that uses them kills one."""
     cluster, collector = LocalCluster(tmp_path_factory.mktemp("watched")), Collector()
     addresses = {node_id: f"127.0.0.1:{port}" for node_id, port in enumerate(free_ports(3), 1)}
     for node in cluster.nodes:
@@ -116,6 +121,54 @@ def test_a_collector_is_sent_numbers_and_histograms(watched: Watched) -> None:
     assert syncs.count == sum(syncs.bucket_counts) > 0
     topics = [attributes(point.attributes) for point in metrics["quorumlog.raft.term"].gauge.data_points]
     assert {"messaging.destination.name": "__cluster"} in topics
+
+
+def test_one_trace_leads_from_send_to_the_handler_across_a_change_of_leader(watched: Watched) -> None:
+    cluster, collector = watched.cluster, watched.collector
+    cluster.create_topic("traced")
+    former = cluster.leader("traced")
+    with subprocess.Popen(
+        [sys.executable, Path(__file__).with_name("traced_program.py"), cluster.bootstrap],
+        env={**os.environ, "OTEL_EXPORTER_OTLP_ENDPOINT": collector.endpoint},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as program:
+        try:
+            assert program.stdin is not None
+            assert program.stdout is not None
+            print("before", file=program.stdin, flush=True)
+            assert [program.stdout.readline(), program.stdout.readline()] == ["buffered\n", "0\n"]
+            eventually("the leader tells its part", lambda: collector.spans("append traced"))
+            former.signal(signal.SIGSTOP)
+            print("meanwhile", file=program.stdin, flush=True)
+            assert program.stdout.readline() == "buffered\n"
+            former.kill()
+            offset, *in_handler = program.communicate(timeout=60)[0].split()
+        finally:
+            program.kill()
+    assert (program.returncode, offset) == (0, "1")
+
+    before, meanwhile = collector.spans("send traced")
+    for (_, send), current_id, by_former in zip((before, meanwhile), in_handler, (True, False), strict=True):
+
+        def told(name: str, trace_id: bytes = send.trace_id) -> Sent:
+            """The one that has succeeded."""
+            spans = partial(collector.spans, name, trace_id)
+            return eventually(name, lambda: [one for one in spans() if not one.span.status.code])[0]
+
+        append, commit, fetch, process = map(told, ("append traced", "commit", "fetch traced", "process traced"))
+        assert (append.instance == str(former.node_id)) is by_former
+        assert fetch.instance != str(former.node_id)
+        assert commit.span.parent_span_id == append.span.span_id
+        for _, span in (append, fetch, process):
+            assert [span.parent_span_id] == [link.span_id for link in span.links] == [send.span_id]
+        assert process.span.span_id.hex() == current_id
+        assert attributes(process.span.attributes)["messaging.consumer.group.name"] == "billing"
+    counted = collector.metrics(before.instance)
+    for name in ("messaging.client.sent.messages", "messaging.client.consumed.messages"):
+        assert [point.as_int for point in counted[name].sum.data_points] == [2]
+    eventually("it is missed", lambda: watched.scrape().sum("quorumlog_raft_underreplicated") > 0)
 
 
 def test_the_readme_names_every_metric_and_no_other() -> None:

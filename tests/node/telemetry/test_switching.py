@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from textwrap import dedent
 import pytest
 
 from quorumlog.node.telemetry.metrics import NAMES_MAX, OTHERS, Names
-from quorumlog.proto.telemetry import is_exported, why_not_exportable
+from quorumlog.proto.telemetry import is_exportable, is_exported
 
 ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4317"}
 
@@ -33,12 +34,11 @@ def test_the_standard_variables_decide(environment: dict[str, str], exported: bo
     assert is_exported("METRICS", environment) is exported
 
 
-def test_a_protocol_that_is_not_spoken_is_named_with_the_fix() -> None:
-    environment = {"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
-    assert "not http/protobuf: set OTEL_EXPORTER_OTLP_LOGS_PROTOCOL=grpc" in str(
-        why_not_exportable("LOGS", environment)
-    )
-    assert why_not_exportable("LOGS", {**environment, "OTEL_EXPORTER_OTLP_LOGS_PROTOCOL": "grpc"}) is None
+def test_a_protocol_that_is_not_spoken_is_named_with_the_fix(caplog: pytest.LogCaptureFixture) -> None:
+    environment, log = {"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}, logging.getLogger("test")
+    assert is_exportable("LOGS", {**environment, "OTEL_EXPORTER_OTLP_LOGS_PROTOCOL": "grpc"}, log)
+    assert not is_exportable("LOGS", environment, log)
+    assert "not http/protobuf; set OTEL_EXPORTER_OTLP_PROTOCOL=grpc" in caplog.text
 
 
 def test_names_beyond_the_limit_share_one_series() -> None:

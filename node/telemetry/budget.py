@@ -1,0 +1,31 @@
+"""A share of the loop's time: clients decide what is traced, and must not decide how fast a node is."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.clock import Clock
+
+SHARE: Final = 0.01
+SAVED_SECONDS_MAX: Final = 0.25
+
+
+class Budget:
+    """What is done within `with` is paid from it."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._paid_until = clock.now() - SAVED_SECONDS_MAX / SHARE
+        self._began = 0.0
+
+    @property
+    def used_up(self) -> bool:
+        """Whether nothing more is to be begun now."""
+        return self._paid_until > self._clock.now()
+
+    def __enter__(self) -> None:
+        self._began = self._clock.now()
+
+    def __exit__(self, *_: object) -> None:
+        now = self._clock.now()
+        self._paid_until = max(self._paid_until, now - SAVED_SECONDS_MAX / SHARE) + (now - self._began) / SHARE

@@ -1,0 +1,114 @@
+"""A node's part in the traces of records: append, commit and fetch. It begins no trace of its own.
+
+Spans are of batches. One belongs to the trace of the first record that is sampled, and links to those of all.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from opentelemetry.trace import Link, Span, SpanContext, SpanKind, StatusCode
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.produce import Reply
+from quorumlog.node.telemetry.budget import Budget
+from quorumlog.node.telemetry.contexts import contexts_in
+from quorumlog.node.telemetry.traffic import Traffic, topic_name
+from quorumlog.proto import client_pb2
+from quorumlog.proto import telemetry as names
+from quorumlog.proto.errors import kind_of
+from quorumlog.proto.names import NAME_CHARACTERS_MAX
+
+CONTEXTS_MAX: Final = 4096
+"""Of one batch that are looked at, on the loop."""
+
+_W3C: Final = TraceContextTextMapPropagator()
+
+
+class Tracing:
+    """An `Observer` that leaves the counting to another."""
+
+    def __init__(self, traffic: Traffic, resource: Resource) -> None:
+        self.clock = traffic.clock
+        self._traffic = traffic
+        self._budget = Budget(self.clock)
+        self.provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+        self.provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+        self._tracer = self.provider.get_tracer(names.SCOPE)
+
+    def on_call(self, method: str, status: str, began: float) -> None:
+        """See Observer."""
+        self._traffic.on_call(method, status, began)
+
+    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> None:
+        """See Observer."""
+        appends: dict[int, Span] = {}
+        commits: dict[int, Span] = {}
+        for position, batch in enumerate(request.batches):
+            records = batch.rows if batch.HasField("rows") else batch.batch
+            if (span := self._begin("append", topic_name(broker, batch), batch.partition, records)) is not None:
+                appends[position] = span
+
+        def on_result(result: client_pb2.ProduceResult) -> None:
+            reply(result)
+            if (append := appends.pop(result.batch, None)) is not None:
+                with self._budget:
+                    _end_append(append, commits.get(result.batch), result)
+
+        self._traffic.produce(broker, request, on_result if appends else reply)
+        for position, append in appends.items():  # those that were not answered at once wait for a majority
+            with self._budget:
+                commits[position] = self._tracer.start_span("commit", trace.set_span_in_context(append))
+
+    def on_fetched(self, response: client_pb2.FetchResponse) -> None:
+        """See Observer. The span is the moment at which records leave: a long poll begins before they are sent."""
+        self._traffic.on_fetched(response)
+        for fetched in response.partitions:
+            for records in [fetched.rows] if fetched.rows.records else fetched.batches:
+                if (span := self._begin("fetch", fetched.topic, fetched.partition, records)) is not None:
+                    with self._budget:
+                        span.set_attribute(names.LEADER_EPOCH, fetched.leader_epoch)
+                        span.end()
+
+    def _begin(
+        self, verb: str, topic: str, partition: int, records: client_pb2.RecordBatch | client_pb2.Rows
+    ) -> Span | None:
+        if self._budget.used_up:
+            self._traffic.untraced_batches += 1
+            return None
+        with self._budget:
+            found = map(_sender, islice(contexts_in(records), CONTEXTS_MAX))
+            senders = list(islice((sender for sender in found if sender.trace_flags.sampled), names.LINKS_MAX))
+            if not senders:
+                return None
+            topic = topic[:NAME_CHARACTERS_MAX]  # nobody has checked it yet
+            attributes: dict[str, str | int] = {
+                **names.operation(verb, topic),
+                names.PARTITION: str(partition),
+                names.COUNT: len(records.records) if isinstance(records, client_pb2.Rows) else records.count,
+            }
+            parent = trace.set_span_in_context(trace.NonRecordingSpan(senders[0]))
+            links = [Link(sender) for sender in senders]
+            return self._tracer.start_span(f"{verb} {topic}", parent, SpanKind.SERVER, attributes, links)
+
+
+def _sender(value: bytes) -> SpanContext:
+    """Not sampled where it is malformed."""
+    return trace.get_current_span(_W3C.extract({"traceparent": value.decode("latin-1")})).get_span_context()
+
+
+def _end_append(append: Span, commit: Span | None, result: client_pb2.ProduceResult) -> None:
+    for span in (append,) if commit is None else (commit, append):
+        if result.HasField("error"):
+            span.set_attribute(names.ERROR, kind_of(result.error.code).name)
+            span.set_status(StatusCode.ERROR, result.error.message)
+        else:
+            span.set_attributes({names.OFFSET: result.base_offset, names.LEADER_EPOCH: result.leader_epoch})
+        span.end()

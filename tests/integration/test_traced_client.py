@@ -1,0 +1,155 @@
+"""Producers and consumers in a program that has set up OpenTelemetry itself."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+import quorumlog
+from quorumlog import aio
+from quorumlog.telemetry import otel_producer
+from quorumlog.telemetry.otel_consumer import TracedConsumer
+from tests.integration.cluster import LocalCluster
+
+
+class Program:
+    """Its provider, a topic of its own, and a client."""
+
+    def __init__(self, client: quorumlog.Client, bootstrap: str, topic: str) -> None:
+        self.client, self.bootstrap, self.topic = client, bootstrap, topic
+        self._exporter = InMemorySpanExporter()
+        self.provider = TracerProvider(shutdown_on_exit=False)
+        self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
+        self.tracer = self.provider.get_tracer("program")
+
+    def spans(self, verb: str) -> list[ReadableSpan]:
+        return [span for span in self._exporter.get_finished_spans() if span.name == f"{verb} {self.topic}"]
+
+    def send(self, count: int) -> None:
+        with self.client.producer() as producer, self.tracer.start_as_current_span(f"request {self.topic}"):
+            for _ in range(count):
+                producer.send(self.topic, b"v")
+
+
+@pytest.fixture(scope="module")
+def bootstrap(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    cluster = LocalCluster(tmp_path_factory.mktemp("alone"), nodes=1)
+    try:
+        yield cluster.up().bootstrap
+    finally:
+        cluster.clean_up()
+
+
+@pytest.fixture
+def program(bootstrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Program]:
+    with quorumlog.connect(bootstrap) as client:
+        client.topics.create(tmp_path.name, partitions=1, replicas=1)
+        made = Program(client, bootstrap, tmp_path.name)
+        monkeypatch.setattr(trace, "get_tracer_provider", lambda: made.provider)  # it can be set only once
+        monkeypatch.setattr(otel_producer, "ROOT_PAUSE_SECONDS", 1e6)
+        yield made
+
+
+def span_ids(spans: list[ReadableSpan]) -> list[int]:
+    return [span.context.span_id for span in spans]
+
+
+def parent_ids(spans: list[ReadableSpan]) -> list[int | None]:
+    return [None if span.parent is None else span.parent.span_id for span in spans]
+
+
+def test_every_record_within_a_span_is_traced(program: Program) -> None:
+    program.send(3)
+    assert parent_ids(program.spans("send")) == 3 * span_ids(program.spans("request"))
+    assert [(span.attributes or {})["messaging.quorumlog.offset"] for span in program.spans("send")] == [0, 1, 2]
+
+
+def test_of_the_others_only_a_few_begin_a_trace(program: Program) -> None:
+    with program.client.producer() as producer:
+        producer.send_many(program.topic, [b"v"] * 3)
+        producer.send(program.topic, b"v")
+    with program.client.consumer(program.topic, stop="latest") as consumer:
+        assert [len(record.headers) for record in consumer] == [1, 0, 0, 0]
+    assert parent_ids(program.spans("send")) == [None]
+    assert parent_ids(program.spans("process")) == span_ids(program.spans("send"))
+
+
+def test_a_list_links_to_its_records(program: Program) -> None:
+    with program.client.producer() as producer:
+        producer.send_many(program.topic, [b"v"] * 3)
+    with program.client.consumer(program.topic, stop="latest") as consumer:
+        assert [len(records) for records in consumer.batches()] == [3]
+    (process,) = program.spans("process")
+    assert process.parent is None
+    assert [link.context.span_id for link in process.links] == span_ids(program.spans("send"))
+
+
+def test_values_have_no_span(program: Program) -> None:
+    program.send(2)
+    with program.client.consumer(program.topic, stop="latest") as consumer:
+        assert [value for values in consumer.values() for value in values] == [b"v", b"v"]
+    assert program.spans("process") == []
+
+
+def test_a_handler_that_raises_fails_its_span_and_leaves_none_current(program: Program) -> None:
+    async def handle_in_asyncio() -> None:
+        async with aio.connect(program.bootstrap) as client:
+            with pytest.raises(KeyError):
+                async with client.consumer(program.topic) as consumer:
+                    raise KeyError(await anext(consumer))
+            assert trace.get_current_span() is trace.INVALID_SPAN
+
+    program.send(1)
+    with pytest.raises(KeyError), program.client.consumer(program.topic) as consumer:
+        raise KeyError(next(consumer))
+    assert trace.get_current_span() is trace.INVALID_SPAN
+    asyncio.run(handle_in_asyncio())
+    assert [(span.attributes or {})["error.type"] for span in program.spans("process")] == ["KeyError", "KeyError"]
+
+
+def test_a_record_that_is_forwarded_with_its_headers_stays_in_its_trace(program: Program) -> None:
+    program.send(1)
+    with program.client.producer() as producer, program.client.consumer(program.topic) as consumer:
+        first = next(consumer)
+        producer.send(program.topic, first.value, headers=first.headers).result()
+        ((name, value),) = next(consumer).headers
+    _, again = program.spans("send")
+    assert parent_ids([again]) == span_ids(program.spans("process"))[:1]
+    assert (name, f"{again.context.span_id:016x}" in str(value)) == ("ql.traceparent", True)
+
+
+def test_a_context_that_is_malformed_is_passed_over(program: Program, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setenv("OTEL_SDK_DISABLED", "true")
+        with program.client.producer() as producer:
+            producer.send(program.topic, b"v", headers=[("ql.traceparent", b"\xff"), ("ql.traceparent", None)])
+    with program.client.consumer(program.topic, stop="latest") as consumer:
+        assert [record.value for record in consumer] == [b"v"]
+    assert program.spans("process") == []
+
+
+@pytest.mark.parametrize("in_lists", [False, True])
+def test_a_signal_while_a_span_begins_leaves_no_record_out(
+    program: Program, monkeypatch: pytest.MonkeyPatch, in_lists: bool
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    def take() -> int:
+        return (consumer.poll(max_records=1, timeout=30)[0] if in_lists else next(consumer)).offset
+
+    program.send(3)
+    with program.client.consumer(program.topic) as consumer:
+        assert take() == 0
+        with monkeypatch.context() as patch:
+            patch.setattr(TracedConsumer, "_begin_span", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                take()
+        assert [take(), take()] == [1, 2]
