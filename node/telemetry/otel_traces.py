@@ -5,6 +5,7 @@ Spans are of batches. One belongs to the trace of the first record that is sampl
 
 from __future__ import annotations
 
+import logging
 from itertools import islice
 from typing import Final
 
@@ -25,6 +26,8 @@ from quorumlog.proto import client_pb2
 from quorumlog.proto import telemetry as names
 from quorumlog.proto.errors import kind_of
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
+
+log = logging.getLogger(__name__)
 
 CONTEXTS_MAX: Final = 4096
 """Of one batch that are looked at, on the loop."""
@@ -105,6 +108,9 @@ def _sender(value: bytes) -> SpanContext:
 
 
 def _end_append(append: Span, commit: Span | None, result: client_pb2.ProduceResult) -> None:
+    if result.HasField("error"):
+        with trace.use_span(append):
+            log.info("a batch of trace %032x has failed: %s", append.get_span_context().trace_id, result.error.message)
     for span in (append,) if commit is None else (commit, append):
         if result.HasField("error"):
             span.set_attribute(names.ERROR, kind_of(result.error.code).name)

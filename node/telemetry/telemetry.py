@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SIGNALS: Final[tuple[Signal, ...]] = ("METRICS", "TRACES")
+SIGNALS: Final[tuple[Signal, ...]] = ("METRICS", "TRACES", "LOGS")
 NEEDS_EXTRA: Final = "needs: pip install 'quorumlog[otel]'"
 PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PUSH_SECONDS: Final = 60.0
@@ -74,6 +74,7 @@ class Telemetry:
                 log.warning("not everything is exported over OTLP: %s; correct the OTEL_* variables", error)
 
     def _switch_on(self, signals: list[Signal], *, with_page: bool) -> None:
+        from quorumlog.node.telemetry.otel_logs import LogExport
         from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
         from quorumlog.node.telemetry.otel_resource import node_resource
         from quorumlog.node.telemetry.otel_traces import Tracing
@@ -88,6 +89,8 @@ class Telemetry:
         if "TRACES" in signals:
             tracing = self.observer = Tracing(self._traffic, resource)
             self._shutdowns.append(tracing.provider.shutdown)
+        if "LOGS" in signals:
+            self._shutdowns.append(LogExport(resource).finish)
 
     def timed(self, syncer: Syncer) -> Syncer:
         """The syncer to give to the broker."""

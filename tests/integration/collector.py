@@ -8,9 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import grpc
+from opentelemetry.proto.collector.logs.v1 import logs_service_pb2, logs_service_pb2_grpc
 from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2, metrics_service_pb2_grpc
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 from opentelemetry.proto.common.v1.common_pb2 import KeyValue
+from opentelemetry.proto.logs.v1.logs_pb2 import LogRecord
 from opentelemetry.proto.metrics.v1.metrics_pb2 import Metric
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from prometheus_client.parser import text_string_to_metric_families
@@ -41,14 +43,25 @@ class Collector:
     def __init__(self) -> None:
         self._metrics = _Service(metrics_service_pb2.ExportMetricsServiceResponse())
         self._traces = _Service(trace_service_pb2.ExportTraceServiceResponse())
+        self._logs = _Service(logs_service_pb2.ExportLogsServiceResponse())
         self._server = grpc.server(ThreadPoolExecutor(2))
         metrics_service_pb2_grpc.add_MetricsServiceServicer_to_server(self._metrics, self._server)  # type: ignore[no-untyped-call]
         trace_service_pb2_grpc.add_TraceServiceServicer_to_server(self._traces, self._server)  # type: ignore[no-untyped-call]
+        logs_service_pb2_grpc.add_LogsServiceServicer_to_server(self._logs, self._server)  # type: ignore[no-untyped-call]
         self.endpoint = f"http://127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
         self._server.start()
 
     def close(self) -> None:
         self._server.stop(None).wait()
+
+    def logs(self) -> list[LogRecord]:
+        return [
+            record
+            for request in self._logs.requests.copy()
+            for sent in request.resource_logs
+            for scope in sent.scope_logs
+            for record in scope.log_records
+        ]
 
     def spans(self, name: str, trace_id: bytes | None = None) -> list[Sent]:
         """Those of a name, in the order in which they began."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from tests.integration.cluster import LocalCluster, eventually, free_ports
 from tests.integration.collector import Collector, Scrape, Sent, attributes
+from tests.integration.conftest import MakeCluster
 
 
 class Watched(NamedTuple):
@@ -121,6 +123,33 @@ def test_a_collector_is_sent_numbers_and_histograms(watched: Watched) -> None:
     assert syncs.count == sum(syncs.bucket_counts) > 0
     topics = [attributes(point.attributes) for point in metrics["quorumlog.raft.term"].gauge.data_points]
     assert {"messaging.destination.name": "__cluster"} in topics
+
+
+def test_a_failure_is_logged_with_the_trace_that_plain_rows_have_named(watched: Watched) -> None:
+    trace_id, collector = bytes(range(16)), watched.collector
+    contexts = (b"malformed", b"00-%s-%s-00" % (b"1" * 32, b"1" * 16), f"00-{trace_id.hex()}-{'2' * 16}-01".encode())
+    rows = pb.Rows(records=[pb.Record(headers=[pb.Header(name="ql.traceparent", value=one)]) for one in contexts])
+    watched.cluster.node(1).log.ProduceOnce(pb.ProduceRequest(batches=[pb.PartitionBatch(topic="absent", rows=rows)]))
+
+    ((_, span),) = eventually("its span comes", lambda: collector.spans("append absent", trace_id))
+    (line,) = eventually("its line comes", lambda: [one for one in collector.logs() if one.trace_id == trace_id])
+    assert len(span.links) == 1, "of what is sampled alone"
+    assert (line.span_id, line.severity_text) == (span.span_id, "INFO")
+    assert span.status.message in line.body.string_value
+    assert any("serves cluster" in one.body.string_value for one in collector.logs())
+
+
+def test_a_node_stops_although_its_collector_never_answers(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{mute.getsockname()[1]}")
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "3600")
+        monkeypatch.setenv("OTEL_METRIC_EXPORT_INTERVAL", "100")
+        node = make_cluster(nodes=1).node(1)
+        node.start()
+        node.until_waiting()
+        assert node.stop() == 0
 
 
 def test_one_trace_leads_from_send_to_the_handler_across_a_change_of_leader(watched: Watched) -> None:

@@ -1,0 +1,50 @@
+"""The log of a node over OTLP, each line with the trace that is current where it is written."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from opentelemetry._logs import SeverityNumber
+from opentelemetry.exporter.otlp.proto.grpc._log_exporter import OTLPLogExporter
+from opentelemetry.sdk._logs import LoggerProvider
+from opentelemetry.sdk._logs.export import BatchLogRecordProcessor
+from opentelemetry.sdk.resources import Resource
+
+SEVERITIES: Final = {
+    logging.DEBUG: SeverityNumber.DEBUG,
+    logging.INFO: SeverityNumber.INFO,
+    logging.WARNING: SeverityNumber.WARN,
+    logging.ERROR: SeverityNumber.ERROR,
+    logging.CRITICAL: SeverityNumber.FATAL,
+}
+OWN_LOG: Final = logging.getLogger("quorumlog")
+"""Not the root: the exporter logs its own failures, which would be more to export."""
+
+
+class LogExport(logging.Handler):
+    """Takes lines from when it is made. The SDK's own handler is deprecated."""
+
+    def __init__(self, resource: Resource) -> None:
+        super().__init__()
+        self._provider = LoggerProvider(resource, shutdown_on_exit=False)
+        self._provider.add_log_record_processor(BatchLogRecordProcessor(OTLPLogExporter()))
+        OWN_LOG.addHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Queue a line; a thread sends it. As with any handler, what fails here is not raised to whoever logs."""
+        try:
+            self._provider.get_logger(record.name).emit(
+                timestamp=int(record.created * 1e9),
+                severity_number=SEVERITIES.get(record.levelno),
+                severity_text=record.levelname,
+                body=record.getMessage(),
+                exception=record.exc_info[1] if record.exc_info else None,
+            )
+        except Exception:  # noqa: BLE001 # see above
+            self.handleError(record)
+
+    def finish(self) -> None:
+        """Take no more, and send what is left."""
+        OWN_LOG.removeHandler(self)
+        self._provider.shutdown()
