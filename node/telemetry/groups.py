@@ -70,11 +70,19 @@ async def _survey_ages(broker: Broker, behind: list[_Behind], times: AppendTimes
     times.begin()
     # Not all may be read: first those that have stood still for longest.
     behind.sort(key=lambda one: one.committed_at_ms)
-    places = [(times.want(one.replica, one.offset), one.labels) async for one in paced(behind)]
+    places = [
+        (times.want(one.replica, one.offset), one.labels) async for one in paced(behind) if _is_there(broker, one)
+    ]
     times_ms, now_ms = await times.find(), broker.clock.wall_ms()
     async for place, labels in paced(places):
         if place in times_ms:
             sample.raise_to(Metric.LAG_SECONDS, (now_ms - times_ms[place]) / 1000, *labels)
+
+
+def _is_there(broker: Broker, behind: _Behind) -> bool:
+    """The loop has turned since it was found, and a read that fails in an unforeseen way ends the node."""
+    replica = behind.replica
+    return broker.multi.replicas.get(replica.group_id) is replica and replica.log_start_offset <= behind.offset
 
 
 def _hosted(broker: Broker) -> Iterator[_Hosted]:

@@ -49,6 +49,7 @@ class Telemetry:
         self._traffic = Traffic(clock)
         self._sampler = Sampler(host, self._traffic)
         self._page: PrometheusPage | None = None
+        self._rendering: asyncio.Task[str] | None = None
         self._no_page = f"/metrics {NEEDS_EXTRA}"
         self._push: MetricsPush | None = None
         self._pushing: asyncio.Task[None] | None = None
@@ -104,6 +105,8 @@ class Telemetry:
         """Answer no more, and send what is left, without a look at a broker that may have failed. A second call does
         nothing."""
         await self.web.stop()
+        if self._rendering is not None:
+            self._rendering.cancel()
         self._sampler.let_go()
         if self._push is not None and self._pushing is not None:
             self._pushing.cancel()
@@ -134,8 +137,13 @@ class Telemetry:
     async def _metrics(self) -> Page:
         if self._page is None:
             return Page(HTTPStatus.NOT_IMPLEMENTED, f"{self._no_page}\n")
-        text = await in_own_thread(partial(self._page.render, await self._sampler.take()))
-        return Page(HTTPStatus.OK, text, PROMETHEUS_TEXT)
+        # One for all who ask meanwhile: callers that hang up would leave ever more threads behind.
+        if self._rendering is None or self._rendering.done():
+            self._rendering = asyncio.create_task(self._render(self._page))
+        return Page(HTTPStatus.OK, await asyncio.shield(self._rendering), PROMETHEUS_TEXT)
+
+    async def _render(self, page: PrometheusPage) -> str:
+        return await in_own_thread(partial(page.render, await self._sampler.take()))
 
 
 def _is_wanted(signal: Signal) -> bool:
