@@ -8,8 +8,11 @@ import quorumlog
 
 with quorumlog.connect(sys.argv[1]) as client:
     with client.producer(compression="gzip") as producer:
-        for line in sys.stdin:
-            future = producer.send("traced", line.encode() * 1000)
+        for trace_id, line in enumerate(sys.stdin, 1):
+            # As for a request that it serves: outside of any span, a record soon after another would not be traced.
+            request = trace.SpanContext(trace_id, 1, True, trace.TraceFlags(trace.TraceFlags.SAMPLED))
+            with trace.use_span(trace.NonRecordingSpan(request)):
+                future = producer.send("traced", line.encode() * 1000)
             print("buffered", flush=True)
             print(future.result().offset, flush=True)
     with client.consumer("traced", group="billing", stop="latest") as consumer:
