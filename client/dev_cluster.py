@@ -113,13 +113,13 @@ class DevCluster:
         """Send a signal to the process of a node."""
         os.kill(self.nodes[node_id].pid, number)
 
-    def kill(self, node_id: int) -> None:
-        """Kill a node and wait until it is gone, so that nobody uses its folder any more.
+    def kill(self, node_id: int, *, in_order: bool = False) -> None:
+        """Kill a node, or have it stop `in_order`, and wait until it is gone, so that nobody uses its folder any more.
 
         Raises:
             DevClusterFailed: `dev` has not said so in time.
         """
-        self.signal(node_id, signal.SIGKILL)
+        self.signal(node_id, signal.SIGTERM if in_order else signal.SIGKILL)
         if node_id in self._started_again:
             self._started_again[node_id].wait()
         elif not self._exited[node_id].wait(STOP_SECONDS):

@@ -45,7 +45,10 @@ def bench(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--kills", type=positive, default=200, help="of leaders, by failover (default 200)")
     parser.add_argument(
-        "--fault", choices=("kill", "pause"), default="kill", help="what failover does to leaders (default kill)"
+        "--fault",
+        choices=("kill", "stop", "pause"),
+        default="kill",
+        help="what failover does to leaders (default kill)",
     )
     parser.add_argument("--megabytes", type=positive, default=1000, help="of records, for healing (default 1000)")
     parser.add_argument(

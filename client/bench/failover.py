@@ -5,7 +5,7 @@ import contextlib
 import random
 import secrets
 import signal
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 
 from quorumlog import aio
 from quorumlog.bench.measure import Settings
@@ -65,7 +65,7 @@ async def failover(cluster: DevCluster, settings: Settings, kills: int, fault: s
     """Kill the leader of a partition `kills` times while a client sends to it, and start it again each time.
 
     The client that sends learns of the new leader by itself: another one watches over the cluster. `fault` is "kill"
-    (SIGKILL) or "pause" (SIGSTOP until another node leads).
+    (SIGKILL), "stop" (SIGTERM, as in a planned restart) or "pause" (SIGSTOP until another node leads).
 
     Raises:
         TimedOut: the cluster is not whole again in time.
@@ -85,7 +85,7 @@ async def failover(cluster: DevCluster, settings: Settings, kills: int, fault: s
             while len(stalls) < kills:
                 leader = await until_whole(watcher, topic, PARTITION, len(cluster.nodes))
                 before = len(stream.acks) - 1
-                with _fault(cluster, leader, fault):
+                async with _fault(cluster, leader, fault):
                     await stream.until_acked(monotonic())
                 stalls.append(stall(stream.acks[before:]))
                 progress.show(f"{len(stalls)} of {kills} leaders replaced, the last one in {stalls[-1]:.2f} s")
@@ -103,8 +103,8 @@ async def failover(cluster: DevCluster, settings: Settings, kills: int, fault: s
     return Failovers(stalls, monotonic() - began, len(stream.acks), lost, duplicated, details)
 
 
-@contextlib.contextmanager
-def _fault(cluster: DevCluster, node_id: int, fault: str) -> Iterator[None]:
+@contextlib.asynccontextmanager
+async def _fault(cluster: DevCluster, node_id: int, fault: str) -> AsyncIterator[None]:
     """Take a node away, and bring it back in the end."""
     if fault == "pause":
         cluster.signal(node_id, signal.SIGSTOP)
@@ -113,7 +113,10 @@ def _fault(cluster: DevCluster, node_id: int, fault: str) -> Iterator[None]:
         finally:
             cluster.signal(node_id, signal.SIGCONT)
     else:
-        cluster.signal(node_id, signal.SIGKILL)
+        if fault == "stop":
+            await asyncio.to_thread(cluster.kill, node_id, in_order=True)  # it goes on acknowledging for a while
+        else:
+            cluster.signal(node_id, signal.SIGKILL)
         yield
         cluster.start_again(node_id)
 

@@ -107,7 +107,7 @@ def test_a_bench_that_is_ended_leaves_no_nodes(number: signal.Signals, tmp_path:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("fault", ["kill", "pause"])
+@pytest.mark.parametrize("fault", ["kill", "stop", "pause"])
 def test_a_bench_of_failovers_loses_nothing_and_leaves_nothing_behind(fault: str, tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "quorumlog", "bench", "failover", "--kills", "2", "--fault", fault, "--output", "json"],
