@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -45,7 +46,7 @@ def dial(address: str, folder: Path | None) -> grpc.aio.Channel:
 async def is_served(channel: grpc.aio.Channel, method: str) -> bool:
     """Whether an empty request reaches the node's own code, which answers it or says what is wrong with it."""
     # On the wire, calls of all shapes begin like this.
-    call: grpc.aio.UnaryStreamCall[bytes, bytes] = channel.unary_stream(method, bytes, bytes)(b"", timeout=30)
+    call: grpc.aio.UnaryStreamCall[Any, bytes] = channel.unary_stream(method, bytes, bytes)(b"", timeout=30)
     with contextlib.suppress(grpc.aio.AioRpcError):
         if await call.read() is not grpc.aio.EOF:
             call.cancel()
