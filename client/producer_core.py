@@ -94,6 +94,10 @@ class ProducerCore:
         """Return the size in bytes beyond which a record is not even tried."""
         return max(self.settings.record_size_max, self._size_limits.get(topic, 0))
 
+    def fits(self, topic: str, size_bytes: int) -> bool:
+        """Return whether a record of that size is taken, as far as the topic's limit is known."""
+        return size_bytes <= self._size_limits.get(topic, self.settings.record_size_max)
+
     def bulk_batch_size(self, topic: str) -> int:
         """Return the size in bytes to which the columns of a bulk are cut."""
         return min(self.settings.bulk_batch_size, self._size_limits.get(topic, self.settings.bulk_batch_size))

@@ -4,7 +4,9 @@ The handler is whatever the program does between two records, so that is the spa
 record is handed out until the next one is asked for, or the consumer is closed.
 """
 
+import threading
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from types import TracebackType
 from typing import NamedTuple
@@ -21,7 +23,11 @@ from quorumlog.proto.columns import TRACE_HEADER
 from quorumlog.records import Record
 from quorumlog.telemetry.otel_instruments import Instruments
 
+LOCKED_SECONDS = 0.5
+"""How long a close waits for its last span to end."""
+
 _W3C = TraceContextTextMapPropagator()
+_HANDLING = context.create_key("quorumlog.handling")
 
 
 class _Handling(NamedTuple):
@@ -44,7 +50,7 @@ class TracedConsumer(Consumer):
     def take_record(self) -> Record | None:
         """See Consumer."""
         if self._handling is not None:
-            self._end_span(self._handling)
+            _end_span(self._handling)
             self._handling = None
         record = super().take_record()
         if record is None:
@@ -62,7 +68,7 @@ class TracedConsumer(Consumer):
 
     def take_list(self, max_records: int | None) -> list[Record]:
         """See Consumer."""
-        self.end_handling()
+        self._finish()
         records = super().take_list(max_records)
         try:
             if records:
@@ -75,7 +81,7 @@ class TracedConsumer(Consumer):
 
     def take_values(self) -> list[bytes | None]:
         """See Consumer. Values have no headers, and so no span."""
-        self.end_handling()
+        self._finish()
         if (chunk := self._chunk) is not None:
             self._topic = chunk.cursor.tp.topic
         # No call from here on, for Python runs signal handlers between calls, and values cannot be taken back.
@@ -83,13 +89,24 @@ class TracedConsumer(Consumer):
         return values
 
     def end_handling(self, error: BaseException | None = None) -> None:
-        """See Consumer."""
+        """See Consumer. A signal handler may close the consumer while the code that it has interrupted holds a lock of
+        the span or the counter, so another thread takes those."""
+        handling = self._handling
+        if handling is not None:
+            _leave(handling)
+        if self._uncounted or self._uncounted_values or (handling is not None and handling.span.is_recording()):
+            aside = threading.Thread(target=self._finish, args=(error,), daemon=True)
+            with suppress(RuntimeError):  # the interpreter is ending
+                aside.start()
+                aside.join(LOCKED_SECONDS)
+
+    def _finish(self, error: BaseException | None = None) -> None:
         self._count()
         if (handling := self._handling) is not None:
             if isinstance(error, Exception) and handling.span.is_recording():
                 handling.span.set_attribute(names.ERROR, type(error).__name__)
                 handling.span.set_status(StatusCode.ERROR, str(error))
-            self._end_span(handling)
+            _end_span(handling)
 
     async def close(self, *, timeout: Timeout = 10.0) -> None:
         """See Consumer."""
@@ -140,15 +157,24 @@ class TracedConsumer(Consumer):
         span = self._instruments.tracer.start_span(
             f"process {self._topic}", parent, SpanKind.CONSUMER, attributes, links
         )
-        self._handling = _Handling(span, context.get_current())
-        context.attach(trace.set_span_in_context(span))
+        # The span of another consumer is nothing to go back to: it may have ended by then.
+        before, other = context.get_current(), context.get_value(_HANDLING)
+        if isinstance(other, _Handling) and other.span is trace.get_current_span():
+            before = other.before
+        self._handling = _Handling(span, before)
+        context.attach(trace.set_span_in_context(span, context.set_value(_HANDLING, self._handling)))
 
-    def _end_span(self, handling: _Handling) -> None:
-        if handling.span.is_recording():
-            handling.span.end()
-        # Not `detach`: this may be another thread or task than the one in which it began.
-        if trace.get_current_span() is handling.span:
-            context.attach(handling.before)
+
+def _end_span(handling: _Handling) -> None:
+    if handling.span.is_recording():
+        handling.span.end()
+    _leave(handling)
+
+
+def _leave(handling: _Handling) -> None:
+    # Not `detach`: this may be another thread or task than the one in which it began.
+    if trace.get_current_span() is handling.span:
+        context.attach(handling.before)
 
 
 def _senders(records: Sequence[Record]) -> Iterator[SpanContext]:

@@ -17,11 +17,11 @@ from quorumlog.clock import monotonic
 from quorumlog.durations import When
 from quorumlog.errors import QuorumlogError
 from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
-from quorumlog.pending import Headers
+from quorumlog.pending import RECORD_OVERHEAD_BYTES, Headers, headers_size_bytes
 from quorumlog.producer_core import ProducerSettings
 from quorumlog.proto import telemetry as names
 from quorumlog.proto.columns import TRACE_HEADER
-from quorumlog.send_plan import Chunk
+from quorumlog.send_plan import Chunk, check_record
 from quorumlog.telemetry.otel_instruments import Instruments
 
 ROOT_PAUSE_SECONDS = 0.1
@@ -51,7 +51,7 @@ class TracedProducer(Producer):
         """See Producer."""
         span = self._begin(topic)
         if span is not None:
-            headers = _carrying(span, headers)
+            headers = self._carrying(span, topic, value, key, headers)
         future = super().try_send(topic, value, key=key, headers=headers, partition=partition, timestamp=timestamp)
         if future is not None and (span is not None or future._index == 0):
             self._follow(span, future._batch, future._index, 1)
@@ -63,7 +63,8 @@ class TracedProducer(Producer):
         """See Producer. The first record carries the context for all."""
         span = self._begin(topic)
         if span is not None:
-            first_headers = _carrying(span, first_headers)
+            key = None if chunk.keys is None else chunk.keys[0]
+            first_headers = self._carrying(span, topic, chunk.values[0], key, first_headers)
         part = super().try_extend(topic, chunk, timestamp, first_headers)
         if part is not None:
             self._follow(span, *part)
@@ -91,14 +92,20 @@ class TracedProducer(Producer):
             self._instruments.sent.add(count, attributes)
             self._instruments.duration.record(monotonic() - began, attributes)
 
-
-def _carrying(span: Span, headers: Headers) -> Headers:
-    """Return the headers with the span's context, in the place of one that a forwarded record has brought."""
-    carrier: dict[str, str] = {}
-    _W3C.inject(carrier, trace.set_span_in_context(span))
-    if not carrier:
-        return headers
-    return (*(pair for pair in headers if pair[0] != TRACE_HEADER), (TRACE_HEADER, carrier["traceparent"].encode()))
+    def _carrying(self, span: Span, topic: str, value: object, key: object, headers: Headers) -> Headers:
+        """Return the headers with the span's context, in the place of one that a forwarded record has brought. Without
+        it where that would be too much: whether a record is delivered must not depend on whether it is traced."""
+        carrier: dict[str, str] = {}
+        if span.is_recording() or trace.get_current_span() is not trace.INVALID_SPAN:
+            _W3C.inject(carrier, trace.set_span_in_context(span))
+        if not carrier or self._core is None:
+            return headers
+        traced = (
+            *(pair for pair in headers if pair[0] != TRACE_HEADER),
+            (TRACE_HEADER, carrier["traceparent"].encode()),
+        )
+        size_bytes = sum(len(part or b"") for part in check_record(value, key)) + headers_size_bytes(traced)
+        return traced if self._core.fits(topic, RECORD_OVERHEAD_BYTES + size_bytes) else headers
 
 
 def _end(span: Span, batch: BatchCompletion, start: int, count: int) -> None:

@@ -11,7 +11,7 @@ from typing import Final
 from quorumlog.aio.client import bootstrap_addresses
 from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, duration
-from quorumlog.cli.backlogs import diagnoses_of
+from quorumlog.cli.backlogs import BACKLOG_SECONDS, diagnoses_of, has_backlog
 from quorumlog.cli.errors import FAILED
 from quorumlog.cli.examine import Examination
 from quorumlog.cli.sample import take_sample
@@ -78,6 +78,8 @@ async def watch(
         if sample.found.answers:
             others = _others(bootstrap, sample.found)
         due_seconds = sample.at + interval_seconds - monotonic()
+        if previous is sample and has_backlog(sample):  # so that the second view, which `--once` prints, can judge it
+            due_seconds = max(due_seconds, BACKLOG_SECONDS)
         await asyncio.sleep(max(due_seconds, REST_PER_ANSWER * sample.found.answering_seconds))
         previous, sample = sample, await take_sample([*bootstrap, *others], tls)
         remembered.append(sample)

@@ -1,25 +1,32 @@
-"""Finds the W3C contexts that records carry. What is wrong with a batch is not for this to say."""
+"""Finds the W3C contexts that records carry. What is wrong with a batch is not for this to say.
+
+It runs on the loop, and before anybody has checked the batch: so it opens little, and looks at few headers.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Final
 
-from quorumlog.node.broker.limits import OPEN_LIMITS
+from google.protobuf.message import DecodeError
+
 from quorumlog.proto import client_pb2
-from quorumlog.proto.columns import TRACE_HEADER, parse_columns
-from quorumlog.proto.compression import CodecUnavailable, inflate
+from quorumlog.proto.columns import TRACE_HEADER
+from quorumlog.proto.compression import INFLATED_RATIO_MAX, CodecUnavailable, inflate
 from quorumlog.proto.invalid import BatchInvalid
+
+OPENED_SIZE_BYTES_MAX: Final = 2 << 20
+HEADERS_MAX: Final = 4096
+"""Of one batch, and as many records."""
 
 _NAME: Final = TRACE_HEADER.encode()
 
 
 def contexts_in(records: client_pb2.RecordBatch | client_pb2.Rows) -> Iterator[bytes]:
     """The values of their `TRACE_HEADER`, in order."""
-    for record in _with_headers(records):
-        for header in record.headers:
-            if header.name == TRACE_HEADER:
-                yield header.value
+    headers = (header for record in islice(_with_headers(records), HEADERS_MAX) for header in record.headers)
+    return (header.value for header in islice(headers, HEADERS_MAX) if header.name == TRACE_HEADER)
 
 
 def _with_headers(
@@ -27,9 +34,9 @@ def _with_headers(
 ) -> Iterable[client_pb2.Record | client_pb2.RecordHeaders]:
     if isinstance(records, client_pb2.Rows):
         return records.records
-    limits = OPEN_LIMITS
     try:
-        payload = inflate(records.compression, records.payload, limits.inflated_size_bytes_max, limits.ratio_max)
-        return parse_columns(payload, records.count).headers if _NAME in payload else ()
-    except (BatchInvalid, CodecUnavailable):
+        payload = inflate(records.compression, records.payload, OPENED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)
+        worth_it = len(payload) <= OPENED_SIZE_BYTES_MAX and _NAME in payload
+        return client_pb2.Columns.FromString(payload).headers if worth_it else ()
+    except (BatchInvalid, CodecUnavailable, DecodeError):
         return ()

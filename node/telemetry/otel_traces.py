@@ -29,9 +29,6 @@ from quorumlog.proto.names import NAME_CHARACTERS_MAX
 
 log = logging.getLogger(__name__)
 
-CONTEXTS_MAX: Final = 4096
-"""Of one batch that are looked at, on the loop."""
-
 _W3C: Final = TraceContextTextMapPropagator()
 
 
@@ -87,7 +84,7 @@ class Tracing:
             self._traffic.untraced_batches += 1
             return None
         with self._budget:
-            found = map(_sender, islice(contexts_in(records), CONTEXTS_MAX))
+            found = map(_sender, contexts_in(records))
             senders = list(islice((sender for sender in found if sender.trace_flags.sampled), names.LINKS_MAX))
             if not senders:
                 return None

@@ -1,4 +1,4 @@
-"""Whether a node is ready: whoever restarts nodes one by one may go on to the next."""
+"""Whether a node is ready for clients. Not whether it has caught up: only the leaders of its replicas know that."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ class Telemetry:
             except ImportError as error:
                 if signals:
                     log.warning("nothing is exported over OTLP: %s; that %s", error, NEEDS_EXTRA)
-            except (ValueError, OSError) as error:
+            except Exception as error:  # noqa: BLE001 # the exporters raise that very class for some values
                 log.warning("not everything is exported over OTLP: %s; correct the OTEL_* variables", error)
 
     def _switch_on(self, signals: list[Signal], *, with_page: bool) -> None:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 from opentelemetry import trace
@@ -153,3 +157,49 @@ def test_a_signal_while_a_span_begins_leaves_no_record_out(
             with pytest.raises(KeyboardInterrupt):
                 take()
         assert [take(), take()] == [1, 2]
+
+
+def test_a_record_that_fits_only_without_its_context_goes_without(program: Program) -> None:
+    topic = f"{program.topic}-small"
+    program.client.topics.create(topic, partitions=1, replicas=1, configs={"max.message.bytes": "4096"})
+    values = [bytes([number]) * 4050 for number in range(3)]
+    with program.client.producer() as producer, program.tracer.start_as_current_span("request"):
+        producer.send_many(topic, values[:2])
+        producer.send(topic, values[2])
+    with program.client.consumer(topic, stop="latest") as consumer:
+        assert [(record.value, record.headers) for record in consumer] == [(value, ()) for value in values]
+
+
+def test_a_close_does_not_wait_for_a_span_that_its_caller_was_interrupted_in(program: Program) -> None:
+    program.send(1)
+    consumer = program.client.consumer(program.topic)
+    next(consumer)
+    with trace.get_current_span()._lock:  # type: ignore[attr-defined]  # as within `set_attribute`
+        consumer.close()
+    assert trace.get_current_span() is trace.INVALID_SPAN
+
+
+def test_two_consumers_in_one_thread_leave_no_span_current(program: Program) -> None:
+    program.send(2)
+    with program.client.consumer(program.topic) as one, program.client.consumer(program.topic) as other:
+        assert [next(consumer).offset for consumer in (one, other, one, other)] == [0, 0, 1, 1]
+    assert trace.get_current_span() is trace.INVALID_SPAN
+
+
+@pytest.mark.parametrize(
+    "more", [{}, {"OTEL_EXPORTER_OTLP_COMPRESSION": "none"}], ids=["dead collector", "refused value"]
+)
+def test_the_variables_harm_neither_a_program_nor_its_forked_child(program: Program, more: dict[str, str]) -> None:
+    script = """
+        import os, sys, time, quorumlog
+
+        with quorumlog.connect(sys.argv[1]) as client, client.producer() as producer:
+            producer.send(sys.argv[2], b"v")
+        if os.fork() == 0:
+            time.sleep(0.5)  # in which metrics are due
+            sys.exit(0)
+        sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+    """
+    variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1", "OTEL_METRIC_EXPORT_INTERVAL": "200", **more}
+    command = [sys.executable, "-c", dedent(script), program.bootstrap, program.topic]
+    subprocess.run(command, env=os.environ | variables, check=True, timeout=60)
