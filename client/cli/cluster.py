@@ -88,7 +88,7 @@ def run_init(arguments: argparse.Namespace) -> int:
 async def _init(arguments: argparse.Namespace, nodes: dict[int, str] | int) -> tuple[ClusterStatus, bool]:
     """Return the cluster, and whether it was there before: a start-up job runs again, and that is no failure."""
     # Not `connect`: a node that waits has no metadata to tell.
-    client = Client(arguments.bootstrap, CLIENT_ID, Waiting(), arguments.tls)
+    client = Client(arguments.bootstrap, CLIENT_ID, Waiting(patient=True), arguments.tls)
     try:
         cluster_id = await client.cluster.init(nodes, timeout=arguments.timeout)
     except QuorumlogError as error:

@@ -10,17 +10,19 @@ PATIENCE_SECONDS = 1.0
 
 class Waiting:
     """Told why calls wait, it says so: each cause once, in one line. A call that waits although nothing listens at any
-    address is ended: whoever types a command wants to hear of a wrong port, not wait for a cluster to come.
+    address is ended: whoever types a command wants to hear of a wrong port, not wait for a cluster to come. Unless
+    it is `patient`, as a job that is started together with the nodes has to be.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, patient: bool = False) -> None:
+        self._patient = patient
         self._told: set[str] = set()
 
     def __call__(self, wait: Wait) -> None:
         """Take over one cause; raises it where waiting is no use."""
         if wait.seconds < PATIENCE_SECONDS:
             return
-        if wait.hopeless:
+        if wait.hopeless and not self._patient:
             raise wait.cause
         said = str(wait.cause)  # with the hint: what to do about the same thing may change
         if said not in self._told:

@@ -1,5 +1,6 @@
 """Three processes with TLS, as an operator sets them up and keeps them."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -31,8 +32,11 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
     program.environment["QUORUMLOG_CLIENT_TLS"] = str(used / "client-billing")
     for node in cluster.nodes:
         node.configure(tls=used / f"node-{node.node_id}", peers=[one.peer_address for one in cluster.nodes])
-    cluster.start()
-    founded = program.json("cluster", "init", "--expect", 3)
+    with program.running("cluster", "init", "--expect", 3, "--output", "json", "--timeout", 60) as job:
+        assert job.stderr is not None
+        assert "waiting: " in job.stderr.readline(), "a start-up job may be there before the nodes"
+        cluster.start()
+        founded = json.loads(job.communicate()[0])
     assert (founded["nodes"], founded["founded_before"]) == ([1, 2, 3], False)
 
     with quorumlog.connect(cluster.bootstrap, tls=used / "client-billing") as client, client.producer() as producer:
