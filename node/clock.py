@@ -5,6 +5,7 @@ a test can let ten minutes pass without waiting for them.
 """
 
 import time
+from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
 
 # `SystemClock.now()` is shifted by this many seconds (about 31 years). A reading of another clock - time.monotonic(),
@@ -23,6 +24,11 @@ class Clock(Protocol):
     def wall_ms(self) -> int:
         """Return milliseconds since 1970-01-01 UTC. It may jump either way: for timestamps, never for waiting."""
         ...
+
+
+def wall_time(clock: Clock) -> datetime:
+    """Return what `Clock.wall_ms` does, as a date in UTC."""
+    return datetime.fromtimestamp(clock.wall_ms() / 1000, UTC)
 
 
 class SystemClock:

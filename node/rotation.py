@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Final
 
-from quorumlog.node.clock import Clock
+from quorumlog.node.clock import Clock, wall_time
 from quorumlog.node.config import NodeConfig, split_address
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.rpc.transport import Transport
@@ -23,15 +23,11 @@ WARNING_SHARE: Final = 0.25
 """Of a certificate's lifetime, at its end. Those who renew by themselves do so with a third left."""
 
 
-def checked_tls(config: NodeConfig, clock: Clock) -> Checked:
-    """The files that the folder `tls` has now. Raises CertificateUnusable."""
+def checked_tls(config: NodeConfig, clock: Clock, known: Checked | None = None) -> Checked:
+    """The files that the folder `tls` has now; `known` as in `read_checked`. Raises CertificateUnusable."""
     assert config.tls is not None
     client_host, _ = split_address(config.client_advertised or config.client_address, "client_address")
-    return read_checked(config.tls, config.node_id, client_host, _now(clock))
-
-
-def _now(clock: Clock) -> datetime:
-    return datetime.fromtimestamp(clock.wall_ms() / 1000, UTC)
+    return read_checked(config.tls, config.node_id, client_host, wall_time(clock), known)
 
 
 class Rotation:
@@ -54,7 +50,7 @@ class Rotation:
     async def look(self) -> None:
         """Take the files if they are new and sound. Half of them may be new: then they are taken at a later look."""
         try:
-            found = await asyncio.to_thread(checked_tls, self._config, self._clock)
+            found = await asyncio.to_thread(checked_tls, self._config, self._clock, self._in_use)
         except CertificateUnusable as error:
             if self._refused is None:
                 log.warning("node %d keeps the certificate that it has: %s", self._config.node_id, error)
@@ -69,7 +65,7 @@ class Rotation:
         """What an operator has to do about certificates."""
         subject, ends = f"node {self._config.node_id}", self._in_use.ends
         renew = f"put a new one into {self._config.tls}, as `quorumlog cert` makes it; no restart is needed"
-        left = ends - _now(self._clock)
+        left = ends - wall_time(self._clock)
         if left <= timedelta(0):
             message = f"its certificate has ended on {ends:%F %R} UTC: no new connection to or from it succeeds"
             yield client_pb2.Finding(severity=client_pb2.PROBLEM, subject=subject, message=message, fix=renew)

@@ -29,15 +29,20 @@ class Checked:
     ends: datetime
 
 
-def read_checked(folder: Path, node_id: int, client_host: str, now: datetime) -> Checked:
+def read_checked(folder: Path, node_id: int, client_host: str, now: datetime, known: Checked | None = None) -> Checked:
     """Read a node's folder. `client_host`: where clients are sent, who compare it with the certificate.
+
+    `known` is an earlier result for the same node and host. It stands while files and time fit: keys are dear to load.
 
     Raises:
         CertificateUnusable: with the file, what is wrong with it, and the fix.
     """
     fix = f"`quorumlog cert FOLDER --node {node_id}={client_host}` makes all three files"
     try:
-        return _check(read_tls(folder), node_id, client_host, now)
+        files = read_tls(folder)
+        if known is not None and known.files == files and known.begins <= now <= known.ends:
+            return known
+        return _check(files, node_id, client_host, now)
     except OSError as error:
         raise CertificateUnusable(f"cannot read {error.filename}: {error.strerror}; {fix}") from error
     except CertificateUnusable as error:

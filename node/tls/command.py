@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 import sys
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
 
-from quorumlog.node.clock import SystemClock
+from quorumlog.node.clock import SystemClock, wall_time
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.issuing import AUTHORITY_LIFETIME, Authority, check_client, check_host
 
@@ -43,7 +43,7 @@ def run_cert(arguments: argparse.Namespace) -> int:
         print("quorumlog cert: a node is named twice: give all its hosts at once, with commas", file=sys.stderr)
         return 2
     try:
-        authority = Authority(folder / AUTHORITY_FOLDER, datetime.fromtimestamp(SystemClock().wall_ms() / 1000, UTC))
+        authority = Authority(folder / AUTHORITY_FOLDER, wall_time(SystemClock()))
         made = "a new authority: whoever has this folder can pass for any node" if authority.is_new else "as it was"
         print(f"{folder / AUTHORITY_FOLDER}  {made}")
         for other in authority.others:

@@ -244,3 +244,11 @@ def test_the_end_of_a_certificate_is_told_in_time(
     rotation, clock = rotating(pki.node(1, lifetime=timedelta(days=lifetime_days)))
     clock.advance(days * DAY_SECONDS)
     assert [finding.severity for finding in rotation.findings()] == severities
+
+
+def test_files_that_stay_as_they_are_are_checked_again_only_when_their_time_is_over(pki: Pki) -> None:
+    folder, now = pki.node(1), datetime.now(UTC)
+    known = read_checked(folder, 1, "127.0.0.1", now)
+    assert read_checked(folder, 1, "127.0.0.1", now, known) is known
+    with pytest.raises(CertificateUnusable, match="is valid from"):
+        read_checked(folder, 1, "127.0.0.1", now + 2 * YEAR, known)
