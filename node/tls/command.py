@@ -58,7 +58,8 @@ def run_cert(arguments: argparse.Namespace) -> int:
         print(f"quorumlog cert: {error}", file=sys.stderr)
         return 1
     except OSError as error:
-        print(f"quorumlog cert: cannot use {error.filename or folder}: {error.strerror}", file=sys.stderr)
+        fix = "name a folder that this user can read and write"
+        print(f"quorumlog cert: cannot use {error.filename or folder}: {error.strerror}; {fix}", file=sys.stderr)
         return 1
     return 0
 

@@ -100,6 +100,8 @@ def test_a_setting_that_is_missing_is_named(tmp_path: Path, missing: str) -> Non
         ('cluster_id = "mine"', "cluster_id = 'mine' is not a UUID"),
         ('client_advertised = "example.org"', "client_advertised = 'example.org' is not host:port"),
         ('peer_advertised = "example.org:0"', "names no port"),
+        ('peers = "a:7170"', "peers = 'a:7170' must be a list of texts"),
+        ('peers = ["a"]', "peers = 'a' is not host:port"),
         ("this is no TOML", "is not TOML"),
     ],
 )

@@ -59,6 +59,16 @@ def test_repeating_it_renews_those_that_are_named_under_the_same_authority(tmp_p
     assert renewed.key != first.key
 
 
+def test_cert_says_why_it_makes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["cert", str(tmp_path), "--node", "1=a", "--node", "1=b"]) == 2
+    assert "a node is named twice: give all its hosts at once" in capsys.readouterr().err
+    assert main(["cert", str(Pki(tmp_path / "old", 11 * YEAR).folder), "--client", "billing"]) == 1
+    assert "has ended: make a new one in another folder" in capsys.readouterr().err
+    (tmp_path / "file").touch()
+    assert main(["cert", str(tmp_path / "file")]) == 1
+    assert "Not a directory; name a folder that this user can" in capsys.readouterr().err
+
+
 def test_another_authority_that_is_handed_on_is_named(pki: Pki, capsys: pytest.CaptureFixture[str]) -> None:
     trust(pki.folder / "authority", pki, Pki(pki.folder / "former"))
     assert main(["cert", str(pki.folder), "--client", "billing"]) == 0
@@ -244,6 +254,9 @@ def test_the_end_of_a_certificate_is_told_in_time(
     rotation, clock = rotating(pki.node(1, lifetime=timedelta(days=lifetime_days)))
     clock.advance(days * DAY_SECONDS)
     assert [finding.severity for finding in rotation.findings()] == severities
+    for finding in rotation.findings():
+        assert f"its certificate {'has ended' if days > lifetime_days else 'ends'} on 2" in finding.message
+        assert "as `quorumlog cert` makes it; no restart is needed" in finding.fix
 
 
 def test_files_that_stay_as_they_are_are_checked_again_only_when_their_time_is_over(pki: Pki) -> None:
