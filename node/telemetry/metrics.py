@@ -20,7 +20,7 @@ Kind = Literal["counter", "gauge", "histogram"]
 
 
 class Metric(Enum):
-    """Name, kind, unit, meaning, and the names of the labels. The README has them too, and a test compares."""
+    """Name, kind, unit, meaning, and the names of the labels. A test compares them with docs/telemetry.md."""
 
     def __init__(self, title: str, kind: Kind, unit: str, meaning: str, *labels: str) -> None:
         self.title, self.kind, self.unit, self.meaning, self.labels = title, kind, unit, meaning, labels
