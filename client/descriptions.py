@@ -165,6 +165,7 @@ class NodeStatus:
 
     `state`: waiting, joining, member, repair or stopping; "starting" or "unreachable" where `error` says why.
     `heard_lately`: the nodes that it hears, or that have been silent for no longer than a restart takes.
+    `catching_up`: it has not yet got all that it missed before its start; stop no other node meanwhile.
     """
 
     node_id: int
@@ -180,6 +181,7 @@ class NodeStatus:
     error: str = ""
     draining: bool = False
     heard_lately: tuple[int, ...] = ()
+    catching_up: bool = False
 
     @property
     def reachable(self) -> bool:

@@ -24,6 +24,7 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
         host=node.host,
         rack=node.rack,
         state=answer.state,
+        catching_up=answer.catching_up,
         version=answer.version,
         incarnation=answer.incarnation,
         replicas=tuple(_replica(replica) for replica in answer.replicas),

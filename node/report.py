@@ -16,6 +16,7 @@ def member_status(broker: Broker, links: PeerLinks) -> client_pb2.StatusResponse
     """The state of a member. What a peer says for itself stands instead of the guess that it is silent."""
     told = {link.node_id: tuple(_link_findings(broker, link)) for link in links.all}
     response = broker.reporting.status(speaking=[node_id for node_id, findings in told.items() if findings])
+    response.catching_up = broker.rejoining.waits_for is not None
     if links.expelled is not None and response.state != "stopping":
         response.state = "removed"
     for findings in told.values():

@@ -2817,6 +2817,7 @@ class StatusResponse(_message.Message):
     HEARD_LATELY_FIELD_NUMBER: _builtins.int
     PRODUCED_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
+    CATCHING_UP_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
     incarnation: _builtins.bytes
@@ -2825,6 +2826,8 @@ class StatusResponse(_message.Message):
     version: _builtins.str
     session_id: _builtins.int
     """drawn at each start: tells a node from one that runs on a copy of its folder"""
+    catching_up: _builtins.bool
+    """it has not yet got all that it missed before its start: stop no other node"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -2874,10 +2877,11 @@ class StatusResponse(_message.Message):
         heard_lately: _abc.Iterable[_builtins.int] | None = ...,
         produced: Global___ProducedStatus | None = ...,
         session_id: _builtins.int = ...,
+        catching_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

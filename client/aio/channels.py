@@ -43,7 +43,8 @@ _OPTIONS = [
     ("grpc.initial_reconnect_backoff_ms", 50),
     # Despite its name this is how long one attempt to connect may take, handshake included.
     ("grpc.min_reconnect_backoff_ms", 10_000),
-    ("grpc.max_reconnect_backoff_ms", 1000),
+    # Calls fail meanwhile, and in a rolling restart a node leads again a few tenths of a second after it listens.
+    ("grpc.max_reconnect_backoff_ms", 200),
     # A connection whose packets are swallowed, as by a firewall that forgot it, looks like a node that takes its time.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),  # no limit: after two, an idle stream would be pinged once a minute

@@ -199,7 +199,9 @@ class Dispatcher:
             cache.forget_leader(sender.topic, sender.partition, address)
         if news and error.leader.address not in cache.addresses():
             self._leaderless.add(sender.topic)  # ask who the nodes are now, while some that are known still answer
-        self._core.refused(attempt, from_wire(error), monotonic(), at_once=news)
+        # Of several batches in flight only the first brings the news.
+        moved = cache.leader(sender.topic, sender.partition) not in (None, address)
+        self._core.refused(attempt, from_wire(error), monotonic(), at_once=news or moved)
         if sender.trouble is not None and sender.unsettled:
             self._cluster.mention(sender.trouble, sender.trouble_since)
 

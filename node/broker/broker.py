@@ -34,6 +34,7 @@ from quorumlog.node.broker.produce import ProduceGate, ProducePath
 from quorumlog.node.broker.quarantine import Quarantine
 from quorumlog.node.broker.reading import PartitionReader
 from quorumlog.node.broker.recovery import Recovery
+from quorumlog.node.broker.rejoining import Rejoining
 from quorumlog.node.broker.retention import Retention
 from quorumlog.node.broker.retrieval import Retrieval
 from quorumlog.node.broker.scrubbing import Scrubbing
@@ -148,6 +149,7 @@ class Broker(ReplicaHooks):
             on_synced=self._on_synced,
         )
         self.liveness = Liveness(self.multi, clock.now())
+        self.rejoining = Rejoining(self.multi, self.liveness)
         self.lag = Lag(clock, timers)
         self.ticker = Ticker(self.multi, self.catalogue, self.liveness, self.lag)
         self.witness = Witness(storage)
@@ -371,6 +373,7 @@ class Broker(ReplicaHooks):
             self.clock.hear(sender, packet.wall_ms)
         for group_id, message in packet.raft:
             self.multi.step(group_id, message)
+        self.rejoining.on_stepped(packet.raft)
         for forwarded in packet.forwarded:
             self.cluster.on_forwarded(sender, forwarded)
         for result in packet.forwarded_results:
@@ -405,6 +408,7 @@ class Broker(ReplicaHooks):
                 break
             again = self.multi.pump()
         self.transfers.check()
+        self.producing.redirects.check()
         self.outbox.flush()
         if self.multi.stalled and not self._retrying_write:
             self._retrying_write = True
@@ -474,6 +478,7 @@ class Broker(ReplicaHooks):
             self.balance.tick(now)
         others = [node_id for node_id in self.catalogue.nodes or self._founders if node_id != self.node_id]
         self._out_of_touch = self.liveness.out_of_touch(others)
+        self.rejoining.tick(self._out_of_touch, now)
         self.claims.tick(now, others)
         self._found_catalogue()
         self._register(now)

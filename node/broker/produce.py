@@ -10,6 +10,7 @@ from quorumlog.node.broker.directory import Directory, Found
 from quorumlog.node.broker.limits import INFLATED_SIZE_BYTES_MAX
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.produced import Produced
+from quorumlog.node.broker.redirects import Redirects
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import ReplicaStopped
 from quorumlog.node.metadata.configs import effective
@@ -64,6 +65,7 @@ class ProducePath:
         self._gate = gate
         self._timeout_seconds = timeout_seconds
         self.produced = Produced()
+        self.redirects = Redirects(clock)
 
     def produce(self, request: client_pb2.ProduceRequest, reply: Reply) -> None:
         """Append every batch of the request; `reply` gets one result per batch, each when it is decided, in any
@@ -73,10 +75,6 @@ class ProducePath:
         arrived_at = self._clock.now()
         for position, batch in enumerate(request.batches):
             answer = _Answer(request.correlation_id, position, reply, arrived_at)
-            if self._gate.stopping:
-                stopping = f"node {self._directory.node_id} is stopping"
-                answer.fail(make_error(client_pb2.SHUTTING_DOWN, stopping, outcome=client_pb2.NOT_APPENDED))
-                continue
             self._produce_batch(batch, answer)
             if not answer.given:
                 answer.timer = self._timers.at(self._clock.now() + timeout_seconds, answer.time_out)
@@ -111,8 +109,8 @@ class ProducePath:
                     f"topic {found.topic.name!r} is internal: only the cluster writes to it",
                 )
             )
-        if replica is None or not replica.leads:
-            return answer.fail(self._directory.not_leader(found, client_pb2.NOT_APPENDED))
+        if replica is None or not replica.leads or self._gate.stopping:
+            return self._send_on(found, answer)
         if (refusal := self._refusal()) is not None:
             return answer.fail(refusal)
         # Refused here, for all replicas alike, because a follower cannot refuse what is in the log: the trims that give
@@ -138,6 +136,19 @@ class ProducePath:
             if judgement.verdict is not Verdict.APPEND:
                 return self._answer_judgement(found, replica, header, judgement, request.attempt, answer)
         return self._append(found, replica, header, batch, answer)
+
+    def _send_on(self, found: Found, answer: _Answer) -> None:
+        """Refuse a batch that is for another node to take."""
+
+        def refuse() -> None:
+            error = self._directory.not_leader(found, client_pb2.NOT_APPENDED)
+            if self._gate.stopping and error.leader.node_id in (0, self._directory.node_id):
+                stopping = f"node {self._directory.node_id} is stopping"
+                error = make_error(client_pb2.SHUTTING_DOWN, stopping, outcome=client_pb2.NOT_APPENDED)
+            answer.fail(error)
+
+        answer.refuse = refuse
+        self.redirects.after_hand_over(found.replica, refuse)
 
     def _check(
         self, request: client_pb2.PartitionBatch, size_bytes_max: int
@@ -165,7 +176,7 @@ class ProducePath:
                 reply=lambda result: self._on_result(found, result, answer),
             )
         except NotLeader:
-            return answer.fail(self._directory.not_leader(found, client_pb2.NOT_APPENDED))
+            return self._send_on(found, answer)
         except ProposalRefused as error:
             return answer.fail(make_error(client_pb2.THROTTLED, str(error), retry_after_ms=THROTTLE_MS))
         except ReplicaStopped as error:
@@ -201,7 +212,7 @@ class ProducePath:
         if replica.raft.transferring_to is not None:
             # While leadership is handed over nothing is appended, so batches before this one were turned away just
             # now: to call it a gap, or its producer unknown, would blame the client for that.
-            return answer.fail(self._directory.not_leader(found, client_pb2.NOT_APPENDED))
+            return self._send_on(found, answer)
         return self._refuse(found, replica, _sequence_error(header, judgement, attempt), answer)
 
     def _refuse(self, found: Found, replica: Replica, refusal: client_pb2.Error, answer: _Answer) -> None:
@@ -277,7 +288,7 @@ def _sequence_error(header: BatchHeader, judgement: Judgement, attempt: int) -> 
 class _Answer:
     """The one answer to one batch."""
 
-    __slots__ = ("_batch", "_correlation_id", "_reply", "arrived_at", "given", "tells_time", "timer")
+    __slots__ = ("_batch", "_correlation_id", "_reply", "arrived_at", "given", "refuse", "tells_time", "timer")
 
     def __init__(self, correlation_id: int, batch: int, reply: Reply, arrived_at: float) -> None:
         self._correlation_id = correlation_id
@@ -287,6 +298,8 @@ class _Answer:
         self.given = False
         self.tells_time = False
         self.timer: Timer | None = None
+        self.refuse: Callable[[], None] | None = None
+        """Set once it is certain that the batch is not appended: a timeout must not put that in doubt."""
 
     def give(
         self,
@@ -313,6 +326,9 @@ class _Answer:
         self._send(client_pb2.ProduceResult(correlation_id=self._correlation_id, batch=self._batch, error=error))
 
     def time_out(self) -> None:
+        if self.refuse is not None:
+            self.refuse()
+            return
         self.fail(
             make_error(
                 client_pb2.TIMED_OUT,
@@ -324,6 +340,7 @@ class _Answer:
         if self.given:
             return
         self.given = True
+        self.refuse = None
         if self.timer is not None:
             self.timer.cancel()
         self._reply(result)

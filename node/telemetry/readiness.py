@@ -1,4 +1,4 @@
-"""Whether a node is ready for clients. Not whether it has caught up: only the leaders of its replicas know that."""
+"""Whether a node is ready for clients, and for the restart of the next one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from quorumlog.node.rpc.service import ClientHost
 
 
 def why_not_ready(host: ClientHost) -> str | None:
-    """None for a member that serves, has forgotten nothing, and hears a leader of `__cluster`."""
+    """None for a member that serves, has forgotten nothing, hears a leader of `__cluster`, and has caught up."""
     if (reason := why_not_serving(host)) is not None:
         return reason
     broker = host.broker
@@ -19,4 +19,6 @@ def why_not_ready(host: ClientHost) -> str | None:
     leader_id = broker.multi.replicas[CLUSTER_GROUP_ID].raft.leader_id
     if not broker.catalogue.cluster_id or not (leader_id == host.node_id or broker.liveness.is_alive(leader_id)):
         return "it hears no leader of __cluster: start the nodes that are down, or see `quorumlog doctor`"
+    if (missing := broker.rejoining.waits_for) is not None:
+        return f"it is catching up, and waits for {missing}: see `quorumlog doctor` if it stays so"
     return None

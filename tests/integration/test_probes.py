@@ -49,7 +49,12 @@ def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
     assert serving(node) == {"", "quorumlog.v1.Admin", "quorumlog.v1.Log", "quorumlog.v1.Groups"}
     eventually("it is ready", lambda: get(address, "/readyz") == (200, "ok\n"))
 
-    cluster.node(2).kill()
     cluster.node(3).kill()
+    node.kill()
+    node.start()
+    eventually("it listens", lambda: node.output().count("serves cluster") == 2)
+    eventually("it says whom it awaits", lambda: "catching up, and waits for node 3" in get(address, "/readyz")[1])
+
+    cluster.node(2).kill()
     eventually("it says what it lacks", lambda: "hears no leader of __cluster" in get(address, "/readyz")[1])
     assert get(address, "/livez") == (200, "ok\n")

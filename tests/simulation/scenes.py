@@ -90,12 +90,18 @@ def batch(
 
 
 def produce(
-    node: SimNode, records: pb.RecordBatch, *, partition: int = 0, attempt: int = 0, topic: str = "t"
+    node: SimNode,
+    records: pb.RecordBatch,
+    *,
+    partition: int = 0,
+    attempt: int = 0,
+    topic: str = "t",
+    timeout_ms: int = 0,
 ) -> list[pb.ProduceResult]:
     """Hand a batch to a node; its result will be appended to the list returned."""
     assert node.broker is not None
     results: list[pb.ProduceResult] = []
-    request = pb.ProduceRequest(correlation_id=1)
+    request = pb.ProduceRequest(correlation_id=1, timeout_ms=timeout_ms)
     request.batches.add(topic=topic, partition=partition, attempt=attempt, batch=records)
     node.broker.producing.produce(request, results.append)
     node.pump()

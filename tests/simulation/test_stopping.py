@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.leadership import BALANCE_SECONDS
+from quorumlog.node.broker.redirects import HOLD_SECONDS
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import (
     acked,
@@ -12,6 +15,7 @@ from tests.simulation.scenes import (
     batch,
     leader,
     leaders,
+    others,
     produce,
     replica_of,
     values_on,
@@ -81,12 +85,26 @@ def test_nodes_that_stop_together_do_not_wait_for_each_other() -> None:
     assert not any(node.broker.leads_with_peers for node in world.nodes.values() if node.broker is not None)
 
 
-def test_a_stopping_node_takes_no_records_and_says_that_it_did_not() -> None:
+def test_a_stopping_node_sends_producers_on_to_its_successor() -> None:
     world, _ = with_topic()
     node = leader(world)
     assert node.broker is not None
     node.broker.begin_stop()
-    result = answer(world, produce(node, batch([b"a"])))
+    error = answer(world, produce(node, batch([b"a"]))).error
+    assert (error.code, error.outcome) == (pb.NOT_LEADER, pb.NOT_APPENDED)
+    assert error.leader.node_id == leader(world).node_id != node.node_id
+    assert acked(world, produce(leader(world), batch([b"a"]))).base_offset == 0
+
+
+@pytest.mark.parametrize("timeout_ms", [1, 60_000])
+def test_a_stopping_node_without_a_successor_takes_no_records_and_says_that_it_did_not(timeout_ms: int) -> None:
+    world, _ = with_topic()
+    node = leader(world)
+    assert node.broker is not None
+    for other in others(world, node):
+        other.hold_syncs()
+    node.broker.begin_stop()
+    result = answer(world, produce(node, batch([b"a"]), timeout_ms=timeout_ms), 2 * HOLD_SECONDS)
     assert (result.error.code, result.error.outcome, result.error.retriable) == (
         pb.SHUTTING_DOWN,
         pb.NOT_APPENDED,
