@@ -13,6 +13,7 @@ from quorumlog.bench.healing import healing
 from quorumlog.bench.latency import latency
 from quorumlog.bench.measure import Settings
 from quorumlog.bench.produce import produce
+from quorumlog.bench.restart import restart
 from quorumlog.bench.run import run
 from quorumlog.cli.arguments import add_bootstrap, add_output, duration, positive, positive_32, whole
 from quorumlog.cli.errors import FAILED, UsageError
@@ -21,13 +22,14 @@ from quorumlog.dev_cluster import DevCluster, end_in_order
 
 WORKLOADS = {workload.__name__: workload for workload in (produce, latency, consume)}
 FAILOVER = failover.__name__
+RESTART = restart.__name__
 HEALING = healing.__name__
 NODES = 3
 
 
 def bench(parser: argparse.ArgumentParser) -> None:
     """Measure throughput and latency, of a cluster or of three nodes of its own."""
-    parser.add_argument("workload", choices=[*WORKLOADS, FAILOVER, HEALING], help="what to measure")
+    parser.add_argument("workload", choices=[*WORKLOADS, FAILOVER, RESTART, HEALING], help="what to measure")
     add_bootstrap(parser)
     parser.add_argument("--seconds", type=duration, default=10.0, help="how long (default 10)")
     parser.add_argument("-p", "--partitions", type=positive_32, default=12, help="of the topic (default 12)")
@@ -46,10 +48,12 @@ def bench(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--kills", type=positive, default=200, help="of leaders, by failover (default 200)")
     parser.add_argument(
         "--fault",
-        choices=("kill", "stop", "pause"),
+        choices=("kill", "pause"),
         default="kill",
         help="what failover does to leaders (default kill)",
     )
+    parser.add_argument("--restarts", type=positive, default=30, help="of one node after the other (default 30)")
+    parser.add_argument("--rate", type=whole, default=20_000, help="records a second during restarts (default 20000)")
     parser.add_argument("--megabytes", type=positive, default=1000, help="of records, for healing (default 1000)")
     parser.add_argument(
         "--harm",
@@ -77,7 +81,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
         own_nodes=0 if arguments.bootstrap else NODES,
     )
     progress = Progress()
-    if settings.workload in (FAILOVER, HEALING):
+    if settings.workload in (FAILOVER, RESTART, HEALING):
         return _run_fault(arguments, settings, progress)
     with _cluster(arguments.bootstrap, seed, progress) as bootstrap:
         tls = arguments.tls if arguments.bootstrap else None
@@ -98,7 +102,11 @@ def _run_fault(arguments: argparse.Namespace, settings: Settings, progress: Prog
             healed = asyncio.run(healing(cluster, settings, arguments.megabytes, arguments.harm, progress))
             figures, sound = healed.as_json(), True
         else:
-            result = asyncio.run(failover(cluster, settings, arguments.kills, arguments.fault, progress))
+            result = asyncio.run(
+                restart(cluster, settings, arguments.restarts, arguments.rate, progress)
+                if settings.workload == RESTART
+                else failover(cluster, settings, arguments.kills, arguments.fault, progress)
+            )
             figures, sound = result.as_json(), not (result.lost or result.duplicated)
     progress.clear()
     _print(figures, arguments.output)

@@ -5,6 +5,7 @@ import contextlib
 import random
 import secrets
 import signal
+from collections import defaultdict
 from collections.abc import AsyncIterator
 
 from quorumlog import aio
@@ -20,15 +21,18 @@ PARTITION = 0
 """The one that is written to; the others are idle, and change their leaders beside it."""
 BETWEEN_RECORDS_SECONDS = 0.005
 NUMBER_BYTES = 8
+NUMBERED = b"numbered"
+"""The key of the records of a stream."""
 
 
 class Stream:
     """Sends one numbered record after the other and remembers when and where each was acknowledged."""
 
-    def __init__(self, producer: aio.Producer, topic: str, settings: Settings) -> None:
+    def __init__(self, producer: aio.Producer, topic: str, partition: int, settings: Settings) -> None:
         self.acks: list[Ack] = []
         self._producer = producer
         self._topic = topic
+        self._partition = partition
         rng = random.Random(settings.seed)
         self._padding = rng.randbytes(max(0, settings.size_bytes - NUMBER_BYTES))
         self._acked = asyncio.Event()
@@ -40,7 +44,9 @@ class Stream:
             while not self._ending:
                 value = len(self.acks).to_bytes(NUMBER_BYTES, "big") + self._padding
                 sent_at = monotonic()
-                metadata = await (await self._producer.send(self._topic, value, partition=PARTITION))
+                metadata = await (
+                    await self._producer.send(self._topic, value, key=NUMBERED, partition=self._partition)
+                )
                 self.acks.append(Ack(sent_at, monotonic(), metadata.offset))
                 self._acked.set()
                 await asyncio.sleep(BETWEEN_RECORDS_SECONDS)
@@ -65,7 +71,7 @@ async def failover(cluster: DevCluster, settings: Settings, kills: int, fault: s
     """Kill the leader of a partition `kills` times while a client sends to it, and start it again each time.
 
     The client that sends learns of the new leader by itself: another one watches over the cluster. `fault` is "kill"
-    (SIGKILL), "stop" (SIGTERM, as in a planned restart) or "pause" (SIGSTOP until another node leads).
+    (SIGKILL) or "pause" (SIGSTOP until another node leads).
 
     Raises:
         TimedOut: the cluster is not whole again in time.
@@ -80,7 +86,7 @@ async def failover(cluster: DevCluster, settings: Settings, kills: int, fault: s
     ):
         await watcher.topics.create(topic, partitions=settings.partitions, replicas=settings.replicas)
         async with client.producer() as producer:
-            stream = Stream(producer, topic, settings)
+            stream = Stream(producer, topic, PARTITION, settings)
             await stream.until_acked(began)
             while len(stalls) < kills:
                 leader = await until_whole(watcher, topic, PARTITION, len(cluster.nodes))
@@ -91,15 +97,8 @@ async def failover(cluster: DevCluster, settings: Settings, kills: int, fault: s
                 progress.show(f"{len(stalls)} of {kills} leaders replaced, the last one in {stalls[-1]:.2f} s")
             await until_whole(watcher, topic, PARTITION, len(cluster.nodes))
             await stream.end()
-        lost, duplicated = compare(stream.acks, await _read(client, topic))
-    details = {
-        "fault": fault,
-        "partitions": settings.partitions,
-        "replicas": settings.replicas,
-        "size_bytes": settings.size_bytes,
-        "seed": settings.seed,
-        "own_nodes": settings.own_nodes,
-    }
+        lost, duplicated = compare(stream.acks, (await read_numbers(client, topic))[PARTITION])
+    details = {"fault": fault, **settings.of_cluster()}
     return Failovers(stalls, monotonic() - began, len(stream.acks), lost, duplicated, details)
 
 
@@ -113,14 +112,16 @@ async def _fault(cluster: DevCluster, node_id: int, fault: str) -> AsyncIterator
         finally:
             cluster.signal(node_id, signal.SIGCONT)
     else:
-        if fault == "stop":
-            await asyncio.to_thread(cluster.kill, node_id, in_order=True)  # it goes on acknowledging for a while
-        else:
-            cluster.signal(node_id, signal.SIGKILL)
+        cluster.signal(node_id, signal.SIGKILL)
         yield
         cluster.start_again(node_id)
 
 
-async def _read(client: aio.Client, topic: str) -> dict[int, int]:
-    async with client.consumer(partitions={topic: [PARTITION]}, start="earliest", stop="latest") as consumer:
-        return {record.offset: int.from_bytes((record.value or b"")[:NUMBER_BYTES], "big") async for record in consumer}
+async def read_numbers(client: aio.Client, topic: str) -> defaultdict[int, dict[int, int]]:
+    """Return what streams have left in a topic: partition -> offset -> number."""
+    logs: defaultdict[int, dict[int, int]] = defaultdict(dict)
+    async with client.consumer(topic, start="earliest", stop="latest") as consumer:
+        async for record in consumer:
+            if record.key == NUMBERED:
+                logs[record.partition][record.offset] = int.from_bytes((record.value or b"")[:NUMBER_BYTES], "big")
+    return logs

@@ -26,6 +26,10 @@ class Settings:
     seed: int
     own_nodes: int
 
+    def of_cluster(self) -> dict[str, object]:
+        """Return those that hold for a run with faults, which lasts as long as these take."""
+        return {name: getattr(self, name) for name in ("partitions", "replicas", "size_bytes", "seed", "own_nodes")}
+
 
 @dataclass(frozen=True, slots=True)
 class Figures:

@@ -1,8 +1,9 @@
 """What a failover costs, from what a client was told: times and offsets of acknowledgements, without clocks and
 clusters."""
 
+from bisect import bisect
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -32,19 +33,45 @@ class Failovers:
 
     def as_json(self) -> dict[str, object]:
         """Return it with stable keys."""
-        ordered = sorted(self.stalls)
+        return {"workload": "failover", "kills": len(self.stalls), **_spread("stall", self.stalls), **self._outcome()}
+
+    def _outcome(self) -> dict[str, object]:
         return {
-            "workload": "failover",
-            "kills": len(ordered),
-            "stall_p50_ms": milliseconds(ordered, 0.5),
-            "stall_p99_ms": milliseconds(ordered, 0.99),
-            "stall_max_ms": milliseconds(ordered, 1.0),
             "acknowledged": self.acknowledged,
             "lost": self.lost,
             "duplicated": self.duplicated,
             "seconds": round(self.seconds, 3),
             "settings": dict(self.settings),
         }
+
+
+@dataclass(frozen=True, slots=True)
+class Restarts(Failovers):
+    """The same of planned restarts. `read_stalls` are the seconds for which a consumer got nothing of a partition."""
+
+    read_stalls: Sequence[float]
+
+    def as_json(self) -> dict[str, object]:
+        """Return it with stable keys."""
+        stalls = _spread("stall", self.stalls) | _spread("read_stall", self.read_stalls)
+        return {"workload": "restart", "restarts": len(self.stalls), **stalls, **self._outcome()}
+
+
+def _spread(name: str, seconds: Iterable[float]) -> dict[str, float | None]:
+    ordered = sorted(seconds)
+    shares = {"p50": 0.5, "p99": 0.99, "max": 1.0}
+    return {f"{name}_{which}_ms": milliseconds(ordered, share) for which, share in shares.items()}
+
+
+def longest_gaps(series: Iterable[Sequence[float]], beginnings: Sequence[float]) -> list[float]:
+    """Return, for the time from each beginning to the next, the longest gap in any series that has ended in it. All are
+    seconds, in ascending order."""
+    longest = [0.0] * len(beginnings)
+    for moments in series:
+        for earlier, later in pairwise(moments):
+            if begun := bisect(beginnings, later):
+                longest[begun - 1] = max(longest[begun - 1], later - earlier)
+    return longest
 
 
 def stall(acks: Sequence[Ack]) -> float:

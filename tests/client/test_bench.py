@@ -12,7 +12,7 @@ import quorumlog
 from quorumlog.bench.healing import Healed
 from quorumlog.bench.measure import Figures, Result, Settings, cycle_lists, payload_lists, percentile, syncs_per_second
 from quorumlog.bench.produce import produce
-from quorumlog.bench.stalls import Ack, Failovers, compare, stall
+from quorumlog.bench.stalls import Ack, Failovers, compare, longest_gaps, stall
 from quorumlog.bench.watching import Wholeness, leader_if_whole
 from quorumlog.cli.output import Progress
 from quorumlog.descriptions import (
@@ -207,3 +207,7 @@ def test_records_that_are_not_delivered_end_a_measurement_with_their_error(clust
 
     with pytest.raises(quorumlog.DeliveryFailed):
         asyncio.run(measure())
+
+
+def test_a_restart_is_charged_with_the_longest_gap_of_any_partition_that_ends_before_the_next() -> None:
+    assert longest_gaps([[0, 9, 11, 14, 19, 21], [9, 12, 15, 22]], beginnings=[10, 20]) == [5, 7]

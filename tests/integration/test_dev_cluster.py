@@ -107,17 +107,19 @@ def test_a_bench_that_is_ended_leaves_no_nodes(number: signal.Signals, tmp_path:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("fault", ["kill", "stop", "pause"])
-def test_a_bench_of_failovers_loses_nothing_and_leaves_nothing_behind(fault: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "words", ["failover --kills 2", "failover --kills 2 --fault pause", "restart --restarts 2 --rate 500 -p 3"]
+)
+def test_a_bench_of_failovers_loses_nothing_and_leaves_nothing_behind(words: str, tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "quorumlog", "bench", "failover", "--kills", "2", "--fault", fault, "--output", "json"],
+        [sys.executable, "-m", "quorumlog", "bench", *words.split(), "--output", "json"],
         capture_output=True,
         text=True,
         timeout=4 * SECONDS,
         check=True,
     )
     figures = json.loads(done.stdout)
-    assert (figures["kills"], figures["lost"], figures["duplicated"]) == (2, 0, 0)
+    assert (figures.get("kills") or figures["restarts"], figures["lost"], figures["duplicated"]) == (2, 0, 0)
     assert 0 < figures["stall_p50_ms"] <= figures["stall_p99_ms"] == figures["stall_max_ms"]
     assert figures["acknowledged"] > 2
     assert processes_of(tmp_path) == []

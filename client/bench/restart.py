@@ -1,0 +1,96 @@
+"""How long any partition is away for its clients while the nodes are restarted one after the other, under load."""
+
+import asyncio
+import secrets
+from collections import defaultdict
+
+from quorumlog import aio
+from quorumlog.bench.failover import Stream, read_numbers
+from quorumlog.bench.measure import Settings, payload_lists
+from quorumlog.bench.stalls import Restarts, compare, longest_gaps
+from quorumlog.bench.watching import WHOLE_SECONDS, until_next_look
+from quorumlog.cli.arguments import CLIENT_ID
+from quorumlog.cli.output import Progress
+from quorumlog.clock import monotonic
+from quorumlog.dev_cluster import DevCluster
+
+LOAD_PAUSE_SECONDS = 0.02
+
+
+async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: int, progress: Progress) -> Restarts:
+    """Stop the nodes in turn (SIGTERM) and start them again, each as soon as the one before has caught up.
+
+    One client sends numbered records to every partition, and `rate` records a second besides; another one reads
+    them in a group. A restart lasts until the next one, so leaders that get their partitions back are measured too.
+
+    Raises:
+        TimedOut: a node does not catch up in time.
+        QuorumlogError: a record was not delivered, or could not be read.
+    """
+    topic = f"bench-{secrets.token_hex(4)}"
+    read_at: defaultdict[int, list[float]] = defaultdict(list)
+    stopped_at: list[float] = []
+    async with (
+        aio.connect(cluster.bootstrap, client_id=f"{CLIENT_ID}-bench") as client,
+        aio.connect(cluster.bootstrap, client_id=f"{CLIENT_ID}-bench-watch") as watcher,
+    ):
+        await watcher.topics.create(topic, partitions=settings.partitions, replicas=settings.replicas)
+        async with client.producer() as producer, watcher.consumer(topic, group=topic) as consumer:
+            streams = [Stream(producer, topic, partition, settings) for partition in range(settings.partitions)]
+            ending = asyncio.Event()
+            load = asyncio.ensure_future(_load(producer, topic, settings, rate, ending))
+            reading = asyncio.ensure_future(_read(consumer, read_at, ending))
+
+            async def until_all_flow() -> None:
+                now = monotonic()
+                for partition, stream in enumerate(streams):
+                    await stream.until_acked(now)
+                    while max(read_at[partition][-1:], default=now) <= now and not reading.done():
+                        await until_next_look(now, WHOLE_SECONDS)
+
+            await until_all_flow()
+            while len(stopped_at) < restarts:
+                node_id = len(stopped_at) % len(cluster.nodes) + 1
+                stopped_at.append(monotonic())
+                await asyncio.to_thread(cluster.kill, node_id, in_order=True)
+                cluster.start_again(node_id)
+                await _until_caught_up(watcher)
+                progress.show(f"{len(stopped_at)} of {restarts} restarts")
+            await until_all_flow()
+            ending.set()
+            await asyncio.gather(load, reading, *(stream.end() for stream in streams))
+        seconds = monotonic() - stopped_at[0]
+        logs = await read_numbers(client, topic)
+    verdicts = [compare(stream.acks, logs[partition]) for partition, stream in enumerate(streams)]
+    return Restarts(
+        stalls=longest_gaps(([ack.acked_at for ack in stream.acks] for stream in streams), stopped_at),
+        read_stalls=longest_gaps(read_at.values(), stopped_at),
+        seconds=seconds,
+        acknowledged=sum(len(stream.acks) for stream in streams),
+        lost=sum(lost for lost, _ in verdicts),
+        duplicated=sum(duplicated for _, duplicated in verdicts),
+        settings={"rate": rate, **settings.of_cluster()},
+    )
+
+
+async def _load(producer: aio.Producer, topic: str, settings: Settings, rate: int, ending: asyncio.Event) -> None:
+    """What cannot be delivered is raised by the producer when it is left."""
+    values = payload_lists(settings)[0]
+    began, sent = monotonic(), 0
+    while not ending.is_set():
+        due = values[: int((monotonic() - began) * rate) - sent]
+        await producer.send_many(topic, due)
+        sent += len(due)
+        await asyncio.sleep(LOAD_PAUSE_SECONDS if len(due) < len(values) else 0)
+
+
+async def _read(consumer: aio.Consumer, read_at: defaultdict[int, list[float]], ending: asyncio.Event) -> None:
+    while not ending.is_set():
+        for partition in {record.partition for record in await consumer.poll(timeout=1.0)}:
+            read_at[partition].append(monotonic())
+
+
+async def _until_caught_up(client: aio.Client) -> None:
+    began = monotonic()
+    while any(node.state != "member" or node.catching_up for node in (await client.cluster.status()).nodes):
+        await until_next_look(began, WHOLE_SECONDS)

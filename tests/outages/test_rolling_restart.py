@@ -1,0 +1,54 @@
+"""Nodes are stopped in turn, each as soon as the one before has caught up, and clients hardly notice."""
+
+from __future__ import annotations
+
+import asyncio
+
+from quorumlog.bench.stalls import longest_gaps
+from quorumlog.chaos.outages.machine import Machine
+from quorumlog.clock import monotonic
+from tests.outages.scenes import Scene, play
+
+STALL_SECONDS_MAX = 0.2
+
+
+async def restart(machine: Machine) -> None:
+    before = machine.broker
+    machine.terminate()
+    while True:
+        await asyncio.sleep(0.01)
+        if (broker := machine.broker) is not None and broker is not before and broker.rejoining.waits_for is None:
+            return
+
+
+def test_no_partition_is_away_for_long() -> None:
+    async def act(scene: Scene) -> None:
+        acked_at: list[list[float]] = [[], []]
+        read_at: list[list[float]] = [[], []]
+        stopped_at = []
+        for machine in scene.site.machines:
+            machine.disk.slowness = 5.0  # up to 25 ms for a sync: clients come back while a hand-over lasts
+        reader = await scene.connect(scene.site.machines[0])  # else the producer would learn of leaders from it
+        async with scene.client.producer() as producer, reader.consumer("t", group="g") as consumer:
+
+            async def send(partition: int) -> None:
+                while True:
+                    future = await producer.send("t", b"x", partition=partition)
+                    future.add_done_callback(lambda _: acked_at[partition].append(monotonic()))
+                    await asyncio.sleep(0.006)
+
+            async def read() -> None:
+                async for record in consumer:
+                    read_at[record.partition].append(monotonic())
+
+            tasks = [asyncio.create_task(work) for work in (send(0), send(1), read())]
+            await asyncio.sleep(2.0)
+            for machine in 2 * scene.site.machines:
+                stopped_at.append(monotonic())
+                await restart(machine)
+            assert all(task.cancel() for task in tasks), "a client has met an error"
+            series = [[stopped_at[0], *moments, monotonic()] for moments in (*acked_at, *read_at)]
+        stalls = longest_gaps(map(sorted, series), stopped_at)
+        assert max(stalls) < STALL_SECONDS_MAX, stalls
+
+    play(act)
