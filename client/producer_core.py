@@ -10,6 +10,7 @@ import math
 import random
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from quorumlog.errors import Closed, DeliveryFailed, FailedBatch, Outcome, QuorumlogError, Retriable
 from quorumlog.futures import SendFuture
@@ -57,6 +58,7 @@ class ProducerCore:
         self.buffered_bytes = 0
         self.closed = False
         self.on_topic_gone: Callable[[str], None] | None = None
+        self.on_settled: Callable[[PendingBatch], None] | None = None
         # A batch is given up when the time of its last record is over, so it may not stay open for long. But what comes
         # while MAX_IN_FLIGHT of them wait for answers, for up to half that time, has to fit into as many.
         self._batch_age_max = max(settings.linger, settings.delivery_timeout / (2 * MAX_IN_FLIGHT))
@@ -367,6 +369,8 @@ class ProducerCore:
             yield
             settled, self._settled = self._settled, []
         for batch in settled:
+            if self.on_settled is not None:
+                batch.on_done(partial(self.on_settled, batch))  # called at once, and what it raises is only logged
             batch.call_back()
 
     def _collect(self, sender: PartitionSender) -> None:

@@ -1,10 +1,11 @@
 """What nodes and clients agree on about telemetry, without importing anything for it."""
 
 import logging
-from collections.abc import Mapping
-from typing import Final, Literal
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Literal
 
 Signal = Literal["TRACES", "METRICS", "LOGS"]
+SIGNALS: Final[tuple[Signal, ...]] = ("METRICS", "TRACES", "LOGS")
 
 SCOPE: Final = "quorumlog"
 
@@ -31,6 +32,18 @@ def operation(name: str, topic: str) -> dict[str, str]:
     if name in ("send", "process"):
         attributes["messaging.operation.type"] = name
     return attributes
+
+
+def log_fields(record: logging.LogRecord, severity: Callable[[int], object]) -> dict[str, Any]:
+    """The arguments of `Logger.emit` for a line. `severity` is `SeverityNumber`, which has four for each of Python's
+    levels: DEBUG is 5, FATAL 21."""
+    return {
+        "timestamp": int(record.created * 1e9),
+        "severity_number": severity(min(record.levelno, logging.CRITICAL) // 10 * 4 + 1),
+        "severity_text": record.levelname,
+        "body": record.getMessage(),
+        "exception": record.exc_info[1] if record.exc_info else None,
+    }
 
 
 def is_disabled(environment: Mapping[str, str]) -> bool:

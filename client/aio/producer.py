@@ -4,9 +4,9 @@ import asyncio
 import contextlib
 import math
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
-from typing import Self
+from typing import Protocol, Self
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
@@ -27,7 +27,7 @@ from quorumlog.errors import (
 )
 from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
 from quorumlog.partitioner import StickyPartitioner
-from quorumlog.pending import Headers
+from quorumlog.pending import Headers, PendingBatch
 from quorumlog.process import PROCESS, check_process
 from quorumlog.producer_core import ProducerCore, ProducerSettings
 from quorumlog.proto import client_pb2 as pb
@@ -40,6 +40,26 @@ FAILURE_SECONDS = 60.0
 # What was sent before gets this long to leave where nothing else in the program waits. The next record is not in the
 # buffer yet: whoever is cancelled meanwhile can be sure of that.
 LEAVING_SECONDS = 0.001
+
+
+Follow = Callable[[BatchCompletion, int, int], None]
+"""Is told where records are in the buffer: batch, first position, count."""
+
+
+class SendTracer(Protocol):
+    """Telemetry. A call in Python costs a twentieth of a `send`, so the producer itself finds out that most records are
+    not traced: those sent before `root_at` (monotonic seconds) while `context()` is empty."""
+
+    root_at: float
+    context: Callable[[], object]
+
+    def begin(
+        self, core: ProducerCore, topic: str, value: object, key: object, headers: Headers
+    ) -> tuple[Headers, Follow | None]:
+        """Return the headers that a record is to have, and whom to tell once it is in the buffer."""
+
+    def count(self, batch: PendingBatch) -> None:
+        """A batch was acknowledged or given up."""
 
 
 class _Route:
@@ -69,7 +89,8 @@ class Producer:
     the end of the context raises `DeliveryFailed` for everything that was not delivered.
     """
 
-    def __init__(self, cluster: Cluster, settings: ProducerSettings) -> None:
+    def __init__(self, cluster: Cluster, settings: ProducerSettings, tracer: SendTracer | None = None) -> None:
+        self._tracer = tracer
         self._cluster = cluster
         self._settings = settings
         self._process = PROCESS.generation
@@ -155,13 +176,18 @@ class Producer:
                 route.sticky_bytes = 0
                 route.partitioner.turn()
         stamp = wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
+        now, tracer, follow = monotonic(), self._tracer, None
+        if tracer is not None and (now >= tracer.root_at or tracer.context()):
+            headers, follow = tracer.begin(core, topic, value, key, headers)
         try:
-            future = core.append(topic, route.topic_id, partition, value, key, headers, stamp, monotonic())
+            future = core.append(topic, route.topic_id, partition, value, key, headers, stamp, now)
         except RecordTooLarge:
             if route.doubt_limit():
                 return None
             raise
         dispatcher.wake()
+        if follow is not None and future is not None:
+            follow(future._batch, future._index, 1)
         return future
 
     async def send_many(
@@ -231,11 +257,8 @@ class Producer:
                 return None
             raise
 
-    def try_extend(
-        self, topic: str, chunk: Chunk, timestamp: When | None, first_headers: Headers = ()
-    ) -> tuple[BatchCompletion, int, int] | None:
-        """Put one chunk into the buffer, its first record with headers; None if that has no room. Safe to call from
-        any thread."""
+    def try_extend(self, topic: str, chunk: Chunk, timestamp: When | None) -> tuple[BatchCompletion, int, int] | None:
+        """Put one chunk into the buffer; None if that has no room. Safe to call from any thread."""
         route = self._routes.get(topic)
         core, dispatcher = self._core, self._dispatcher
         if route is None or core is None or dispatcher is None or self._closed or self._process != PROCESS.generation:
@@ -243,6 +266,11 @@ class Producer:
             return None
         stamp = wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
         stamps = [stamp] * len(chunk.values)
+        first_headers: Headers = ()
+        follow = None
+        if self._tracer is not None:  # the first record carries the context for all
+            key = None if chunk.keys is None else chunk.keys[0]
+            first_headers, follow = self._tracer.begin(core, topic, chunk.values[0], key, ())
         part = core.extend(
             topic,
             route.topic_id,
@@ -255,6 +283,8 @@ class Producer:
             first_headers,
         )
         dispatcher.wake()
+        if follow is not None and part is not None:
+            follow(*part)
         return part
 
     # -- waiting
@@ -361,6 +391,7 @@ class Producer:
         core = ProducerCore(self._settings, answer.producer_id, answer.producer_epoch, self._cluster.rng)
         self._dispatcher = Dispatcher(self._cluster, core)
         core.on_topic_gone = self._forget
+        core.on_settled = None if self._tracer is None else self._tracer.count
         return core
 
     def _forget(self, topic: str) -> None:

@@ -134,7 +134,7 @@ class TracedConsumer(Consumer):
         count = self._uncounted + len(self._uncounted_values)
         self._uncounted, self._uncounted_values = 0, []
         if count:
-            self._instruments.consumed.add(count, self._attributes())
+            self._instruments.counts.consumed.add(count, self._attributes())
 
     def _begin_span(self, records: Sequence[Record]) -> None:
         """One record's span is part of its trace. That of several can only link to theirs."""

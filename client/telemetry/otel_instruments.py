@@ -1,54 +1,116 @@
-"""Where spans and metrics go: to the providers that the program has set, or else to ones that OTEL_* describes."""
+"""Where telemetry goes: to the providers that the program has set, or else to ones that OTEL_* describes."""
 
 import atexit
 import logging
 import os
 import threading
+from collections import Counter
 from collections.abc import Callable
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
-from opentelemetry import metrics, trace
+from opentelemetry import _logs, metrics, trace
+from opentelemetry.sdk._logs import LoggerProvider
+from opentelemetry.sdk._logs.export import BatchLogRecordProcessor
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 from quorumlog.process import PROCESS
-from quorumlog.proto.telemetry import DURATION_BOUNDS_SECONDS, SCOPE, Signal, is_exportable, is_exported
+from quorumlog.proto.telemetry import (
+    DURATION_BOUNDS_SECONDS,
+    ERROR,
+    SCOPE,
+    Signal,
+    is_exportable,
+    is_exported,
+    log_fields,
+    operation,
+)
 
 _log = logging.getLogger("quorumlog")
+_making = threading.RLock()
 
 FAREWELL_SECONDS = 1.0
-"""How long a program that ends waits for its collector, for spans and again for metrics."""
+"""How long a program that ends waits for its collector, for each signal of which something is left."""
 
 
-class Instruments:
+class Counts:
     """Named as the messaging conventions have it."""
 
-    def __init__(self, tracer: trace.Tracer, meter: metrics.Meter) -> None:
-        self.tracer = tracer
-        self.sent = meter.create_counter("messaging.client.sent.messages", "{message}", "Records that were sent")
+    def __init__(self, meter: metrics.Meter) -> None:
+        self._sent: Counter[tuple[str, str]] = Counter()
+        self._counting = threading.Lock()  # each client has a thread
+        meter.create_observable_counter(
+            "messaging.client.sent.messages", [self._observe_sent], "{message}", "Records that were sent"
+        )
         self.consumed = meter.create_counter("messaging.client.consumed.messages", "{message}", "Records handed out")
-        self.duration = meter.create_histogram(
+        self._duration = meter.create_histogram(
             "messaging.client.operation.duration",
             "s",
             "From the first record of a batch to its outcome",
             explicit_bucket_boundaries_advisory=DURATION_BOUNDS_SECONDS,
         )
 
+    def count_sent(self, topic: str, error_type: str, records: int, seconds: float) -> None:
+        """Count a batch that has its outcome; `error_type` is empty for one that was acknowledged."""
+        with self._counting:
+            self._sent[topic, error_type] += records
+        self._duration.record(seconds, _of_send(topic, error_type))
+
+    def _observe_sent(self, _: object) -> list[metrics.Observation]:
+        return [metrics.Observation(records, _of_send(*labels)) for labels, records in dict(self._sent).items()]
+
+
+class Instruments(NamedTuple):
+    """What a producer or a consumer tells."""
+
+    tracer: trace.Tracer
+    counts: Counts
+
+
+def _of_send(topic: str, error_type: str) -> dict[str, str]:
+    return operation("send", topic) | ({ERROR: error_type} if error_type else {})
+
 
 def find_instruments() -> Instruments | None:
     """Return them, None where nobody would be told. The global providers are never set: they are the program's."""
     tracers, meters = trace.get_tracer_provider(), metrics.get_meter_provider()
-    tracing = tracers if isinstance(tracers, TracerProvider) else _own_tracers()
-    metering = meters if isinstance(meters, MeterProvider) else _own_meters()
-    if tracing is None and metering is None:
-        return None
-    return Instruments(
-        trace.NoOpTracer() if tracing is None else tracing.get_tracer(SCOPE),
-        metrics.NoOpMeter(SCOPE) if metering is None else metering.get_meter(SCOPE),
-    )
+    with _making:  # threads that meet in a cached function would each get their own
+        tracing = tracers if isinstance(tracers, TracerProvider) else _own_tracers()
+        metering = meters if isinstance(meters, MeterProvider) else _own_meters()
+        if not isinstance(
+            _logs.get_logger_provider(), LoggerProvider
+        ):  # else the program's handler takes our lines too
+            _export_log()
+        if tracing is None and metering is None:
+            return None
+        return Instruments(trace.NoOpTracer() if tracing is None else tracing.get_tracer(SCOPE), _counts(metering))
+
+
+@cache
+def _counts(meters: MeterProvider | None) -> Counts:
+    """One for all producers and consumers: the SDK calls back only whoever has asked for an instrument first."""
+    return Counts(metrics.NoOpMeter(SCOPE) if meters is None else meters.get_meter(SCOPE))
+
+
+@cache
+def _export_log() -> None:
+    if not _is_wanted("LOGS"):
+        return
+    from opentelemetry.exporter.otlp.proto.grpc._log_exporter import OTLPLogExporter
+
+    provider = LoggerProvider(shutdown_on_exit=False)
+    provider.add_log_record_processor(BatchLogRecordProcessor(_not_after_a_fork(OTLPLogExporter())))
+    _shut_down_at_exit(provider.shutdown)
+
+    def export(record: logging.LogRecord) -> bool:
+        provider.get_logger(record.name).emit(**log_fields(record, _logs.SeverityNumber))
+        return True
+
+    # Not a handler: with one, a program that has set up no logging would see our errors on standard error no more.
+    _log.addFilter(export)
 
 
 @cache

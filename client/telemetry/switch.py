@@ -9,7 +9,7 @@ from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.consumer import Consumer, ConsumerSettings
 from quorumlog.aio.producer import Producer
 from quorumlog.producer_core import ProducerSettings
-from quorumlog.proto.telemetry import is_disabled, is_exported
+from quorumlog.proto.telemetry import SIGNALS, is_disabled, is_exported
 
 if TYPE_CHECKING:
     from quorumlog.telemetry.otel_instruments import Instruments
@@ -21,9 +21,9 @@ def make_producer(cluster: Cluster, settings: ProducerSettings) -> Producer:
     """Return a producer."""
     if (instruments := _instruments()) is None:
         return Producer(cluster, settings)
-    from quorumlog.telemetry.otel_producer import TracedProducer
+    from quorumlog.telemetry.otel_producer import ProducerTracer
 
-    return TracedProducer(cluster, settings, instruments)
+    return Producer(cluster, settings, ProducerTracer(cluster.client_id, instruments))
 
 
 def make_consumer(cluster: Cluster, settings: ConsumerSettings) -> Consumer:
@@ -36,7 +36,7 @@ def make_consumer(cluster: Cluster, settings: ConsumerSettings) -> Consumer:
 
 
 def _instruments() -> "Instruments | None":
-    asked = is_exported("TRACES", os.environ) or is_exported("METRICS", os.environ)
+    asked = any(is_exported(signal, os.environ) for signal in SIGNALS)
     if is_disabled(os.environ) or not (asked or "opentelemetry.sdk" in sys.modules):
         return None
     try:

@@ -11,13 +11,8 @@ from opentelemetry.sdk._logs import LoggerProvider
 from opentelemetry.sdk._logs.export import BatchLogRecordProcessor
 from opentelemetry.sdk.resources import Resource
 
-SEVERITIES: Final = {
-    logging.DEBUG: SeverityNumber.DEBUG,
-    logging.INFO: SeverityNumber.INFO,
-    logging.WARNING: SeverityNumber.WARN,
-    logging.ERROR: SeverityNumber.ERROR,
-    logging.CRITICAL: SeverityNumber.FATAL,
-}
+from quorumlog.proto.telemetry import log_fields
+
 OWN_LOG: Final = logging.getLogger("quorumlog")
 """Not the root: the exporter logs its own failures, which would be more to export."""
 
@@ -34,13 +29,7 @@ class LogExport(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Queue a line; a thread sends it. As with any handler, what fails here is not raised to whoever logs."""
         try:
-            self._provider.get_logger(record.name).emit(
-                timestamp=int(record.created * 1e9),
-                severity_number=SEVERITIES.get(record.levelno),
-                severity_text=record.levelname,
-                body=record.getMessage(),
-                exception=record.exc_info[1] if record.exc_info else None,
-            )
+            self._provider.get_logger(record.name).emit(**log_fields(record, SeverityNumber))
         except Exception:  # noqa: BLE001 # see above
             self.handleError(record)
 

@@ -24,14 +24,13 @@ from quorumlog.node.telemetry.sampling import Sampler
 from quorumlog.node.telemetry.threads import in_own_thread
 from quorumlog.node.telemetry.traffic import TimedSyncer, Traffic
 from quorumlog.node.telemetry.web import Page, WebServer
-from quorumlog.proto.telemetry import Signal, is_disabled, is_exportable, is_exported
+from quorumlog.proto.telemetry import SIGNALS, Signal, is_disabled, is_exportable, is_exported
 
 if TYPE_CHECKING:
     from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
 
 log = logging.getLogger(__name__)
 
-SIGNALS: Final[tuple[Signal, ...]] = ("METRICS", "TRACES", "LOGS")
 NEEDS_EXTRA: Final = "needs: pip install 'quorumlog[otel]'"
 PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PUSH_SECONDS: Final = 60.0

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from textwrap import dedent
 
@@ -21,6 +22,7 @@ from quorumlog import aio
 from quorumlog.telemetry import otel_producer
 from quorumlog.telemetry.otel_consumer import TracedConsumer
 from tests.integration.cluster import LocalCluster
+from tests.integration.collector import Collector, attributes
 
 
 class Program:
@@ -203,3 +205,29 @@ def test_the_variables_harm_neither_a_program_nor_its_forked_child(program: Prog
     variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1", "OTEL_METRIC_EXPORT_INTERVAL": "200", **more}
     command = [sys.executable, "-c", dedent(script), program.bootstrap, program.topic]
     subprocess.run(command, env=os.environ | variables, check=True, timeout=60)
+
+
+def test_all_producers_are_counted_and_a_failure_is_logged_with_its_trace(program: Program) -> None:
+    script = """
+        import contextlib, logging, sys, quorumlog
+
+        logging.getLogger("quorumlog").setLevel(logging.INFO)
+        with quorumlog.connect(sys.argv[1]) as client:
+            client.topics.create("narrow", replicas=1, configs={"max.message.bytes": "4096"})
+            for size_bytes in (1, 1, 5000):
+                with contextlib.suppress(quorumlog.DeliveryFailed), client.producer() as producer:
+                    producer.send("narrow", bytes(size_bytes)).add_done_callback(lambda _: 1 / 0)
+    """
+    with closing(Collector()) as collector:
+        variables = os.environ | {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.endpoint}
+        command = [sys.executable, "-c", dedent(script), program.bootstrap]
+        done = subprocess.run(command, env=variables, check=True, timeout=60, capture_output=True, text=True)
+    instance, failed = collector.spans("send narrow")[-1]
+    (line,) = (one for one in collector.logs() if one.trace_id == failed.trace_id)
+    assert (line.severity_number, failed.status.message in line.body.string_value) == (9, True)
+    assert "a done callback raised" in done.stderr, "as without telemetry"
+    points = collector.metrics(instance)["messaging.client.sent.messages"].sum.data_points
+    assert {attributes(one.attributes).get("error.type"): one.as_int for one in points} == {
+        None: 2,
+        "RecordTooLarge": 1,
+    }
