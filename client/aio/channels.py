@@ -45,6 +45,7 @@ _OPTIONS = [
     ("grpc.min_reconnect_backoff_ms", 10_000),
     # Calls fail meanwhile, and in a rolling restart a node leads again a few tenths of a second after it listens.
     ("grpc.max_reconnect_backoff_ms", 200),
+    ("grpc.dns_min_time_between_resolutions_ms", 500),  # 30 s otherwise, and a pod comes back at another address
     # A connection whose packets are swallowed, as by a firewall that forgot it, looks like a node that takes its time.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),  # no limit: after two, an idle stream would be pinged once a minute

@@ -23,6 +23,7 @@ CHANNEL_OPTIONS: Final = (
     # Bounds one attempt as a whole, handshake included: a peer that always needs longer is never reached.
     ("grpc.min_reconnect_backoff_ms", HELLO_SECONDS * 1000),
     ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.dns_min_time_between_resolutions_ms", 500),  # 30 s otherwise, and a pod comes back at another address
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),  # no limit: after two, an idle stream would be pinged once a minute
     ("grpc.http2.ping_timeout_ms", 5_000),  # `keepalive_timeout_ms` changes nothing here: a minute it would be
