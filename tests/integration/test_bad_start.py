@@ -83,14 +83,15 @@ def test_contradiction_ends_the_program_before_anything_is_opened(node: NodeProc
     assert not node.data.exists()
 
 
-@pytest.mark.parametrize("setting", ["client_address", "peer_address"])
+@pytest.mark.parametrize("setting", ["client_address", "peer_address", "http_address"])
 def test_port_that_is_taken(node: NodeProcess, setting: str) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
         address = f"127.0.0.1:{other.getsockname()[1]}"
         node.configure(**{setting: address})
-        assert fails_to_start(node, setting, address, "taken by another process", "choose another port") == 1
+        why = "already in use" if setting == "http_address" else "taken by another process"
+        assert fails_to_start(node, setting, address, why, "choose another port") == 1
 
 
 # --------------------------------------------------------------------------------------------------------- data folder

@@ -13,7 +13,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 from quorumlog.cli.main import main
 from quorumlog.node.clock import ManualClock, SystemClock
@@ -164,6 +164,21 @@ def test_a_wildcard_stands_for_one_label(pki: Pki) -> None:
     check(pki.node(1, "*.example.org"), "One.example.org")
     with pytest.raises(CertificateUnusable, match="does not name"):
         check(pki.folder / "node-1", "one.two.example.org")
+
+
+@pytest.mark.parametrize("usage", [x509.OID_CLIENT_AUTH, x509.OID_SERVER_AUTH])
+def test_a_node_both_listens_and_dials_with_its_certificate(pki: Pki, usage: x509.ObjectIdentifier) -> None:
+    folder = pki.node(1)
+    own = x509.load_pem_x509_certificate(read_tls(folder).certificate)
+    key = load_pem_private_key((pki.folder / "authority" / "ca.key").read_bytes(), None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    others = [one for one in own.extensions if one.oid != x509.ExtendedKeyUsage.oid]
+    builder = x509.CertificateBuilder(
+        own.issuer, own.subject, own.public_key(), 1, own.not_valid_before_utc, own.not_valid_after_utc, others
+    )
+    narrow = builder.add_extension(x509.ExtendedKeyUsage([usage]), False).sign(key, hashes.SHA256())
+    with pytest.raises(CertificateUnusable, match=r"is not for both serverAuth and clientAuth.*quorumlog cert"):
+        check(with_file(folder, "tls.crt", narrow.public_bytes(Encoding.PEM)))
 
 
 def foreign(folder: Path, key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey, *more_names: str) -> Path:
