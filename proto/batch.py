@@ -22,6 +22,7 @@ the batch, and the entry header has a check of its own for it.
 """
 
 import struct
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -39,6 +40,7 @@ from quorumlog.proto.columns import (
 from quorumlog.proto.compression import inflate
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.items import count_items
 
 __all__ = [
     "APPEND_TIME",
@@ -59,6 +61,7 @@ __all__ = [
     "header_for",
     "header_of",
     "open_batch",
+    "open_headers_apart",
     "pack_stored",
     "read_stored_header",
     "seal",
@@ -102,11 +105,15 @@ class BatchHeader(NamedTuple):
 
 
 class BatchLimits(NamedTuple):
-    """What a batch may be at most: bytes as sent, bytes when opened, and the ratio of the two."""
+    """What a batch may be at most: bytes as sent, bytes when opened, the ratio of the two, records, headers, and
+    values, keys and headers together."""
 
     size_bytes_max: int
     inflated_size_bytes_max: int
     ratio_max: float
+    records_max: int = 1 << 32
+    headers_max: int = 1 << 32
+    items_max: int = 1 << 32
 
 
 def header_for(
@@ -246,6 +253,18 @@ def open_batch(
 ) -> RecordColumns:
     """Return the records of a batch that was fetched, after the checks of `check_batch`; raises what that raises."""
     header, columns = _checked(batch, limits, flags_allowed)
+    return _records(batch, header, columns)
+
+
+def open_headers_apart(batch: pb.RecordBatch, limits: BatchLimits) -> tuple[RecordColumns, Sequence[pb.RecordHeaders]]:
+    """As `open_batch`, but headers stay as they were parsed: as objects they would take as much memory again."""
+    header, columns = _checked(batch, limits, FLAGS_FROM_CLIENTS | CONTROL)
+    headers = list(columns.headers)
+    columns.ClearField("headers")
+    return _records(batch, header, columns), headers
+
+
+def _records(batch: pb.RecordBatch, header: BatchHeader, columns: pb.Columns) -> RecordColumns:
     records = read_columns(columns, header.first_timestamp_ms)
     if header.flags & APPEND_TIME:
         return records._replace(timestamps_ms=[batch.append_time_ms] * header.count)
@@ -260,6 +279,9 @@ def _checked(batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int) -> 
     if len(payload) > limits.size_bytes_max:
         message = f"a batch of {len(payload)} bytes; {limits.size_bytes_max} are allowed"
         raise BatchInvalid(pb.RECORD_TOO_LARGE, message)
+    if header.count > limits.records_max:
+        message = f"a batch of {header.count} records; {limits.records_max} are allowed"
+        raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "send smaller batches, or raise batch_records_max of the node")
     if not batch.HasField("crc"):
         raise BatchInvalid(
             pb.BATCH_INVALID, "the batch has no CRC", "seal it with CRC-32C of packed header and payload, or send rows"
@@ -269,9 +291,24 @@ def _checked(batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int) -> 
         message = f"the batch of {header.count} records has CRC {crc:08x}, but says {batch.crc:08x}"
         raise BatchInvalid(pb.BATCH_CORRUPT, message)
     opened = inflate(header.compression, payload, limits.inflated_size_bytes_max, limits.ratio_max)
+    if len(opened) > 2 * limits.items_max:  # an item has two bytes at least
+        _check_items(opened, limits.items_max)
     columns = parse_columns(opened, header.count)
+    if len(opened) > 2 * limits.headers_max and sum(len(row.headers) for row in columns.headers) > limits.headers_max:
+        message = f"a batch of more than {limits.headers_max} headers"
+        raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "send smaller batches")
     check_timestamps(columns, header.first_timestamp_ms, header.max_timestamp_ms)
     return header, columns
+
+
+def _check_items(payload: bytes, items_max: int) -> None:
+    try:
+        items = count_items(pb.Columns.DESCRIPTOR, payload, items_max)
+    except ValueError as error:
+        raise BatchInvalid(pb.BATCH_INVALID, f"the payload is not a Columns message: {error}") from None
+    if items > items_max:
+        message = f"a batch of more than {items_max} values, keys and headers"
+        raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "send smaller batches")
 
 
 def _check_header(header: BatchHeader, flags_allowed: int) -> None:

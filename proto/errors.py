@@ -102,7 +102,8 @@ _ROWS: Final = (
         pb.COMPRESSION_BOMB,
         "INVALID_ARGUMENT",
         _NOT,
-        "send smaller batches, or send records that compress this well uncompressed",
+        "send smaller batches (see batch_inflated_bytes_max of the node), or send records that compress this well "
+        "uncompressed",
     ),
     _kind(pb.OUT_OF_ORDER_SEQUENCE, "ABORTED", _NOT, "resend the batches in flight in their order", retriable=True),
     # NOT_APPENDED on a batch's first attempt, which the node knows and says; unknown on any later one.

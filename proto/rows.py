@@ -1,7 +1,7 @@
 """Plain rows, for clients that have nothing but generated code: the node packs them into a batch, and unpacks one."""
 
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import BatchLimits, encode_columns, header_for, open_batch, seal
+from quorumlog.proto.batch import BatchLimits, encode_columns, header_for, open_headers_apart, seal
 from quorumlog.proto.invalid import BatchInvalid
 
 
@@ -40,15 +40,11 @@ def _headers(row: pb.Record) -> list[tuple[str, bytes | None]]:
 
 def batch_to_rows(batch: pb.RecordBatch, limits: BatchLimits) -> list[pb.Record]:
     """Return the records of a fetched batch with their offsets. Raises what `open_batch` raises."""
-    columns = open_batch(batch, limits)
-    return [
-        pb.Record(
-            key=key,
-            value=value,
-            headers=[pb.Header(name=name, value=header) for name, header in headers],
-            timestamp_ms=timestamp_ms,
-            offset=offset,
-            leader_epoch=batch.leader_epoch,
-        )
-        for offset, (value, key, timestamp_ms, headers) in enumerate(zip(*columns, strict=True), batch.base_offset)
-    ]
+    columns, headers = open_headers_apart(batch, limits)
+    rows = pb.Rows().records  # a message that is made by itself takes far more memory
+    for offset, (value, key, timestamp_ms, _) in enumerate(zip(*columns, strict=True), batch.base_offset):
+        rows.add(key=key, value=value, timestamp_ms=timestamp_ms, offset=offset, leader_epoch=batch.leader_epoch)
+    for one in headers:
+        for header in one.headers:
+            rows[one.record].headers.append(header)
+    return list(rows)

@@ -1,0 +1,72 @@
+"""Counts the items of a message before it is parsed: two bytes on the wire may be a hundred once they are, and a
+kilobyte once they are answered. Protobuf has no such limit."""
+
+from functools import cache
+from typing import Any, Final
+
+_VARINT: Final = 0
+_DELIMITED: Final = 2
+_FIXED_BYTES: Final = {1: 8, 5: 4}
+_FIELDS_PER_ITEM: Final = 8
+"""Fields outside of lists cost less, but may be sent again and again."""
+
+
+def count_items(descriptor: Any, data: bytes, count_max: int) -> int:
+    """Return how many entries all lists in a message have; counting stops soon beyond `count_max`. Eight other fields,
+    or eight bytes of packed numbers, count as one where that comes to more. The type must not contain itself.
+
+    Raises ValueError for some bytes that are no message; parsing finds the others.
+    """
+    items = fields = 0
+    fields_max = (count_max + 1) * _FIELDS_PER_ITEM
+    messages = [(descriptor, 0, len(data))]
+    while messages:
+        descriptor, at, end = messages.pop()
+        lists, packed, inner = _shape(descriptor)
+        while at < end and items <= count_max and fields < fields_max:
+            tag, at = _varint(data, at)
+            number, kind = tag >> 3, tag & 7
+            fields += 1
+            items += number in lists
+            if kind == _DELIMITED:
+                size_bytes, at = _varint(data, at)
+                if number in inner:
+                    messages.append((inner[number], at, at + size_bytes))
+                elif number in packed:
+                    fields += size_bytes
+                at += size_bytes
+            elif kind == _VARINT:
+                _, at = _varint(data, at)
+            elif kind in _FIXED_BYTES:
+                at += _FIXED_BYTES[kind]
+            else:
+                raise ValueError(f"a field has wire type {kind}")
+        if at > end:
+            raise ValueError("a field is cut off")
+    return max(items, fields // _FIELDS_PER_ITEM)
+
+
+@cache
+def _shape(descriptor: Any) -> tuple[set[int], set[int], dict[int, Any]]:
+    """By their numbers: the lists, those of numbers among them, and the messages that hold lists or messages."""
+    fields = descriptor.fields
+    return (
+        {one.number for one in fields if one.is_repeated},
+        {one.number for one in fields if one.is_packed},
+        {
+            one.number: one.message_type
+            for one in fields
+            if one.message_type and any(inner.is_repeated or inner.message_type for inner in one.message_type.fields)
+        },
+    )
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    value = shift = 0
+    for byte in data[at : at + 10]:
+        at += 1
+        if byte < 0x80:
+            return value | byte << shift, at
+        value |= (byte & 0x7F) << shift
+        shift += 7
+    raise ValueError("a number has no end")
