@@ -15,6 +15,12 @@ DISK_FREE_BYTES_MIN: Final = 640 << 20
 """More than the database takes for itself: the output of a compaction beside its input, memtables as they are flushed,
 and write-ahead log."""
 
+MESSAGE_SIZE_BYTES_MAX: Final = 32 << 20
+"""Of one gRPC message: a batch of the largest size that a topic can allow, and a packet of entries, fit with room."""
+
+INFLATED_SIZE_BYTES_MAX: Final = 64 << 20
+"""What every node and client can open."""
+
 
 class ConfigError(NodeError):
     """The configuration cannot be used; the message names the file, the setting and the fix."""
@@ -182,6 +188,81 @@ class NodeConfig:
         unit="bytes",
         between=(1, math.inf),
         zero="checks nothing",
+    )
+    memory_bytes: int = _setting(
+        "The memory that it shall stay within: that of its container. Caches, queues and what clients may hold are "
+        "shares of it, and when it runs short the node hangs up on the clients that hold most.",
+        2 << 30,
+        unit="bytes",
+        between=(512 << 20, 1 << 44),
+    )
+    request_bytes_max: int = _setting(
+        "The size of one message of a client. Keep it 2 MiB above max.message.bytes of every topic.",
+        0,
+        unit="bytes",
+        between=(4 << 20, MESSAGE_SIZE_BYTES_MAX),
+        zero="takes 1/64 of memory_bytes",
+    )
+    request_items_max: int = _setting(
+        "How many batches, rows, partitions and names one message of a client may list, all together.",
+        16_384,
+        unit="items",
+        between=(4096, 1 << 16),
+    )
+    batch_records_max: int = _setting(
+        "How many records it takes in one batch. Batches that other nodes have taken are replicated and read anyway.",
+        65_536,
+        unit="records",
+        between=(1, 1 << 17),
+    )
+    batch_inflated_bytes_max: int = _setting(
+        "How large a batch that it takes may be without its compression. Those that other nodes have taken are "
+        "replicated and read anyway.",
+        0,
+        unit="bytes",
+        between=(2 << 20, INFLATED_SIZE_BYTES_MAX),
+        zero="takes 1/32 of memory_bytes",
+    )
+    metadata_bytes_max: int = _setting(
+        "The size of the gRPC metadata of one call.", 16 << 10, unit="bytes", between=(1 << 10, 64 << 10)
+    )
+    connections_max: int = _setting(
+        "How many connections it has at client_address, and as many at peer_address; a further one is closed at once.",
+        0,
+        unit="connections",
+        between=(16, 1 << 20),
+        zero="takes two for each MiB of memory_bytes",
+    )
+    connection_streams_max: int = _setting(
+        "How many calls one connection may have at a time; gRPC clients keep further ones waiting.",
+        1000,
+        unit="calls",
+        between=(16, 1 << 20),
+    )
+    handshake_timeout_seconds: float = _setting(
+        "How long a new connection may take for the handshakes of TLS and HTTP/2.",
+        10.0,
+        unit="seconds",
+        between=(0.1, 3600),
+    )
+    connection_idle_seconds: float = _setting(
+        "A connection that has had no call for so long is closed; clients connect again when they need to.",
+        600.0,
+        unit="seconds",
+        between=(1, 86_400),
+    )
+    keepalive_seconds: float = _setting(
+        "A connection that is silent for so long is pinged, and closed if the answer takes as long again. On a slow "
+        "link a ping waits behind megabytes.",
+        120.0,
+        unit="seconds",
+        between=(1, 86_400),
+    )
+    ping_interval_seconds_min: float = _setting(
+        "A caller that keeps pinging more often is hung up on. Nodes and the Python client ping every 10 seconds.",
+        5.0,
+        unit="seconds",
+        between=(0.001, 9),
     )
     stop_timeout_seconds: float = _setting(
         "How long it tries to hand over what it leads when it is told to stop.",

@@ -10,6 +10,7 @@ import socket
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final
 
@@ -17,6 +18,7 @@ from quorumlog.node.admission import Admission
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.findings import findings_of_opening
 from quorumlog.node.broker.outbox import Packet
+from quorumlog.node.budgets import budgets_of
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config import NodeConfig
 from quorumlog.node.coordinating import PlaneCarrier
@@ -37,6 +39,7 @@ from quorumlog.node.storage.files import DataFolder
 from quorumlog.node.storage.opened import Opened
 from quorumlog.node.storage.opening import open_node
 from quorumlog.node.storage.rocks import RocksStorage
+from quorumlog.node.storage.rocks_options import MemoryBudget
 from quorumlog.node.telemetry.telemetry import Telemetry
 from quorumlog.node.twins import Twins
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
@@ -58,16 +61,17 @@ class NodeServer:
 
     Args:
         config: its settings.
-        open_storage: opens the database in a folder.
+        open_storage: opens the database in a folder; RocksDB with its share of the memory, if None.
 
     Raises:
         CertificateUnusable: the folder `tls` is not one to work with.
     """
 
-    def __init__(self, config: NodeConfig, open_storage: StorageOpener = RocksStorage) -> None:
+    def __init__(self, config: NodeConfig, open_storage: StorageOpener | None = None) -> None:
         self.config = config
         self._stopping = threading.Event()
-        self._open_storage = interruptible(open_storage, self._stopping)
+        memory = MemoryBudget(log_memtable_bytes=budgets_of(config).memtable_bytes)
+        self._open_storage = interruptible(open_storage or partial(RocksStorage, memory=memory), self._stopping)
         self.node_id = config.node_id
         self.version = _version()
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -83,7 +87,7 @@ class NodeServer:
 
             self._rotation = Rotation(config, self._clock)
         self._transport = Transport(None) if self._rotation is None else self._rotation.transport
-        self._servers = Servers(self, self._transport)
+        self._servers = Servers(self, self._transport, config)
         self.telemetry = Telemetry(self, self._clock)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
@@ -125,8 +129,8 @@ class NodeServer:
         for finding in findings_of_opening(opened, f"node {config.node_id}"):
             log.warning("%s; %s", finding.message, finding.fix)
         await asyncio.to_thread(self._twins.drop_twins)
-        await self._servers.answer_clients(config)
-        self._servers.listen_for_peers(config)
+        await self._servers.answer_clients()
+        self._servers.listen_for_peers()
         descriptor = self._describe(opened.identity.incarnation)
         self._greeting = Greeting(descriptor, self._session_id, opened.lineage)
         self._desk = FoundingDesk(
@@ -158,7 +162,7 @@ class NodeServer:
         await asyncio.wait([opening], timeout=SILENT_START_SECONDS)
         if not opening.done():
             with suppress(PortTaken):  # `start` says so: ending now would count against the group that is salvaged
-                await self._servers.answer_clients(config)
+                await self._servers.answer_clients()
         try:
             return await opening
         except BaseException:
@@ -186,6 +190,7 @@ class NodeServer:
         self._links = PeerLinks(
             incarnation=incarnation,
             transport=self._transport,
+            queue_bytes_max=budgets_of(self.config).lane_bytes,
             hello=lambda peer, lane: self._greeting.hello(broker, peer, lane),
             on_up=self._on_peer_up,
             on_down=self._on_peer_down,

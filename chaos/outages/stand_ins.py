@@ -59,6 +59,8 @@ def standing_in(site: Site) -> Iterator[None]:
         "quorumlog.node.disk.shutil": SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1 << 40)),
         "quorumlog.node.driver.ThreadPoolExecutor": lambda _, name: Thread(this_process(), name),
         "quorumlog.node.founding.secrets": secrets,
+        "quorumlog.node.rpc.servers.MemoryWatch": lambda _: SimpleNamespace(start=lambda *_: None, stop=lambda: None),
+        "quorumlog.node.rpc.servers.connections_that_fit": lambda wanted: wanted,
         "quorumlog.node.server.Broker": lambda **arguments: CarriedBroker(this_machine(), **arguments),
         "quorumlog.node.server.DataFolder": lambda _: this_machine().files,
         "quorumlog.node.server.DatabaseFolder": lambda *_: this_machine().database,

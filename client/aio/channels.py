@@ -260,6 +260,8 @@ def rpc_failed(address: str, error: aio.AioRpcError) -> QuorumlogError:
         )
         failed.outcome = Outcome.UNKNOWN
         return failed
+    if status is grpc.StatusCode.RESOURCE_EXHAUSTED and "Received message larger than max" in details:
+        details += ": send less at a time, or raise request_bytes_max of the node"
     return Retriable(
         f"{address} failed: {status.name}: {details}", hint="look into the node's log", outcome=Outcome.UNKNOWN
     )

@@ -76,7 +76,7 @@ class AdminPath:
         response.nodes.extend(self.node_info(node) for _, node in sorted(self._catalogue.nodes.items()))
         if request.no_topics:
             return response
-        names = list(request.topics) or sorted(
+        names = list(dict.fromkeys(request.topics)) or sorted(
             name for name, topic in self._catalogue.topics.items() if not topic.internal
         )
         for name in names:

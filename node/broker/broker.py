@@ -23,6 +23,7 @@ from quorumlog.node.broker.groups import GroupsPath
 from quorumlog.node.broker.hosting import Hosting
 from quorumlog.node.broker.lag import Lag
 from quorumlog.node.broker.leadership import LeaderBalance
+from quorumlog.node.broker.limits import door_limits
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.members import MembersPath
 from quorumlog.node.broker.mending import Mending
@@ -45,6 +46,7 @@ from quorumlog.node.broker.succession import Succession
 from quorumlog.node.broker.ticker import Ticker
 from quorumlog.node.broker.transfers import Transfers
 from quorumlog.node.broker.witness import Statement, Witness
+from quorumlog.node.budgets import budgets_of
 from quorumlog.node.clock import Clock, ClusterClock
 from quorumlog.node.config import NodeConfig
 from quorumlog.node.coordination.view import CoordinationView
@@ -147,6 +149,7 @@ class Broker(ReplicaHooks):
             syncer=syncer,
             send=self.outbox.raft,
             on_synced=self._on_synced,
+            tails_bytes_max=budgets_of(config).tails_bytes,
         )
         self.liveness = Liveness(self.multi, clock.now())
         self.rejoining = Rejoining(self.multi, self.liveness)
@@ -242,6 +245,7 @@ class Broker(ReplicaHooks):
             timers=timers,
             gate=self.gate,
             timeout_seconds=config.produce_timeout_seconds,
+            limits=door_limits(config),
         )
         self.groups = GroupsPath(
             directory=self.directory,

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from quorumlog.node.broker.reading import PartitionReader, turn_share
+from quorumlog.node.broker.ledger import UNLIMITED, Tab
+from quorumlog.node.broker.reading import PartitionReader, parsed_bytes, turn_share
 from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2
@@ -49,13 +50,13 @@ class FetchPath:
         self._reading: dict[_Poll, None] = {}
         self._first = 0
 
-    def fetch(self, request: client_pb2.FetchRequest, reply: Reply) -> Callable[[], None]:
+    def fetch(self, request: client_pb2.FetchRequest, reply: Reply, tab: Tab = UNLIMITED) -> Callable[[], None]:
         """Answer `request` through `reply`, once. Returns a function that gives it up."""
         error = check_fetch(request.partitions, request.format)
         if error is not None:
             reply(client_pb2.FetchResponse(error=error))
             return _nothing
-        poll = _Poll(self, request, reply)
+        poll = _Poll(self, request, reply, tab)
         wait_seconds = min(request.max_wait_ms, FETCH_WAIT_MS_MAX) / 1000
         poll.deadline = self._clock.now() + wait_seconds
         self._read(poll)
@@ -82,6 +83,8 @@ class FetchPath:
         poll.moved = set()
         self._first += 1
         poll.results = [None] * count
+        poll.tab.release(poll.held_bytes)
+        poll.held_bytes = 0
         poll.order = [(self._first + place) % count for place in range(count)]
         poll.left_bytes = min(poll.request.max_bytes or FETCH_SIZE_BYTES_MAX, FETCH_SIZE_BYTES_MAX)
         poll.share = 0.0
@@ -99,6 +102,7 @@ class FetchPath:
                 size_bytes_max=max(poll.left_bytes, 0) if poll.share < 1 else 0,
                 any_replica=poll.request.any_replica,
                 fetch_format=poll.request.format,
+                tab=poll.tab,
                 done=lambda result: self._collect(poll, result),
             )
         poll.going = False
@@ -109,7 +113,11 @@ class FetchPath:
         assert poll.reading is not None, "one read is answered once"
         poll.results[poll.reading] = result
         poll.reading = None
-        poll.left_bytes -= _payload_bytes(result)
+        size_bytes = _payload_bytes(result)
+        poll.left_bytes -= size_bytes
+        held_bytes = size_bytes + parsed_bytes(result)
+        poll.held_bytes += held_bytes
+        poll.tab.hold(held_bytes)
         poll.share += turn_share(result)
         self._go_on(poll)
 
@@ -159,14 +167,17 @@ class _Poll:
     """One fetch under way."""
 
     __slots__ = (
-        "_owner", "_reply", "deadline", "expired", "going", "keys", "left_bytes", "moved", "order", "over",
-        "reading", "request", "results", "share", "timer",
+        "_owner", "_reply", "deadline", "expired", "going", "held_bytes", "keys", "left_bytes", "moved", "order",
+        "over", "reading", "request", "results", "share", "tab", "timer",
     )  # fmt: skip
 
-    def __init__(self, owner: FetchPath, request: client_pb2.FetchRequest, reply: Reply) -> None:
+    def __init__(self, owner: FetchPath, request: client_pb2.FetchRequest, reply: Reply, tab: Tab) -> None:
         self._owner = owner
         self._reply = reply
         self.request = request
+        self.tab = tab
+        self.held_bytes = 0
+        """For `results`; once they are answered, for gRPC's copy."""
         self.deadline = 0.0
         self.expired = False
         self.over = False
@@ -185,6 +196,7 @@ class _Poll:
 
     def answer(self, results: list[client_pb2.FetchedPartition]) -> None:
         self._end()
+        self.results = []
         self._reply(client_pb2.FetchResponse(partitions=results))
 
     def give_up(self) -> None:

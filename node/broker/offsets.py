@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
-from quorumlog.node.broker.cold_reads import ColdReader
+from quorumlog.node.broker.cold_reads import TimedReads
 from quorumlog.node.broker.directory import Directory, Found
+from quorumlog.node.broker.ledger import UNLIMITED, Tab, no_room
 from quorumlog.node.broker.limits import OPEN_LIMITS
 from quorumlog.node.broker.reading import entry_to_wire, why_unread
 from quorumlog.node.errors import StorageCorrupt
@@ -18,11 +20,14 @@ from quorumlog.node.storage.interface import Storage
 from quorumlog.node.storage.sparse_index import last_row_where
 from quorumlog.node.storage.timestamps import max_timestamp_of
 from quorumlog.proto import client_pb2
-from quorumlog.proto.batch import open_batch
+from quorumlog.proto.batch import open_headers_apart
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.raft import NotLeader
+
+AT_ONCE_MAX: Final = 1024
+"""Partitions of one request that are looked up at a time: each takes kilobytes until it is answered."""
 
 Done = Callable[[client_pb2.ListedOffset], None]
 
@@ -33,35 +38,50 @@ Searched = tuple[int, int | None] | StorageCorrupt | BatchInvalid | CodecUnavail
 class OffsetsPath:
     """Answers where a partition begins, ends, or was at a time."""
 
-    def __init__(self, directory: Directory, cold: ColdReader) -> None:
+    def __init__(self, directory: Directory, cold: TimedReads) -> None:
         self._directory = directory
         self._cold = cold
 
     def list_offsets(
-        self, request: client_pb2.ListOffsetsRequest, reply: Callable[[client_pb2.ListOffsetsResponse], None]
+        self,
+        request: client_pb2.ListOffsetsRequest,
+        reply: Callable[[client_pb2.ListOffsetsResponse], None],
+        tab: Tab = UNLIMITED,
     ) -> None:
         """Answer once every partition has its offset."""
-        results: list[client_pb2.ListedOffset | None] = [None] * len(request.partitions)
-        missing = len(results)
-        if not missing:
-            reply(client_pb2.ListOffsetsResponse())
+        self._list_more(request, client_pb2.ListOffsetsResponse(), reply, tab)
 
-        def collect(position: int, result: client_pb2.ListedOffset) -> None:
+    def _list_more(
+        self,
+        request: client_pb2.ListOffsetsRequest,
+        response: client_pb2.ListOffsetsResponse,
+        reply: Callable[[client_pb2.ListOffsetsResponse], None],
+        tab: Tab,
+    ) -> None:
+        partitions = request.partitions[len(response.offsets) : len(response.offsets) + AT_ONCE_MAX]
+        missing = len(partitions)
+        if not missing or tab.is_over:
+            reply(response)
+            return
+
+        def collect(place: client_pb2.ListedOffset, result: client_pb2.ListedOffset) -> None:
             nonlocal missing
-            results[position] = result
+            place.CopyFrom(result)
             missing -= 1
             if missing == 0:
-                reply(client_pb2.ListOffsetsResponse(offsets=[result for result in results if result is not None]))
+                self._list_more(request, response, reply, tab)
 
-        for position, wanted in enumerate(request.partitions):
-            self._list(wanted, lambda result, position=position: collect(position, result))  # type: ignore[misc]
+        for wanted in partitions:
+            self._list(wanted, tab, partial(collect, response.offsets.add()))
 
-    def _list(self, wanted: client_pb2.ListOffsetsPartition, done: Done) -> None:
+    def _list(self, wanted: client_pb2.ListOffsetsPartition, tab: Tab, done: Done) -> None:
         self._directory.look_up(
-            wanted.topic_id, wanted.topic, wanted.partition, lambda found: self._list_at(found, wanted, done)
+            wanted.topic_id, wanted.topic, wanted.partition, lambda found: self._list_at(found, wanted, tab, done)
         )
 
-    def _list_at(self, found: Found | client_pb2.Error, wanted: client_pb2.ListOffsetsPartition, done: Done) -> None:
+    def _list_at(
+        self, found: Found | client_pb2.Error, wanted: client_pb2.ListOffsetsPartition, tab: Tab, done: Done
+    ) -> None:
         if isinstance(found, client_pb2.Error):
             done(_failed(wanted, found))
             return
@@ -92,7 +112,7 @@ class OffsetsPath:
                 offset=end if position == "latest" else start,
             )
             if position == "timestamp_ms":
-                self._search(found, replica, wanted, answer, end, done)
+                self._search(found, replica, wanted, answer, end, tab, done)
             else:
                 done(answer)
 
@@ -110,6 +130,7 @@ class OffsetsPath:
         wanted: client_pb2.ListOffsetsPartition,
         answer: client_pb2.ListedOffset,
         end: int,
+        tab: Tab,
         done: Done,
     ) -> None:
         """Look for the wanted time from `answer.offset` on, slice by slice, so that other reads come in between. Where
@@ -133,12 +154,13 @@ class OffsetsPath:
             else:
                 answer.offset, time_ms = result
                 if time_ms is None or answer.offset < replica.log_start_offset:  # that was trimmed meanwhile
-                    self._search(found, replica, wanted, answer, end, done)
+                    self._search(found, replica, wanted, answer, end, tab, done)
                 else:
                     answer.timestamp_ms = time_ms
                     done(answer)
 
-        self._cold.submit(partial(_search_slice, plan=plan, timestamp_ms=wanted.timestamp_ms), on_read)
+        search = partial(_search_slice, plan=plan, timestamp_ms=wanted.timestamp_ms)
+        self._cold.submit(search, on_read, tab, lambda: done(_failed(wanted, no_room())))
 
 
 def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Searched:
@@ -157,7 +179,7 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
             next_offset = header.next_offset
             if max_timestamp_of(header, entry.data) < timestamp_ms:
                 continue
-            times_ms = open_batch(entry_to_wire(entry), OPEN_LIMITS).timestamps_ms
+            times_ms = open_headers_apart(entry_to_wire(entry), OPEN_LIMITS)[0].timestamps_ms
             for offset, time_ms in enumerate(times_ms, header.base_offset):
                 if time_ms >= timestamp_ms and offset >= plan.offset:
                     return offset, time_ms

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from quorumlog.node.broker.directory import Directory, Found
-from quorumlog.node.broker.limits import INFLATED_SIZE_BYTES_MAX
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.produced import Produced
 from quorumlog.node.broker.redirects import Redirects
@@ -20,7 +19,7 @@ from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import APPEND_TIME, BatchHeader, BatchLimits, check_batch, check_crc, pack_stored
-from quorumlog.proto.compression import INFLATED_RATIO_MAX, CodecUnavailable
+from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import rows_to_batch
@@ -56,6 +55,7 @@ class ProducePath:
         timers: Timers,
         gate: ProduceGate,
         timeout_seconds: float,
+        limits: BatchLimits,
     ) -> None:
         self._directory = directory
         self._multi = multi
@@ -64,6 +64,7 @@ class ProducePath:
         self._timers = timers
         self._gate = gate
         self._timeout_seconds = timeout_seconds
+        self._limits = limits
         self.produced = Produced()
         self.redirects = Redirects(clock)
 
@@ -161,7 +162,7 @@ class ProducePath:
                 batch = request.batch
             case _:
                 raise BatchInvalid(client_pb2.BATCH_INVALID, "it holds neither a batch nor rows", "send one of them")
-        return batch, check_batch(batch, BatchLimits(size_bytes_max, INFLATED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX))
+        return batch, check_batch(batch, self._limits._replace(size_bytes_max=size_bytes_max))
 
     def _append(
         self, found: Found, replica: Replica, header: BatchHeader, batch: client_pb2.RecordBatch, answer: _Answer

@@ -7,8 +7,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from quorumlog.node.broker.cold_reads import ColdReader
+from quorumlog.node.broker.cold_reads import TimedReads
 from quorumlog.node.broker.directory import Directory, Found
+from quorumlog.node.broker.ledger import Tab, no_room
 from quorumlog.node.broker.limits import OPEN_LIMITS
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
@@ -39,7 +40,7 @@ Done = Callable[[client_pb2.FetchedPartition], None]
 class PartitionReader:
     """Reads for fetches and subscriptions alike."""
 
-    def __init__(self, directory: Directory, cold: ColdReader) -> None:
+    def __init__(self, directory: Directory, cold: TimedReads) -> None:
         self._directory = directory
         self._cold = cold
 
@@ -50,16 +51,17 @@ class PartitionReader:
         size_bytes_max: int,
         any_replica: bool,
         fetch_format: int,
+        tab: Tab,
         done: Done,
     ) -> None:
         """Call `done`, perhaps at once, with the records from the wanted offset on, with none when there is none yet,
-        or with an error. With `size_bytes_max` 0 no records are read.
+        or with an error. With `size_bytes_max` 0 no records are read; without room on `tab` they are THROTTLED.
         """
         self._directory.look_up(
             wanted.topic_id,
             wanted.topic,
             wanted.partition,
-            lambda found: self._read(found, wanted, size_bytes_max, any_replica, fetch_format, done),
+            lambda found: self._read(found, wanted, size_bytes_max, any_replica, fetch_format, tab, done),
         )
 
     def _read(
@@ -69,6 +71,7 @@ class PartitionReader:
         size_bytes_max: int,
         any_replica: bool,
         fetch_format: int,
+        tab: Tab,
         done: Done,
     ) -> None:
         if isinstance(found, client_pb2.Error):
@@ -92,6 +95,7 @@ class PartitionReader:
                 size_bytes_max=size_bytes_max,
                 any_replica=any_replica,
                 fetch_format=fetch_format,
+                tab=tab,
                 done=done,
             )
             answer = self._confirm_range if begins_to_lead else self._answer_outside
@@ -103,12 +107,15 @@ class PartitionReader:
         if wanted.offset == high_watermark or limit == 0:
             done(told)
             return
+        if not tab.has_room:
+            done(_failed(wanted, no_room()))
+            return
         entries = replica.log.cached_records(wanted.offset, high_watermark, limit)
         if entries is not None:
             _add(told, entries, wanted.offset, fetch_format, limit)
             done(told)
             return
-        self._read_cold(found, replica, wanted, told, limit, fetch_format, done)
+        self._read_cold(found, replica, wanted, told, limit, fetch_format, tab, done)
 
     def _read_cold(
         self,
@@ -118,6 +125,7 @@ class PartitionReader:
         told: client_pb2.FetchedPartition,
         limit: int,
         fetch_format: int,
+        tab: Tab,
         done: Done,
     ) -> None:
         log = replica.log
@@ -133,7 +141,7 @@ class PartitionReader:
                 _add(told, result, wanted.offset, fetch_format, limit)
                 done(told)
 
-        self._cold.submit(partial(_read_or_say, plan=plan), on_read)
+        self._cold.submit(partial(_read_or_say, plan=plan), on_read, tab, lambda: done(_failed(wanted, no_room())))
 
     def _in_bounds(self, replica: Replica, wanted: client_pb2.FetchPartition) -> bool:
         """Whether the offset may be read or awaited now."""
@@ -214,6 +222,12 @@ class PartitionReader:
 def turn_share(result: client_pb2.FetchedPartition) -> float:
     """How much of what one turn of the loop may make has gone into an answer."""
     return (len(result.batches) + len(result.rows.records)) / ITEMS_MAX
+
+
+def parsed_bytes(result: client_pb2.FetchedPartition) -> int:
+    """About what the records of an answer take in memory beside their bytes."""
+    rows = result.rows.records
+    return 128 * (len(result.batches) + len(rows)) + 64 * sum(len(row.headers) for row in rows)
 
 
 def _read_or_say(storage: Storage, plan: ReadPlan) -> Sequence[Entry] | StorageCorrupt:

@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from quorumlog.node.broker.fetch import PARTITIONS_MAX, check_fetch
-from quorumlog.node.broker.reading import PartitionReader, turn_share
+from quorumlog.node.broker.ledger import COPIES, ITEM_BYTES, UNLIMITED, Tab
+from quorumlog.node.broker.reading import PartitionReader, parsed_bytes, turn_share
 from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2
@@ -33,12 +34,13 @@ Key = tuple[bytes, str, int]
 class _Position:
     """Where one partition of a subscription stands."""
 
-    __slots__ = ("behind_since", "failed", "key", "wanted")
+    __slots__ = ("behind_since", "failed", "key", "size_bytes", "wanted")
 
     def __init__(self, wanted: client_pb2.FetchPartition) -> None:
         self.key = _key(wanted)
         """As the subscriber names it."""
         self.wanted = wanted
+        self.size_bytes = ITEM_BYTES + COPIES * wanted.ByteSize()
         self.failed = False
         self.behind_since: float | None = None
 
@@ -50,12 +52,19 @@ class Subscription:
     """
 
     def __init__(
-        self, reader: PartitionReader, clock: Clock, timers: Timers, open_: client_pb2.SubscribeOpen, send: Send
+        self,
+        reader: PartitionReader,
+        clock: Clock,
+        timers: Timers,
+        open_: client_pb2.SubscribeOpen,
+        send: Send,
+        tab: Tab,
     ) -> None:
         self._reader = reader
         self._clock = clock
         self._timers = timers
         self._send = send
+        self._tab = tab
         self._any_replica = open_.any_replica
         self._format = open_.format
         self._credit_bytes = open_.credit_bytes
@@ -84,6 +93,7 @@ class Subscription:
             copy.CopyFrom(wanted)
             self.remove([wanted])
             position = self._positions[_key(wanted)] = _Position(copy)
+            self._tab.hold(position.size_bytes)
             self._due[position] = None
         self._push()
         return None
@@ -93,6 +103,7 @@ class Subscription:
         for wanted in partitions:
             position = self._positions.pop(_key(wanted), None)
             if position is not None:
+                self._tab.release(position.size_bytes)
                 self._due.pop(position, None)
 
     def grant(self, credit_bytes: int) -> None:
@@ -104,6 +115,7 @@ class Subscription:
         """An answer has been written to the stream."""
         waited = self._unwritten_bytes >= UNWRITTEN_SIZE_BYTES_MAX
         self._unwritten_bytes -= response.ByteSize()
+        self._tab.release(sum(map(parsed_bytes, response.partitions)))
         if waited:
             self._push()
 
@@ -167,10 +179,14 @@ class Subscription:
             size_bytes_max=size_bytes_max,
             any_replica=self._any_replica,
             fetch_format=self._format,
+            tab=self._tab,
             done=on_read,
         )
 
     def _on_read(self, position: _Position, result: client_pb2.FetchedPartition, *, with_records: bool) -> None:
+        if result.error.code == client_pb2.THROTTLED:
+            self._push_in(result.error.retry_after_ms / 1000)
+            return
         if result.HasField("error"):
             self._on_error(position, result)
             return
@@ -198,6 +214,7 @@ class Subscription:
     def _answer(self, result: client_pb2.FetchedPartition) -> None:
         response = client_pb2.FetchResponse(partitions=[result])
         self._unwritten_bytes += response.ByteSize()
+        self._tab.hold(parsed_bytes(result))
         self._send(response)
 
     def _on_error(self, position: _Position, result: client_pb2.FetchedPartition) -> None:
@@ -236,13 +253,13 @@ class SubscribePath:
         self._timers = timers
         self._subscriptions: dict[Subscription, None] = {}
 
-    def open(self, request: client_pb2.SubscribeRequest, send: Send) -> Subscription | None:
+    def open(self, request: client_pb2.SubscribeRequest, send: Send, tab: Tab = UNLIMITED) -> Subscription | None:
         """Begin a subscription with its first message; None, and an error sent, when that is not a sound open."""
         if request.WhichOneof("message") != "open":
             error = make_error(client_pb2.INVALID_REQUEST, "the first message of a subscription must be `open`")
             send(client_pb2.FetchResponse(error=error))
             return None
-        subscription = Subscription(self._reader, self._clock, self._timers, request.open, send)
+        subscription = Subscription(self._reader, self._clock, self._timers, request.open, send, tab)
         self._subscriptions[subscription] = None
         return subscription if self._took(subscription, subscription.add(request.open.partitions), send) else None
 

@@ -45,7 +45,8 @@ def fetch_offsets(
     if not request.partitions:
         return pb.FetchOffsetsResponse(offsets=all_offsets(committed, topics))
     response = pb.FetchOffsetsResponse()
-    for wire in request.partitions:
+    # Each once: a few bytes would ask for its metadata again.
+    for wire in {resolve(topics, wire) or (wire.topic, wire.partition): wire for wire in request.partitions}.values():
         partition = resolve(topics, wire)
         if partition is None:
             response.offsets.add(partition=wire, offset=NO_OFFSET, error=unknown_topic(wire.topic))

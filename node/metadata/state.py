@@ -20,6 +20,7 @@ from quorumlog.node.metadata.topics import (
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.names import NAME_CHARACTERS_MAX
 
 NAMES_COMPARED_MAX = 100
 """Topics that are looked at for one that was misspelt: a loop that serves others compares them, at 20 us each."""
@@ -65,6 +66,7 @@ class CatalogueState:
 
     def no_topic(self, name: str) -> pb.Error:
         """Return the error for a topic that is not there, with the name that was probably meant."""
+        name = name[: NAME_CHARACTERS_MAX + 1]  # comparing takes forty bytes for each character
         names = (known for known, topic in self.topics.items() if not topic.internal)
         near = difflib.get_close_matches(name, islice(names, NAMES_COMPARED_MAX), n=1, cutoff=0.8)
         hint = f"did you mean {near[0]!r}? Otherwise create it: quorumlog topic create NAME" if near else None

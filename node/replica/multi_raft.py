@@ -27,9 +27,6 @@ HELD_MESSAGES_MAX: Final = 32
 """Of one group, that wait for one sync; older ones are dropped. Peers go on asking while a disk hangs, and the answers
 of minutes would reach them all at once. Any message may be lost."""
 
-TAILS_BYTES_MAX: Final = 128 << 20
-"""Of the newest entries that all groups together keep in memory."""
-
 
 class Syncer(Protocol):
     """Makes writes durable without holding up the caller: a thread in the server, virtual time in a simulator."""
@@ -56,6 +53,7 @@ class MultiRaft:
         send: takes a message for another node; the caller groups what one turn sends to one peer.
         on_synced: called after each sync with what it covers, for the watermark: the database's sequence number, and
             `VotesFile.promised` as far as the database knows these votes as well.
+        tails_bytes_max: of the newest entries that all groups together keep in memory.
     """
 
     def __init__(
@@ -66,6 +64,7 @@ class MultiRaft:
         syncer: Syncer,
         send: Callable[[int, Message], None],
         on_synced: Callable[[int, int], None],
+        tails_bytes_max: int,
     ) -> None:
         self.replicas: dict[int, Replica] = {}
         self.next_batch: WriteBatch = storage.new_batch()
@@ -78,7 +77,7 @@ class MultiRaft:
         self._syncer = syncer
         self._send = send
         self._on_synced = on_synced
-        self.tails = TailBudget(TAILS_BYTES_MAX)
+        self.tails = TailBudget(tails_bytes_max)
         self.allowance = Allowance()
         self._dirty: dict[int, Replica] = {}
         self._unsynced: dict[int, _Waiting] = {}  # by group, for the next sync

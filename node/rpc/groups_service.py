@@ -5,6 +5,7 @@ from __future__ import annotations
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
 from quorumlog.node.rpc.answers import Context, unknown_fields
+from quorumlog.node.rpc.metering import working
 from quorumlog.node.rpc.service import STREAM_QUEUE_MAX, ClientService, Outgoing, read_and_write
 from quorumlog.proto import client_pb2
 from quorumlog.proto.client_pb2_grpc import GroupsServicer
@@ -43,7 +44,8 @@ class GroupsService(ClientService, GroupsServicer):
                 outgoing.put(client_pb2.GroupResponse(error=strange))
                 outgoing.close()
                 return
-            broker.groups.on_request(session, request)
+            with working():
+                broker.groups.on_request(session, request)
             self.host.wake()
             while len(outgoing) > STREAM_QUEUE_MAX:
                 await outgoing.changed()

@@ -26,10 +26,6 @@ log = logging.getLogger(__name__)
 QUEUE_PACKETS_MAX: Final = 1024
 """Packets waiting for one lane."""
 
-QUEUE_SIZE_BYTES_MAX: Final = 64 << 20
-"""Entries waiting for one lane, beyond the last packet. Raft bounds what is in flight per group, and a node leads
-hundreds: a peer that is frozen must not cost their sum."""
-
 FRAME_PACKETS_MAX: Final = 64
 RECONNECT_SECONDS_MIN: Final = 0.05
 RECONNECT_SECONDS_MAX: Final = 1.0
@@ -52,7 +48,7 @@ class _Lane:
 
     def send(self, packet: Packet) -> None:
         """Queue a packet, or drop it because the lane is down or full."""
-        full = len(self._queue) >= QUEUE_PACKETS_MAX or self._queue_bytes >= QUEUE_SIZE_BYTES_MAX
+        full = len(self._queue) >= QUEUE_PACKETS_MAX or self._queue_bytes >= self._link.queue_bytes_max
         if full or not self.connected:
             return
         self._queue.append(packet)
@@ -149,6 +145,7 @@ class PeerLink:
         self.node_id = node.node_id
         self.node = node
         self.incarnation = owner.incarnation
+        self.queue_bytes_max = owner.queue_bytes_max
         self._owner = owner
         self._channels: dict[tuple[Lane, bool], tuple[tuple[str, TlsFiles | None], grpc.aio.Channel]] = {}
         self._bulk_broke_alone = False
@@ -263,6 +260,7 @@ class PeerLinks:
 
     Args:
         transport: makes the channels.
+        queue_bytes_max: of the entries waiting for one lane, beyond the last packet.
         hello: makes the first frame for (peer, lane).
         on_up, on_down: hear of lanes coming and going, with the session of the peer's process.
         on_waiting_peer: a peer is not founded yet; whoever holds the founding record hands it over.
@@ -274,6 +272,7 @@ class PeerLinks:
         *,
         incarnation: bytes,
         transport: Transport,
+        queue_bytes_max: int,
         hello: Callable[[int, Lane], peer_pb2.Hello],
         on_up: Callable[[int, int], None],
         on_down: Callable[[int], None],
@@ -282,6 +281,7 @@ class PeerLinks:
     ) -> None:
         self.incarnation = incarnation
         self.transport = transport
+        self.queue_bytes_max = queue_bytes_max
         self.hello = hello
         self.on_up = on_up
         self.on_down = on_down

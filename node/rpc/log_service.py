@@ -10,6 +10,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.produce import Reply
 from quorumlog.node.broker.subscribe import Subscription
 from quorumlog.node.rpc.answers import Context, fail, unknown_fields, unknown_produce_fields
+from quorumlog.node.rpc.metering import CURRENT_TAB, working
 from quorumlog.node.rpc.observing import Observer
 from quorumlog.node.rpc.service import STREAM_QUEUE_MAX, ClientHost, ClientService, Outgoing, read_and_write
 from quorumlog.proto import client_pb2
@@ -76,7 +77,8 @@ class LogService(ClientService, LogServicer):
                 in_flight += len(request.batches)
                 strange = unknown_produce_fields(request)
                 if strange is None:
-                    self._produce(broker, request, on_result)
+                    with working():
+                        self._produce(broker, request, _holding(len(request.batches), on_result))
                 else:
                     for position in range(len(request.batches)):
                         on_result(
@@ -84,6 +86,7 @@ class LogService(ClientService, LogServicer):
                                 correlation_id=request.correlation_id, batch=position, error=strange
                             )
                         )
+                del request  # the next one may be long in coming
                 self.host.wake()
                 while in_flight > PRODUCE_IN_FLIGHT_MAX or len(outgoing) > STREAM_QUEUE_MAX:
                     await outgoing.changed()
@@ -125,7 +128,7 @@ class LogService(ClientService, LogServicer):
     ) -> client_pb2.FetchResponse:
         """Long poll."""
         response: client_pb2.FetchResponse = await self.unary(
-            request, context, lambda broker, reply: broker.fetching.fetch(request, reply)
+            request, context, lambda broker, reply: broker.fetching.fetch(request, reply, CURRENT_TAB.get())
         )
         if self._observer is not None:
             self._observer.on_fetched(response)
@@ -144,7 +147,8 @@ class LogService(ClientService, LogServicer):
         if strange is not None:
             await context.write(client_pb2.FetchResponse(error=strange))
             return
-        subscription = broker.subscribing.open(first, outgoing.put)
+        with working():
+            subscription = broker.subscribing.open(first, outgoing.put, CURRENT_TAB.get())
         self.host.wake()
         try:
             await read_and_write(
@@ -170,8 +174,9 @@ class LogService(ClientService, LogServicer):
                 broker.subscribing.close(subscription)
                 outgoing.put(client_pb2.FetchResponse(error=strange))
                 break
-            if not broker.subscribing.on_request(subscription, request, outgoing.put):
-                break
+            with working():
+                if not broker.subscribing.on_request(subscription, request, outgoing.put):
+                    break
             self.host.wake()
         outgoing.close()
 
@@ -183,18 +188,34 @@ class LogService(ClientService, LogServicer):
             if subscription is not None:
                 subscription.on_written(responses[0])
                 self.host.wake()
+            del responses  # the next one may be long in coming
 
     async def ListOffsets(  # noqa: N802 # the name in the contract
         self, request: client_pb2.ListOffsetsRequest, context: Context
     ) -> client_pb2.ListOffsetsResponse:
         """Earliest, latest, by time."""
-        return await self.unary(request, context, lambda broker, reply: broker.offsets.list_offsets(request, reply))
+        return await self.unary(
+            request, context, lambda broker, reply: broker.offsets.list_offsets(request, reply, CURRENT_TAB.get())
+        )
 
     async def InitProducer(  # noqa: N802 # the name in the contract
         self, request: client_pb2.InitProducerRequest, context: Context
     ) -> client_pb2.InitProducerResponse:
         """A producer id."""
         return await self.unary(request, context, lambda broker, reply: broker.admin.init_producer(reply))
+
+
+def _holding(batches: int, reply: Reply) -> Reply:
+    """Have the latest request held until its batches are answered, instead of until the next one comes."""
+    tab = CURRENT_TAB.get()
+    share_bytes = tab.request_bytes // max(1, batches)
+    tab.request_bytes -= share_bytes * batches
+
+    def release_and_reply(result: client_pb2.ProduceResult) -> None:
+        tab.release(share_bytes)
+        reply(result)
+
+    return release_and_reply
 
 
 async def _write_results(context: Context, outgoing: Outgoing) -> None:

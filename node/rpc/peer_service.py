@@ -14,6 +14,7 @@ from quorumlog.node.broker.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.rpc.access import certified_node
 from quorumlog.node.rpc.convert import packet_of
+from quorumlog.node.rpc.metering import CURRENT_TAB
 from quorumlog.node.rpc.window import Receipts
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerServicer
@@ -84,6 +85,7 @@ class PeerService(PeerServicer):
             await context.write(peer_pb2.HelloAnswer(refusal=refusal))
             return
         peer, session_id = hello.node_id, hello.session_id
+        CURRENT_TAB.get().trust()
         # The latest process of a peer counts; streams of an earlier one end at their next frame.
         self._sessions[peer] = session_id
         self._incarnations[peer] = hello.incarnation

@@ -9,15 +9,20 @@ import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from quorumlog.node.config import NodeConfig, split_address
+from quorumlog.node.broker.ledger import Ledger
+from quorumlog.node.budgets import budgets_of
+from quorumlog.node.config import MESSAGE_SIZE_BYTES_MAX, NodeConfig, split_address
 from quorumlog.node.errors import NodeError
 from quorumlog.node.rpc.access import Guard
 from quorumlog.node.rpc.admin_service import AdminService
 from quorumlog.node.rpc.groups_service import GroupsService
 from quorumlog.node.rpc.health import SERVICES, HealthService
 from quorumlog.node.rpc.log_service import LogService
+from quorumlog.node.rpc.memory_watch import MemoryWatch
+from quorumlog.node.rpc.metering import Meter
 from quorumlog.node.rpc.observing import CallWatch, Observer
-from quorumlog.node.rpc.options import SERVER_OPTIONS
+from quorumlog.node.rpc.open_files import connections_that_fit
+from quorumlog.node.rpc.options import server_options
 from quorumlog.node.rpc.peer_service import PeerHost, PeerService
 from quorumlog.node.rpc.service import ClientHost
 from quorumlog.node.rpc.transport import Transport
@@ -29,9 +34,8 @@ from quorumlog.proto.client_pb2_grpc import (
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 
 STOP_GRACE_SECONDS: Final = 0.5
-CALLS_MAX: Final = 20_000
-"""Calls and streams at a time on each server, over all connections: what the broker keeps for those that wait (polls,
-subscriptions, reads, sessions) is bounded by it. One more is answered RESOURCE_EXHAUSTED."""
+STRANGER_BYTES_MAX: Final = 1 << 20
+"""Of a message at the peer port that is not on the stream of a member."""
 
 
 class Host(ClientHost, PeerHost, Protocol):
@@ -45,7 +49,11 @@ class PortTaken(NodeError):
 class Servers:
     """Listens for clients and peers."""
 
-    def __init__(self, host: Host, transport: Transport) -> None:
+    def __init__(self, host: Host, transport: Transport, config: NodeConfig) -> None:
+        self._config = config
+        self._budgets = budgets_of(config)
+        self._connections_max = connections_that_fit(self._budgets.connections)
+        self._memory = MemoryWatch(config.memory_bytes)
         self._host = host
         self._transport = transport
         self.observer: Observer | None = None
@@ -58,11 +66,13 @@ class Servers:
         """Where clients are listened for, with the port that was chosen where the configuration says 0."""
         self.peer_address = ""
 
-    async def answer_clients(self, config: NodeConfig) -> None:
+    async def answer_clients(self) -> None:
         """Answer clients from now on, if only that the node starts. A second call does nothing. Raises PortTaken."""
         if self._for_clients is not None:
             return
-        server = self._server(self.observer)
+        config, ledger = self._config, Ledger(self._budgets.clients_bytes)
+        meter = Meter(ledger, size_bytes_max=self._budgets.request_bytes, items_max=config.request_items_max)
+        server = self._server(meter, meter.size_bytes_max, self.observer)
         add_LogServicer_to_server(LogService(self._host, self.observer), server)
         add_GroupsServicer_to_server(GroupsService(self._host), server)
         add_AdminServicer_to_server(AdminService(self._host), server)
@@ -71,15 +81,19 @@ class Servers:
         self.client_address = self._listen(
             server, config.client_address, "client_address", certificates_required=config.tls_client_certificates
         )
+        self._memory.start(split_address(self.client_address, "client_address")[1], ledger)
         self._for_clients = server
         await server.start()
 
-    def listen_for_peers(self, config: NodeConfig) -> None:
+    def listen_for_peers(self) -> None:
         """Take the port, so that the address is known; nobody is answered there yet. Raises PortTaken."""
-        server = self._server()
+        config, ledger = self._config, Ledger(self._budgets.strangers_bytes)
+        meter = Meter(ledger, size_bytes_max=STRANGER_BYTES_MAX, items_max=config.request_items_max)
+        server = self._server(meter, MESSAGE_SIZE_BYTES_MAX)  # whatever another node has taken
         self.peers = PeerService(self._host, config.node_id)
         add_PeerServicer_to_server(self.peers, server)
         self.peer_address = self._listen(server, config.peer_address, "peer_address", certificates_required=True)
+        self._memory.start(split_address(self.peer_address, "peer_address")[1], ledger)
         self._for_peers = server
 
     async def serve(self) -> None:
@@ -91,14 +105,14 @@ class Servers:
         """Take no more calls; those under way get a moment."""
         servers = (self._for_clients, self._for_peers)
         await asyncio.gather(*(server.stop(STOP_GRACE_SECONDS) for server in servers if server is not None))
+        self._memory.stop()
 
-    def _server(self, observer: Observer | None = None) -> grpc.aio.Server:
+    def _server(self, meter: Meter, message_bytes_max: int, observer: Observer | None = None) -> grpc.aio.Server:
         # In plain text nobody can be told from anybody: the two ports are all that keeps clients and peers apart.
         guards = () if self._transport.files is None else (Guard(),)
         watches = () if observer is None else (CallWatch(observer),)
-        return grpc.aio.server(
-            options=SERVER_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(*guards, *watches)
-        )
+        options = server_options(self._config, message_bytes_max, self._connections_max)
+        return grpc.aio.server(options=options, interceptors=(meter, *guards, *watches))
 
     def _listen(self, server: grpc.aio.Server, address: str, setting: str, *, certificates_required: bool) -> str:
         host, _ = split_address(address, setting)

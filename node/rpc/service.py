@@ -11,7 +11,9 @@ from typing import Any, Final, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.ledger import ITEM_BYTES
 from quorumlog.node.rpc.answers import Context, fail, unknown_fields
+from quorumlog.node.rpc.metering import CURRENT_TAB, working
 from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import make_error
 
@@ -90,7 +92,8 @@ class ClientService:
                 answer.set_result(response)
 
         try:
-            give_up = ask(broker, reply)
+            with working():
+                give_up = ask(broker, reply)
         except Exception:
             name = type(request).__name__
             log.exception("a %s brought out a bug", name)
@@ -116,16 +119,20 @@ class Outgoing:
     """Answers of a stream, written in order by one task; several may be gathered into one message by `take`."""
 
     def __init__(self) -> None:
-        self._queue: deque[Any] = deque()
+        self._queue: deque[tuple[Message, int]] = deque()
+        self._tab = CURRENT_TAB.get()
+        self._taken_bytes = 0
         self._filled = asyncio.Event()
         self._changed = asyncio.Event()
         self.closing = False
 
-    def put(self, item: object) -> None:
+    def put(self, item: Message) -> None:
         """Add an answer."""
         if not self._queue:
             self._filled.set()
-        self._queue.append(item)
+        size_bytes = ITEM_BYTES + item.ByteSize()
+        self._tab.hold(size_bytes)
+        self._queue.append((item, size_bytes))
         self._changed.set()
 
     def close(self) -> None:
@@ -138,11 +145,14 @@ class Outgoing:
 
     async def take(self, count_max: int) -> list[Any]:
         """Wait for something; everything there is, up to `count_max`. Empty once closed and drained."""
+        self._tab.release(self._taken_bytes)
         while not self._queue and not self.closing:
             self._filled.clear()
             await self._filled.wait()
         self._changed.set()
-        return [self._queue.popleft() for _ in range(min(len(self._queue), count_max))]
+        taken = [self._queue.popleft() for _ in range(min(len(self._queue), count_max))]
+        self._taken_bytes = sum(size_bytes for _, size_bytes in taken)
+        return [item for item, _ in taken]
 
     async def changed(self) -> None:
         """Wait until something is put or taken; for whoever reads no further while too much waits here."""

@@ -24,6 +24,7 @@ from quorumlog.chaos.sim.tally import Outcome
 from quorumlog.chaos.sim.world import World
 from quorumlog.errors import QuorumlogError
 from quorumlog.node.broker.directory import Found
+from quorumlog.node.broker.ledger import Tab
 from quorumlog.node.broker.offsets import Done, OffsetsPath
 from quorumlog.node.broker.scrubbing import Scrubbing
 from quorumlog.node.broker.subscribe import Subscription
@@ -228,11 +229,11 @@ def test_a_subscription_that_leaves_a_record_out(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_follower_that_tells_where_the_log_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    def anybody(self: OffsetsPath, found: Found, wanted: pb.ListOffsetsPartition, done: Done) -> None:
+    def anybody(self: OffsetsPath, found: Found, wanted: pb.ListOffsetsPartition, tab: Tab, done: Done) -> None:
         if wanted.latest and found.replica is not None:
             done(pb.ListedOffset(offset=found.replica.high_watermark))
         else:
-            list_at(self, found, wanted, done)
+            list_at(self, found, wanted, tab, done)
 
     list_at = OffsetsPath._list_at
     monkeypatch.setattr(OffsetsPath, "_list_at", anybody)

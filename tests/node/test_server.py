@@ -354,9 +354,9 @@ def test_a_client_port_that_is_taken_ends_the_start_only_once_the_salvage_is_thr
     disk = SlowDisk()
     answer_clients = Servers.answer_clients
 
-    async def answer_and_go_on(servers: Servers, config: NodeConfig) -> None:
+    async def answer_and_go_on(servers: Servers) -> None:
         try:
-            await answer_clients(servers, config)
+            await answer_clients(servers)
         finally:
             disk.go_on.set()
 

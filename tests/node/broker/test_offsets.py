@@ -133,7 +133,7 @@ def test_a_batch_that_cannot_be_opened_is_an_error_of_its_partition(
     def unavailable(*_: object) -> object:
         raise CodecUnavailable("ZSTD")
 
-    monkeypatch.setattr(offsets, "open_batch", unavailable)
+    monkeypatch.setattr(offsets, "open_headers_apart", unavailable)
     answer = ask(node, pb.ListOffsetsPartition(topic="t", timestamp_ms=BASE_MS))
     assert answer.error.code == pb.UNSUPPORTED_VERSION
     assert "zstd" in answer.error.message

@@ -28,6 +28,8 @@ WALL_MS = 1_700_000_000_000
 class Rig:
     """Node 1, its storage in memory, and the replicas that a test adds."""
 
+    tails_bytes_max = 128 << 20
+
     def __init__(self) -> None:
         rng = random.Random(1)
         self.files = MemoryFileSystem()
@@ -60,6 +62,7 @@ class Rig:
             syncer=self,
             send=lambda group_id, message: self.sent.append((group_id, message)),
             on_synced=self._on_synced,
+            tails_bytes_max=self.tails_bytes_max,
         )
 
     def _on_synced(self, sequence: int, promised: int) -> None:

@@ -134,7 +134,7 @@ def test_a_log_that_is_changed_while_a_write_is_refused_keeps_what_is_not_writte
 def test_groups_that_were_written_longest_ago_give_their_tails_up_to_the_others(
     monkeypatch: pytest.MonkeyPatch, restarted: bool
 ) -> None:
-    monkeypatch.setattr(multi_raft, "TAILS_BYTES_MAX", 25_000)
+    monkeypatch.setattr(Rig, "tails_bytes_max", 25_000)
     rig = Rig()
     replicas = [rig.leader(group_id) for group_id in range(2, 7)]
     for replica in replicas:

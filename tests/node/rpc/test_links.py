@@ -8,6 +8,7 @@ import dataclasses
 import math
 import random
 from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -15,14 +16,16 @@ import pytest
 
 from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.node.broker.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
+from quorumlog.node.config import MESSAGE_SIZE_BYTES_MAX, NodeConfig
 from quorumlog.node.rpc.links import PeerLinks
-from quorumlog.node.rpc.options import CHANNEL_OPTIONS, SERVER_OPTIONS
+from quorumlog.node.rpc.options import CHANNEL_OPTIONS, server_options
 from quorumlog.node.rpc.peer_service import PeerService
 from quorumlog.node.rpc.transport import Transport
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 from tests.node.rpc.test_peer_service import FORMER, Host
 
+SERVER_OPTIONS = server_options(NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0"), MESSAGE_SIZE_BYTES_MAX, 100)
 LARGE = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(2 << 20))])
 
 
@@ -69,6 +72,7 @@ async def relayed(
 def links_of_node_2(reached: asyncio.Queue[int]) -> PeerLinks:
     """`reached` gets the peer of every lane that comes up."""
     return PeerLinks(
+        queue_bytes_max=64 << 20,
         incarnation=FORMER,
         transport=Transport(None),
         hello=lambda peer, lane: peer_pb2.Hello(node_id=2, incarnation=FORMER, session_id=5),

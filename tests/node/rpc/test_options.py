@@ -10,10 +10,10 @@ import pytest
 
 from quorumlog.aio import channels
 from quorumlog.chaos import sight
-from quorumlog.node.rpc.options import CHANNEL_OPTIONS, SERVER_OPTIONS
+from quorumlog.node.rpc.options import CHANNEL_OPTIONS
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
-from tests.node.rpc.test_links import relayed, serve
+from tests.node.rpc.test_links import SERVER_OPTIONS, relayed, serve
 from tests.node.rpc.test_peer_service import Host
 
 PING = b"\0\0\x08\x06\0\0\0\0\0"

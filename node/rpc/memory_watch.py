@@ -1,0 +1,145 @@
+"""Hangs up on callers when memory is short, for what a ledger cannot refuse or take back: gRPC gathers unfinished
+messages without a limit and without telling, and keeps an answer for as long as nobody reads it.
+
+It is a thread, because gRPC goes on reading while the loop is busy. In the ledgers it only sets `hung_up`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import logging
+import os
+import re
+import sys
+import threading
+from typing import Final
+
+from quorumlog.node.broker.ledger import Account, Ledger
+from quorumlog.node.clock import SystemClock
+from quorumlog.node.rpc.shedding import LAST_RESORT_SHARE, PAUSE_SHARE, SHORT_SHARE, Holder, Mark, largest, spared_bytes
+from quorumlog.node.rpc.sockets import Accepted, Sockets
+
+log = logging.getLogger(__name__)
+
+ROUND_SECONDS: Final = 1.0
+ROUNDS_WITHOUT_ROOM_MAX: Final = 2
+LOOK_SECONDS_MIN: Final = 0.005
+GROWTH_BYTES_PER_SECOND_MAX: Final = 4e9
+"""The further a node is from being short, the more seldom it looks."""
+PAUSE_SECONDS_MAX: Final = 5.0
+TRIM_SECONDS: Final = 0.5
+WARNING_SECONDS: Final = 10.0
+
+
+class MemoryWatch:
+    """Watches from `start` to `stop`. On other systems than Linux it finds nobody to hang up on."""
+
+    def __init__(self, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
+        self._short = Mark(memory_bytes, SHORT_SHARE)
+        self._last_resort = Mark(memory_bytes, LAST_RESORT_SHARE)
+        self._ledgers: dict[int, Ledger] = {}
+        self._paused_until: dict[int, float] = {}
+        self._sockets = Sockets()
+        self._loop = asyncio.get_running_loop()
+        self._clock = SystemClock()
+        self._round_due = self._trim_due = self._warning_due = self._clock.now()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="memory", daemon=True)
+
+    def start(self, port: int, ledger: Ledger) -> None:
+        """Watch this port too."""
+        self._ledgers = {**self._ledgers, port: ledger}
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Return when the thread has ended."""
+        self._stopping.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _run(self) -> None:
+        # Kept open, for there may be no descriptor to spare when it matters.
+        status = os.open("/proc/self/status" if sys.platform == "linux" else os.devnull, os.O_RDONLY)
+        seconds = 0.0
+        while not self._stopping.wait(min(max(seconds, LOOK_SECONDS_MIN), ROUND_SECONDS)):
+            told = dict(re.findall(rb"(RssAnon|FDSize):\s+(\d+)", os.pread(status, 1 << 14, 0)))
+            used_bytes = int(told.get(b"RssAnon", 0)) << 10
+            descriptors = range(int(told.get(b"FDSize", 0)))
+            self._look(used_bytes, descriptors)
+            self._recover(used_bytes)
+            seconds = (self._short.size_bytes - used_bytes) / GROWTH_BYTES_PER_SECOND_MAX
+        os.close(status)
+
+    def _look(self, used_bytes: int, descriptors: range) -> None:
+        has_grown, is_last_resort = self._short.is_passed(used_bytes), self._last_resort.is_passed(used_bytes)
+        ends_round = self._clock.now() >= self._round_due
+        if not (has_grown or is_last_resort or ends_round):
+            return
+        connections = self._sockets.accepted_at(self._ledgers, descriptors)
+        if used_bytes > self._short.size_bytes:
+            holders = [
+                Holder(account.held_bytes + max(0, one.received_bytes - account.read_bytes), one)
+                for one, account in self._strangers(connections)
+            ]
+            chosen = (
+                sorted(holders, reverse=True)
+                if is_last_resort
+                else largest(holders, spared_bytes(self._memory_bytes, used_bytes))
+            )
+            if used_bytes > self._memory_bytes * PAUSE_SHARE:
+                for port in {holder.connection.port for holder in chosen}:
+                    self._paused_until[port] = self._clock.now() + PAUSE_SECONDS_MAX
+                    self._sockets.set_accepting(port, accepting=False)
+            self._shed(chosen, f"the node uses {used_bytes >> 20} of {self._memory_bytes >> 20} MiB")
+        if ends_round:
+            self._round_due = self._clock.now() + ROUND_SECONDS
+            for port, ledger in self._ledgers.items():
+                self._end_round(ledger, [one for one in connections if one.port == port])
+
+    def _recover(self, used_bytes: int) -> None:
+        for port, until in list(self._paused_until.items()):
+            if used_bytes <= self._memory_bytes * PAUSE_SHARE or self._clock.now() >= until:
+                del self._paused_until[port]
+                self._sockets.set_accepting(port, accepting=True)
+        if used_bytes > self._short.size_bytes and self._clock.now() >= self._trim_due:
+            # It may wait long for the locks of other threads.
+            threading.Thread(target=_give_back_freed_memory, name="trim", daemon=True).start()
+            self._trim_due = self._clock.now() + TRIM_SECONDS
+
+    def _strangers(self, connections: list[Accepted]) -> list[tuple[Accepted, Account]]:
+        unknown = Account()
+        known = ((one, self._ledgers[one.port].accounts.get(one.address, unknown)) for one in connections)
+        return [(one, account) for one, account in known if not account.trusted_calls]
+
+    def _end_round(self, ledger: Ledger, connections: list[Accepted]) -> None:
+        strangers = self._strangers(connections)
+        if any(account.rounds_without_room >= ROUNDS_WITHOUT_ROOM_MAX for _, account in strangers):
+            holders = [Holder(account.held_bytes, one) for one, account in strangers]
+            self._shed(largest(holders, ledger.size_bytes_max // 2 - 1), "callers have waited for memory for seconds")
+        disconnected = set(ledger.accounts) - {one.address for one in connections}
+        self._loop.call_soon_threadsafe(ledger.end_round, disconnected)
+
+    def _shed(self, holders: list[Holder], why: str) -> None:
+        for holder in holders:
+            self._sockets.hang_up(one := holder.connection)
+            self._ledgers[one.port].accounts.setdefault(one.address, Account()).hung_up = True
+        if holders and self._clock.now() >= self._warning_due:
+            self._warning_due = self._clock.now() + WARNING_SECONDS
+            worst = holders[0]
+            log.warning(
+                "%s: hung up on %d connection(s), of which %s held most, %d KiB in requests and unread answers; stop "
+                "that client, or raise memory_bytes",
+                why,
+                len(holders),
+                worst.connection.address,
+                worst.size_bytes >> 10,
+            )
+
+
+def _give_back_freed_memory() -> None:
+    """glibc keeps what a thread has freed for that thread, while the others take more."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)

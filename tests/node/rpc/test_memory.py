@@ -1,0 +1,127 @@
+"""Who has room, who pauses, and who is hung up on."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from quorumlog.node.broker.ledger import CALL_BYTES, Account, Ledger
+from quorumlog.node.clock import ManualClock
+from quorumlog.node.rpc.log_service import LogService
+from quorumlog.node.rpc.metering import CURRENT_TAB
+from quorumlog.node.rpc.pace import Pace
+from quorumlog.node.rpc.shedding import Holder, Mark, largest
+from quorumlog.node.rpc.sockets import Accepted, Sockets
+from quorumlog.proto import client_pb2 as pb
+from tests.node.broker.lone_broker import batch
+from tests.node.rpc.test_client_streams import Call, Host
+
+LIMIT = 64 << 20
+
+
+def test_the_second_half_is_for_those_who_hold_little_and_a_call_that_ends_gives_all_back() -> None:
+    ledger = Ledger(LIMIT)
+    greedy, beside, modest = ledger.open("a"), ledger.open("a"), ledger.open("b")
+    greedy.hold(LIMIT // 2)
+    assert (greedy.has_room, beside.has_room, modest.has_room) == (False, False, True)
+    greedy.hold(LIMIT // 2)
+    assert not modest.has_room
+    greedy.close()
+    greedy.release(1000)
+    assert (greedy.has_room, beside.has_room, ledger.held_bytes) == (False, True, 2 * CALL_BYTES)
+    modest.close()
+    ledger.end_round({"a", "b"})
+    assert list(ledger.accounts) == ["a"]
+
+
+def test_without_room_a_fetch_is_throttled_and_a_subscription_goes_on_later() -> None:
+    host, tab = Host(), Ledger(LIMIT).open("a")
+    host.lone.create("t")
+    call = Call([pb.ProduceRequest(batches=[pb.PartitionBatch(topic="t", batch=batch([b"x"]))])])
+
+    async def produce() -> None:
+        CURRENT_TAB.set(tab)
+        tab.request_bytes = 1000
+        tab.hold(1000)
+        await LogService(host).Produce(None, call)  # type: ignore[arg-type]  # what it uses of them is there
+
+    asyncio.run(produce())
+    assert tab.account.held_bytes == CALL_BYTES
+    tab.hold(LIMIT)
+    answers: list[pb.FetchResponse] = []
+    wanted = [pb.FetchPartition(topic="t")]
+    host.broker.fetching.fetch(pb.FetchRequest(partitions=wanted), answers.append, tab)
+    error = answers.pop().partitions[0].error
+    assert (error.code, error.retriable) == (pb.THROTTLED, True)
+    assert "raise memory_bytes" in error.hint
+    opening = pb.SubscribeRequest(open=pb.SubscribeOpen(partitions=wanted, credit_bytes=1000))
+    host.broker.subscribing.open(opening, answers.append, tab)
+    host.lone.pass_time(10)
+    assert not answers
+    tab.release(LIMIT)
+    host.lone.pass_time(1)
+    assert len(answers[0].partitions[0].batches) == 1
+
+
+def test_only_costly_connections_pause_and_for_as_long_as_they_took() -> None:
+    async def scene() -> None:
+        clock, costly, busy = ManualClock(), Account(), Account()
+        pace = Pace(clock)
+        for _ in range(10):
+            pace.on_worked(busy, clock.now() - 0.03)
+            await asyncio.sleep(0)
+        for _ in range(2):
+            pace.on_worked(costly, clock.now() - 0.03)
+        clock.advance(0.05)
+        assert (pace.is_paused(costly), pace.is_paused(busy)) == (True, False)
+        clock.advance(0.02)
+        assert not pace.is_paused(costly)
+
+    asyncio.run(scene())
+
+
+def test_the_fewest_are_hung_up_on() -> None:
+    holders = [Holder(size, Accepted(size, 1, "a", 0)) for size in (1, 50, 2, 30)]
+    assert [holder.size_bytes for holder in largest(holders, 10)] == [50, 30]
+    assert largest(holders, 83) == []
+
+
+def test_a_node_that_stays_large_passes_a_mark_once() -> None:
+    mark = Mark(3200, 1 / 2)
+    assert [used for used in (1600, 1700, 1750, 1799, 1801, 1000, 1601) if mark.is_passed(used)] == [1700, 1801, 1601]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
+def test_a_connection_is_found_with_what_it_has_sent_and_goes_on_while_no_new_one_is_taken() -> None:
+    sockets = Sockets()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        with socket.create_connection(address) as caller, listener.accept()[0] as served:
+            descriptors = range(max(listener.fileno(), served.fileno()) + 1)
+            sockets.accepted_at([address[1]], descriptors)
+            sockets.set_accepting(address[1], accepting=False)
+            with pytest.raises(TimeoutError):
+                socket.create_connection(address, timeout=0.1)
+            caller.sendall(b"12345")
+            served.recv(5)
+            (found,) = sockets.accepted_at([address[1]], descriptors)
+            assert (found.address, found.received_bytes) == (f"127.0.0.1:{caller.getsockname()[1]}", 5)
+            sockets.hang_up(found)
+            with pytest.raises(ConnectionResetError):
+                caller.recv(1)
+        sockets.set_accepting(address[1], accepting=True)
+        socket.create_connection(address, timeout=30).close()
+
+
+def test_connections_leave_files_to_the_database() -> None:
+    program = (
+        "from resource import *; from quorumlog.node.rpc.open_files import connections_that_fit\n"
+        "setrlimit(RLIMIT_NOFILE, (256, 1000)); print(connections_that_fit(4096), getrlimit(RLIMIT_NOFILE)[0])"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout == "100 1000\n"
+    assert "raise `ulimit -n` to 8992, or lower connections_max" in done.stderr
