@@ -18,7 +18,7 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 PROCESSES := tests/integration tests/packaging
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick chaos chaos-long judge convict mutants proto bench lock
+.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants proto bench lock
 
 # Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
@@ -95,6 +95,9 @@ fuzz-quick: ## the same for a minute, and keeps nothing
 fuzz fuzz-quick: setup
 	$(BIN)/pip install --quiet --require-hashes --requirement $(FUZZ_LOCK)
 	$(BIN)/python -m tests.fuzz $(FUZZ)
+
+hostile: setup ## a node with 512 MiB, alone and as one of three, under each attack and under all at once; ten minutes
+	QUORUMLOG_HOSTILE_LONG=1 $(BIN)/pytest -s -o faulthandler_timeout=0 tests/integration/test_hostile.py
 
 # A run that is invalid (exit code 4) proves nothing, as when the machine was busy with something else: another one is made.
 chaos: setup ## real processes under a mix of all faults, about three minutes; SEED=k repeats the schedule of a run
