@@ -20,6 +20,7 @@ from quorumlog.node.config_text import chosen, commented_file, explanation
 from quorumlog.node.dev import DevCluster
 from quorumlog.node.errors import NodeError
 from quorumlog.node.pidfile import pid_file
+from quorumlog.node.systemd import Notifier
 
 GC_THRESHOLD = 50_000
 """Allocations between collections of the youngest generation: batches come and go by reference counts, and a collection
@@ -112,11 +113,15 @@ async def _serve(config: NodeConfig) -> BaseException | None:
     # Imported here, because `dev` needs none of it and has processes to start.
     from quorumlog.node.interrupting import Interrupted
     from quorumlog.node.server import NodeServer
+    from quorumlog.node.telemetry.readiness import why_not_ready
 
     def on_signal() -> None:
         stopping.set()
         server.interrupt()
+        systemd.stopping()
 
+    systemd = Notifier(os.environ)
+    systemd.starting()
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -125,7 +130,7 @@ async def _serve(config: NodeConfig) -> BaseException | None:
     try:
         await server.start()
         # Only now is the folder this process's own: another one that has it must keep its file.
-        with pid_file(config.data):
+        with pid_file(config.data), systemd.running(lambda: why_not_ready(server)):
             gc.collect()
             gc.freeze()
             gc.set_threshold(GC_THRESHOLD, 20, 20)

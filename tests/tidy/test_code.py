@@ -56,6 +56,7 @@ NODE_LEVELS = [
         "coordinating",
         "twins",
         "interrupting",
+        "systemd",
     },
     {"report"},
     {"server"},

@@ -1,0 +1,72 @@
+"""What a node tells systemd, by the datagrams of sd_notify(3)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+log = logging.getLogger(__name__)
+
+REPORT_SECONDS_MAX: Final = 1.0
+
+
+class Notifier:
+    """Says nothing where the environment has no NOTIFY_SOCKET.
+
+    For systemd a start is over when the node listens, whatever /readyz says: to be founded or to have a majority it
+    needs other machines, which whoever waits for `systemctl start` may start only afterwards.
+    """
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self._address = environment.get("NOTIFY_SOCKET", "")
+        self._failing = False
+        self.pause_seconds = REPORT_SECONDS_MAX
+        watchdog_us, own = environment.get("WATCHDOG_USEC", ""), str(os.getpid())
+        if watchdog_us.isdecimal() and int(watchdog_us) and environment.get("WATCHDOG_PID", own) == own:
+            self.pause_seconds = min(REPORT_SECONDS_MAX, int(watchdog_us) / 1e6 / 2)
+
+    def starting(self) -> None:
+        """Without a word to the watchdog, which would arm it: RocksDB holds the loop up while it replays."""
+        self._send("STATUS=opening the data folder, which takes long where it has to be salvaged")
+
+    @contextmanager
+    def running(self, why_not_ready: Callable[[], str | None]) -> Iterator[None]:
+        """The node has started. The watchdog is fed from the event loop, so that it bites when that stands still."""
+        reporting = asyncio.create_task(self._keep_reporting(why_not_ready))
+        try:
+            yield
+        finally:
+            reporting.cancel()
+
+    def stopping(self) -> None:
+        """The node was told to stop."""
+        self._send("STOPPING=1")
+
+    async def _keep_reporting(self, why_not_ready: Callable[[], str | None]) -> None:
+        first = "READY=1\n"  # until it has gone out: systemd would wait for it for ever
+        while self._address:
+            status = "ready" if (reason := why_not_ready()) is None else f"not ready: {reason}".replace("\n", " ")
+            if self._send(f"{first}WATCHDOG=1\nSTATUS={status}"):
+                first = ""
+            await asyncio.sleep(self.pause_seconds)
+
+    def _send(self, message: str) -> bool:
+        if not self._address:
+            return False
+        address = f"\0{self._address[1:]}" if self._address.startswith("@") else self._address
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
+                sender.sendto(message.encode(), address)
+        except OSError as error:
+            if not self._failing:
+                fix = "allow AF_UNIX in the unit, or unset the variable"
+                log.warning("cannot reach systemd at NOTIFY_SOCKET=%s: %s; %s", self._address, error, fix)
+            self._failing = True
+        else:
+            self._failing = False
+        return not self._failing
