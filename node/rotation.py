@@ -61,11 +61,15 @@ class Rotation:
             self._in_use, self.transport.files = found, found.files
             log.info("node %d has taken new files for TLS, valid until %s", self._config.node_id, found.ends)
 
+    def time_left(self) -> timedelta:
+        """Until the certificate in use ends, or one that vouches for it; negative afterwards."""
+        return self._in_use.ends - wall_time(self._clock)
+
     def findings(self) -> Iterator[client_pb2.Finding]:
         """What an operator has to do about certificates."""
         subject, ends = f"node {self._config.node_id}", self._in_use.ends
         renew = f"put a new one into {self._config.tls}, as `quorumlog cert` makes it; no restart is needed"
-        left = ends - wall_time(self._clock)
+        left = self.time_left()
         if left <= timedelta(0):
             message = f"its certificate has ended on {ends:%F %R} UTC: no new connection to or from it succeeds"
             yield client_pb2.Finding(severity=client_pb2.PROBLEM, subject=subject, message=message, fix=renew)

@@ -88,7 +88,7 @@ class NodeServer:
             self._rotation = Rotation(config, self._clock)
         self._transport = Transport(None) if self._rotation is None else self._rotation.transport
         self._servers = Servers(self, self._transport, config)
-        self.telemetry = Telemetry(self, self._clock)
+        self.telemetry = Telemetry(self, self._clock, None if self._rotation is None else self._rotation.time_left)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
         self.starting = True

@@ -66,6 +66,7 @@ class Metric(Enum):
     UPTIME = "process.uptime", "gauge", "s", "Time since the start"
     LOOP_LAG = "quorumlog.loop.lag", "gauge", "s", "How late timers ring"
     UNTRACED = "quorumlog.trace.skipped", "counter", "{batch}", "Batches that there was no time to trace"
+    CERTIFICATE = "quorumlog.tls.certificate.remaining", "gauge", "s", "Until the certificate in use ends"
     READY = "quorumlog.ready", "gauge", "", "1 while /readyz says so"
 
 

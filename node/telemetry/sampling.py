@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from datetime import timedelta
 from typing import NamedTuple
 
 from quorumlog.node.broker.broker import Broker
@@ -26,11 +27,12 @@ class _Member(NamedTuple):
 
 
 class Sampler:
-    """Of a node that is no member there is only its traffic and its process."""
+    """Of a node that is no member there is only its traffic, its process and its certificate."""
 
-    def __init__(self, host: ClientHost, traffic: Traffic) -> None:
+    def __init__(self, host: ClientHost, traffic: Traffic, certificate_left: Callable[[], timedelta] | None) -> None:
         self._host = host
         self._traffic = traffic
+        self._certificate_left = certificate_left
         self._started_at = traffic.clock.now()
         self._member: _Member | None = None
         self._taking = asyncio.Lock()
@@ -51,6 +53,8 @@ class Sampler:
             survey_process(sample)
             sample.add(Metric.UPTIME, self._traffic.clock.now() - self._started_at)
             sample.add(Metric.READY, self._member is not None and why_not_ready(self._host) is None)
+            if self._certificate_left is not None:
+                sample.add(Metric.CERTIFICATE, self._certificate_left().total_seconds())
             if (member := self._member) is not None:
                 sample.add(Metric.FREE, member.disk_free_bytes())
                 survey_database(member.storage.pressure(), sample)

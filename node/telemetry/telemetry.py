@@ -8,6 +8,7 @@ import math
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
@@ -42,11 +43,11 @@ FAREWELL_SECONDS: Final = 2.0
 class Telemetry:
     """What is wrong with its variables is logged, and keeps no node from serving."""
 
-    def __init__(self, host: ClientHost, clock: Clock) -> None:
+    def __init__(self, host: ClientHost, clock: Clock, certificate_left: Callable[[], timedelta] | None) -> None:
         self._host = host
         self._clock = clock
         self._traffic = Traffic(clock)
-        self._sampler = Sampler(host, self._traffic)
+        self._sampler = Sampler(host, self._traffic, certificate_left)
         self._page: PrometheusPage | None = None
         self._rendering: asyncio.Task[str] | None = None
         self._no_page = f"/metrics {NEEDS_EXTRA}"

@@ -5,7 +5,8 @@ import shutil
 from pathlib import Path
 
 import quorumlog
-from tests.integration.cluster import LocalCluster, eventually
+from tests.integration.cluster import LocalCluster, eventually, free_ports
+from tests.integration.collector import Scrape
 from tests.integration.conftest import MakeCluster
 from tests.integration.test_cli import Program
 
@@ -22,6 +23,10 @@ def deliver(cluster: LocalCluster, source: Path, target: Path, *names: str) -> N
         eventually(f"node {node.node_id} takes {names}", lambda: node.output().count(TAKEN) > count)  # noqa: B023
 
 
+def days_left(pages: list[str]) -> list[int]:
+    return [round(left / 86_400) for left in Scrape(*pages).values("quorumlog_tls_certificate_remaining_seconds")]
+
+
 def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
@@ -30,8 +35,9 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
     everybody = [*(f"--node={number}=127.0.0.1" for number in (1, 2, 3)), "--client=billing"]
     program.run("cert", used, *everybody)
     program.environment["QUORUMLOG_CLIENT_TLS"] = str(used / "client-billing")
-    for node in cluster.nodes:
-        node.configure(tls=used / f"node-{node.node_id}", peers=[one.peer_address for one in cluster.nodes])
+    peers, pages = [one.peer_address for one in cluster.nodes], [f"127.0.0.1:{port}" for port in free_ports(3)]
+    for node, page in zip(cluster.nodes, pages, strict=True):
+        node.configure(tls=used / f"node-{node.node_id}", peers=peers, http_address=page)
     with program.running("cluster", "init", "--expect", 3, "--output", "json", "--timeout", 60) as job:
         assert job.stderr is not None
         assert "waiting: " in job.stderr.readline(), "a start-up job may be there before the nodes"
@@ -53,11 +59,13 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
         program.run("cert", new)
         only_new = (new / "authority/ca.crt").read_bytes()
         (new / "authority/ca.crt").write_bytes(only_new + (used / "authority/ca.crt").read_bytes())
-        program.run("cert", new, *everybody)
+        program.run("cert", new, *everybody, "--days", 90)
         deliver(cluster, new, used, "ca.crt")
         send(b"both are believed")
+        assert days_left(pages) == [365] * 3
         deliver(cluster, new, used, "tls.key", "tls.crt")
         send(b"all have certificates of the second")
+        assert days_left(pages) == [90] * 3
         for path in new.glob("*/ca.crt"):
             path.write_bytes(only_new)
         deliver(cluster, new, used, "ca.crt")
