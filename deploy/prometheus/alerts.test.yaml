@@ -1,0 +1,316 @@
+# promtool test rules alerts.test.yaml
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+
+tests:
+  - name: a node that stays down alerts, one that restarts does not
+    interval: 1m
+    input_series:
+      - series: up{job="quorumlog",instance="node-1"}
+        values: "0+0x10"
+      - series: up{job="quorumlog",instance="node-2"}
+        values: "1 0 0 1+0x7"
+    alert_rule_test:
+      - { alertname: QuorumlogNodeDown, eval_time: 2m, exp_alerts: [] }
+      - alertname: QuorumlogNodeDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: node-1 does not answer
+              runbook: deploy/runbooks/QuorumlogNodeDown.md
+
+  - name: other jobs do not stand in for the nodes
+    interval: 1m
+    input_series:
+      - series: up{job="other"}
+        values: "1+0x20"
+    alert_rule_test:
+      - { alertname: QuorumlogNoMetrics, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogNoMetrics
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: Prometheus knows of no quorumlog node
+              runbook: deploy/runbooks/QuorumlogNoMetrics.md
+
+  - name: a node has ten minutes to catch up
+    interval: 1m
+    input_series:
+      - series: quorumlog_ready{job="quorumlog",instance="node-1"}
+        values: "0+0x20"
+      - series: quorumlog_ready{job="quorumlog",instance="node-2"}
+        values: "0+0x8 1+0x11"
+    alert_rule_test:
+      - { alertname: QuorumlogNodeNotReady, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogNodeNotReady
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: node-1 runs, and is not ready
+              runbook: deploy/runbooks/QuorumlogNodeNotReady.md
+
+  - name: the third restart in half an hour alerts
+    interval: 1m
+    input_series:
+      - series: process_uptime_seconds{job="quorumlog",instance="node-1"}
+        values: "600 5 65 5 65 5"
+      - series: process_uptime_seconds{job="quorumlog",instance="node-2"}
+        values: "600 5+60x4"
+    alert_rule_test:
+      - { alertname: QuorumlogNodeRestarting, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogNodeRestarting
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: node-1 starts again and again
+              runbook: deploy/runbooks/QuorumlogNodeRestarting.md
+
+  - name: a lost majority is one alert for all topics, an election is none
+    interval: 1m
+    input_series:
+      - series: quorumlog_raft_leaderless{job="quorumlog",instance="node-1",messaging_destination_name="orders"}
+        values: "1 0 0 6+0x5"
+      - series: quorumlog_raft_leaderless{job="quorumlog",instance="node-1",messaging_destination_name="__cluster"}
+        values: "0 0 0 1+0x5"
+    alert_rule_test:
+      - { alertname: QuorumlogPartitionsOffline, eval_time: 3m, exp_alerts: [] }
+      - alertname: QuorumlogPartitionsOffline
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorumlog }
+            exp_annotations:
+              summary: replicas of quorumlog hear no leader
+              runbook: deploy/runbooks/QuorumlogPartitionsOffline.md
+
+  - name: the cluster is down with its last node
+    interval: 1m
+    input_series:
+      - series: up{job="quorumlog",instance="node-1"}
+        values: "0+0x10"
+      - series: up{job="quorumlog",instance="node-2"}
+        values: "1 1 1 0+0x7"
+    alert_rule_test:
+      - { alertname: QuorumlogClusterDown, eval_time: 3m, exp_alerts: [] }
+      - alertname: QuorumlogClusterDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorumlog }
+            exp_annotations:
+              summary: no node of quorumlog answers
+              runbook: deploy/runbooks/QuorumlogClusterDown.md
+
+  - name: a replica that is first away and then in repair is lacking all the while
+    interval: 1m
+    input_series:
+      - series: quorumlog_raft_underreplicated{job="quorumlog",instance="node-1",messaging_destination_name="orders"}
+        values: "2+0x5 0+0x14"
+      - series: quorumlog_raft_repairing{job="quorumlog",instance="node-2",messaging_destination_name="orders"}
+        values: "_x6 2+0x14"
+    alert_rule_test:
+      - { alertname: QuorumlogUnderReplicated, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogUnderReplicated
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog }
+            exp_annotations:
+              summary: partitions of quorumlog lack a replica
+              runbook: deploy/runbooks/QuorumlogUnderReplicated.md
+
+  - name: what a peer lacks is summed over its leaders
+    interval: 1m
+    input_series:
+      - series: quorumlog_raft_match_lag{job="quorumlog",instance="node-1",peer="3"}
+        values: "600+0x20"
+      - series: quorumlog_raft_match_lag{job="quorumlog",instance="node-2",peer="3"}
+        values: "600+0x20"
+      - series: quorumlog_raft_match_lag{job="quorumlog",instance="node-1",peer="2"}
+        values: "600+0x20"
+    alert_rule_test:
+      - { alertname: QuorumlogReplicaBehind, eval_time: 14m, exp_alerts: [] }
+      - alertname: QuorumlogReplicaBehind
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, peer: "3" }
+            exp_annotations:
+              summary: node 3 stays behind its leaders
+              runbook: deploy/runbooks/QuorumlogReplicaBehind.md
+
+  - name: elections that go on alert, the many of one restart do not
+    interval: 1m
+    input_series:
+      - series: quorumlog_raft_elections_total{job="quorumlog",instance="node-1"}
+        values: "0 500+0x39 500+4x40"
+    alert_rule_test:
+      - { alertname: QuorumlogFrequentElections, eval_time: 35m, exp_alerts: [] }
+      - alertname: QuorumlogFrequentElections
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog }
+            exp_annotations:
+              summary: leaders of quorumlog keep changing
+              runbook: deploy/runbooks/QuorumlogFrequentElections.md
+
+  - name: a tenth of batches refused alerts, a hundredth does not
+    interval: 1m
+    input_series:
+      - series: quorumlog_produce_duration_seconds_count{job="quorumlog",instance="node-1"}
+        values: "0+90x60"
+      - series: quorumlog_produce_duration_seconds_count{job="quorumlog",instance="node-1",error_type="TIMED_OUT"}
+        values: "0+1x20 30+10x30"
+    alert_rule_test:
+      - { alertname: QuorumlogProduceErrors, eval_time: 20m, exp_alerts: [] }
+      - alertname: QuorumlogProduceErrors
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog }
+            exp_annotations:
+              summary: quorumlog refuses more than 5 % of batches
+              runbook: deploy/runbooks/QuorumlogProduceErrors.md
+
+  - name: a slow tail of commits alerts
+    interval: 1m
+    input_series:
+      - series: quorumlog_raft_commit_duration_seconds_bucket{job="quorumlog",instance="node-1",le="0.5"}
+        values: "0+90x60"
+      - series: quorumlog_raft_commit_duration_seconds_bucket{job="quorumlog",instance="node-1",le="1.0"}
+        values: "0+100x60"
+      - series: quorumlog_raft_commit_duration_seconds_bucket{job="quorumlog",instance="node-1",le="+Inf"}
+        values: "0+100x60"
+      - series: quorumlog_raft_commit_duration_seconds_bucket{job="quorumlog",instance="node-2",le="0.5"}
+        values: "0+100x60"
+      - series: quorumlog_raft_commit_duration_seconds_bucket{job="quorumlog",instance="node-2",le="+Inf"}
+        values: "0+100x60"
+    alert_rule_test:
+      - { alertname: QuorumlogSlowCommits, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogSlowCommits
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: commits at node-1 take more than 0.5 s
+              runbook: deploy/runbooks/QuorumlogSlowCommits.md
+
+  - name: lasting pressure alerts though it dips, bursts do not
+    interval: 1m
+    input_series:
+      - series: quorumlog_disk_pressure{job="quorumlog",instance="node-1"}
+        values: "0.9+0x5 0.5 0.9+0x9"
+      - series: quorumlog_disk_pressure{job="quorumlog",instance="node-2"}
+        values: "0.1+0x8 0.9 0.9"
+    alert_rule_test:
+      - { alertname: QuorumlogWritePressure, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogWritePressure
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: the database of node-1 holds producers back
+              runbook: deploy/runbooks/QuorumlogWritePressure.md
+
+  - name: a loop that stays late alerts
+    interval: 1m
+    input_series:
+      - series: quorumlog_loop_lag_seconds{job="quorumlog",instance="node-1"}
+        values: "0.08+0x20"
+      - series: quorumlog_loop_lag_seconds{job="quorumlog",instance="node-2"}
+        values: "0.02+0x20"
+    alert_rule_test:
+      - { alertname: QuorumlogNodeOverloaded, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogNodeOverloaded
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: node-1 is short of processor time
+              runbook: deploy/runbooks/QuorumlogNodeOverloaded.md
+
+  - name: a disk with hours left alerts, one with days does not
+    interval: 1m
+    input_series:
+      - series: quorumlog_disk_free_bytes{job="quorumlog",instance="node-1"}
+        values: "50000000000-100000000x70"
+      - series: quorumlog_disk_free_bytes{job="quorumlog",instance="node-2"}
+        values: "50000000000-10000000x70"
+    alert_rule_test:
+      - { alertname: QuorumlogDiskFillingUp, eval_time: 59m, exp_alerts: [] }
+      - alertname: QuorumlogDiskFillingUp
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: the disk of node-1 will be full within 12 hours
+              runbook: deploy/runbooks/QuorumlogDiskFillingUp.md
+
+  - name: a disk alerts before the node refuses records
+    interval: 1m
+    input_series:
+      - series: quorumlog_disk_free_bytes{job="quorumlog",instance="node-1"}
+        values: "2000000000 900000000+0x5"
+      - series: quorumlog_disk_free_bytes{job="quorumlog",instance="node-2"}
+        values: "2000000000+0x6"
+    alert_rule_test:
+      - { alertname: QuorumlogDiskFull, eval_time: 1m, exp_alerts: [] }
+      - alertname: QuorumlogDiskFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: the disk of node-1 has less than 1 GiB free
+              runbook: deploy/runbooks/QuorumlogDiskFull.md
+
+  - name: a group is as far behind as its oldest record on any node
+    interval: 1m
+    input_series:
+      - series: quorumlog_group_lag_age_seconds{job="quorumlog",instance="node-1",messaging_consumer_group_name="billing",messaging_destination_name="orders"}
+        values: "1000+60x20"
+      - series: quorumlog_group_lag_age_seconds{job="quorumlog",instance="node-1",messaging_consumer_group_name="mail",messaging_destination_name="orders"}
+        values: "500+0x20"
+      - series: quorumlog_group_lag_age_seconds{job="quorumlog",instance="node-2",messaging_consumer_group_name="mail",messaging_destination_name="orders"}
+        values: "500+0x20"
+    alert_rule_test:
+      - { alertname: QuorumlogConsumerLag, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogConsumerLag
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, messaging_consumer_group_name: billing, messaging_destination_name: orders }
+            exp_annotations:
+              summary: group billing is over 15 minutes behind in orders
+              runbook: deploy/runbooks/QuorumlogConsumerLag.md
+
+  - name: a certificate with ten days left is a warning
+    interval: 1m
+    input_series:
+      - series: quorumlog_tls_certificate_remaining_seconds{job="quorumlog",instance="node-1"}
+        values: "864000-60x10"
+      - series: quorumlog_tls_certificate_remaining_seconds{job="quorumlog",instance="node-2"}
+        values: "2592000-60x10"
+    alert_rule_test:
+      - { alertname: QuorumlogCertificateEnding, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogCertificateEnding
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: the certificate of node-1 ends within 14 days
+              runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+
+  - name: a certificate with a day left is critical, and no warning besides
+    interval: 1m
+    input_series:
+      - series: quorumlog_tls_certificate_remaining_seconds{job="quorumlog",instance="node-1"}
+        values: "86400-60x10"
+      - series: quorumlog_tls_certificate_remaining_seconds{job="quorumlog",instance="node-2"}
+        values: "2592000-60x10"
+    alert_rule_test:
+      - { alertname: QuorumlogCertificateEnding, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogCertificateEnding
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: the certificate of node-1 ends within 2 days
+              runbook: deploy/runbooks/QuorumlogCertificateEnding.md

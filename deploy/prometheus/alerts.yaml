@@ -1,0 +1,152 @@
+# Each job whose name begins with "quorumlog" is one cluster. `runbook` is a path in the repository.
+groups:
+  - name: quorumlog
+    rules:
+      - alert: QuorumlogNodeDown
+        expr: up{job=~"quorumlog.*"} == 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer"
+          runbook: deploy/runbooks/QuorumlogNodeDown.md
+
+      - alert: QuorumlogNoMetrics
+        expr: absent(up{job=~"quorumlog.*"})
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus knows of no quorumlog node"
+          runbook: deploy/runbooks/QuorumlogNoMetrics.md
+
+      - alert: QuorumlogNodeNotReady
+        expr: quorumlog_ready{job=~"quorumlog.*"} == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} runs, and is not ready"
+          runbook: deploy/runbooks/QuorumlogNodeNotReady.md
+
+      - alert: QuorumlogNodeRestarting
+        expr: resets(process_uptime_seconds{job=~"quorumlog.*"}[30m]) >= 3
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} starts again and again"
+          runbook: deploy/runbooks/QuorumlogNodeRestarting.md
+
+      - alert: QuorumlogPartitionsOffline
+        expr: max by (job) (quorumlog_raft_leaderless{job=~"quorumlog.*"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "replicas of {{ $labels.job }} hear no leader"
+          runbook: deploy/runbooks/QuorumlogPartitionsOffline.md
+
+      - alert: QuorumlogClusterDown
+        expr: max by (job) (up{job=~"quorumlog.*"}) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "no node of {{ $labels.job }} answers"
+          runbook: deploy/runbooks/QuorumlogClusterDown.md
+
+      - alert: QuorumlogUnderReplicated
+        expr: |
+          sum by (job) (quorumlog_raft_underreplicated{job=~"quorumlog.*"}) > 0
+          or sum by (job) (quorumlog_raft_repairing{job=~"quorumlog.*"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "partitions of {{ $labels.job }} lack a replica"
+          runbook: deploy/runbooks/QuorumlogUnderReplicated.md
+
+      - alert: QuorumlogReplicaBehind
+        expr: sum by (job, peer) (quorumlog_raft_match_lag{job=~"quorumlog.*"}) > 1000
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "node {{ $labels.peer }} stays behind its leaders"
+          runbook: deploy/runbooks/QuorumlogReplicaBehind.md
+
+      - alert: QuorumlogFrequentElections
+        expr: sum by (job) (increase(quorumlog_raft_elections_total{job=~"quorumlog.*"}[5m])) > 5
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "leaders of {{ $labels.job }} keep changing"
+          runbook: deploy/runbooks/QuorumlogFrequentElections.md
+
+      - alert: QuorumlogProduceErrors
+        expr: |
+          sum by (job) (rate(quorumlog_produce_duration_seconds_count{job=~"quorumlog.*", error_type!=""}[5m]))
+          / sum by (job) (rate(quorumlog_produce_duration_seconds_count{job=~"quorumlog.*"}[5m])) > 0.05
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }} refuses more than 5 % of batches"
+          runbook: deploy/runbooks/QuorumlogProduceErrors.md
+
+      - alert: QuorumlogSlowCommits
+        expr: histogram_quantile(0.99, rate(quorumlog_raft_commit_duration_seconds_bucket{job=~"quorumlog.*"}[5m])) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "commits at {{ $labels.instance }} take more than 0.5 s"
+          runbook: deploy/runbooks/QuorumlogSlowCommits.md
+
+      - alert: QuorumlogWritePressure
+        expr: avg_over_time(quorumlog_disk_pressure{job=~"quorumlog.*"}[5m]) > 0.6
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "the database of {{ $labels.instance }} holds producers back"
+          runbook: deploy/runbooks/QuorumlogWritePressure.md
+
+      - alert: QuorumlogNodeOverloaded
+        expr: avg_over_time(quorumlog_loop_lag_seconds{job=~"quorumlog.*"}[5m]) > 0.05
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is short of processor time"
+          runbook: deploy/runbooks/QuorumlogNodeOverloaded.md
+
+      - alert: QuorumlogDiskFillingUp
+        expr: predict_linear(quorumlog_disk_free_bytes{job=~"quorumlog.*"}[1h], 12 * 3600) < 2^30
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "the disk of {{ $labels.instance }} will be full within 12 hours"
+          runbook: deploy/runbooks/QuorumlogDiskFillingUp.md
+
+      - alert: QuorumlogDiskFull
+        expr: quorumlog_disk_free_bytes{job=~"quorumlog.*"} < 2^30
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "the disk of {{ $labels.instance }} has less than 1 GiB free"
+          runbook: deploy/runbooks/QuorumlogDiskFull.md
+
+      - alert: QuorumlogConsumerLag
+        expr: |
+          max by (job, messaging_consumer_group_name, messaging_destination_name)
+          (quorumlog_group_lag_age_seconds{job=~"quorumlog.*"}) > 900
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "group {{ $labels.messaging_consumer_group_name }} is over 15 minutes behind in {{ $labels.messaging_destination_name }}"
+          runbook: deploy/runbooks/QuorumlogConsumerLag.md
+
+      - alert: QuorumlogCertificateEnding
+        expr: quorumlog_tls_certificate_remaining_seconds{job=~"quorumlog.*"} < 14 * 86400 >= 2 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the certificate of {{ $labels.instance }} ends within 14 days"
+          runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+
+      - alert: QuorumlogCertificateEnding
+        expr: quorumlog_tls_certificate_remaining_seconds{job=~"quorumlog.*"} < 2 * 86400
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "the certificate of {{ $labels.instance }} ends within 2 days"
+          runbook: deploy/runbooks/QuorumlogCertificateEnding.md
