@@ -1,0 +1,75 @@
+{{/* Short enough for the longest name that is made of it, that of a job. */}}
+{{- define "quorumlog.name" -}}
+{{ contains "quorumlog" .Release.Name | ternary .Release.Name (print .Release.Name "-quorumlog") | trunc 48 | trimSuffix "-" }}
+{{- end }}
+
+{{/* Where clients begin. */}}
+{{- define "quorumlog.service" -}}
+{{ include "quorumlog.name" . }}.{{ include "quorumlog.domain" . }}
+{{- end }}
+
+{{/* What follows the name of a service. */}}
+{{- define "quorumlog.domain" -}}
+{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "quorumlog.labels" -}}
+app.kubernetes.io/name: quorumlog
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "quorumlog.nodeLabels" -}}
+{{ include "quorumlog.labels" . }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{/* What all pods have. */}}
+{{- define "quorumlog.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext: {{ toJson .Values.podSecurityContext }}
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- end }}
+
+{{/* What all containers have. */}}
+{{- define "quorumlog.container" -}}
+{{- $repository := required "set image.repository to where you have pushed what deploy/Containerfile builds" .Values.image.repository -}}
+image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* A pod that runs a command as the administrator. Takes (list $ COMMAND...). */}}
+{{- define "quorumlog.adminPod" -}}
+{{- $root := first . }}
+{{- $name := include "quorumlog.name" $root }}
+{{- /* Not the service of all, which leads nowhere while no node is ready. */}}
+{{- $addresses := list }}
+{{- range until (int $root.Values.replicas) }}
+{{- $addresses = append $addresses (printf "%s-%d.%s:7070" $name (add1 .) (include "quorumlog.domain" $root)) }}
+{{- end -}}
+{{ include "quorumlog.pod" $root }}
+terminationGracePeriodSeconds: 1
+containers:
+  - name: admin
+    {{- include "quorumlog.container" $root | nindent 4 }}
+    command: {{ rest . | toStrings | toJson }}
+    env:
+      - { name: QUORUMLOG_BOOTSTRAP, value: {{ join "," $addresses | quote }} }
+      - { name: QUORUMLOG_CLIENT_TLS, value: /etc/quorumlog/tls }
+    resources:
+      requests: { cpu: 10m, memory: 64Mi }
+      limits: { memory: 512Mi }
+    volumeMounts:
+      - { name: tls, mountPath: /etc/quorumlog/tls, readOnly: true }
+      - { name: scripts, mountPath: /scripts, readOnly: true }
+volumes:
+  - { name: tls, secret: { secretName: {{ $name }}-admin-tls, defaultMode: 0440 } }
+  - { name: scripts, configMap: { name: {{ $name }}-scripts } }
+{{- end }}

@@ -1,0 +1,43 @@
+{{- range until (int .Values.replicas) }}
+{{- $pod := printf "%s-%d" (include "quorumlog.name" $) (add1 .) }}
+# What a node advertises: an address that outlives its pod. The pod's own changes with each restart, DNS keeps the
+# old one for a while, and whoever dials that gets no refusal and waits.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $pod }}
+  labels: {{- include "quorumlog.labels" $ | nindent 4 }}
+spec:
+  publishNotReadyAddresses: true # nodes become ready by reaching each other
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ $pod }}
+  ports:
+    - { name: client, port: 7070, targetPort: client }
+    - { name: peer, port: 7170, targetPort: peer }
+---
+{{- end }}
+# The addresses of all pods, by which those that wait to be founded find each other.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "quorumlog.name" . }}-nodes
+  labels: {{- include "quorumlog.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "quorumlog.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: client, port: 7070, targetPort: client }
+    - { name: peer, port: 7170, targetPort: peer }
+    - { name: http, port: 7270, targetPort: http }
+---
+# Where clients begin: any node that is ready. From there they are sent to the service of each.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "quorumlog.name" . }}
+  labels: {{- include "quorumlog.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "quorumlog.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: client, port: 7070, targetPort: client }

@@ -1,0 +1,150 @@
+{{- $name := include "quorumlog.name" . }}
+{{- $domain := include "quorumlog.domain" . }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $size := index .metadata.annotations "quorumlog/storage-size" }}
+{{- if ne $size $.Values.storage.size }}
+{{- fail (printf `storage.size was %[1]s, and Kubernetes lets no StatefulSet change it. Volumes can grow, not shrink. Run these, which stop no pod, and upgrade again:
+  kubectl -n %[2]s get pvc -l app.kubernetes.io/name=quorumlog,app.kubernetes.io/instance=%[3]s -o name | xargs kubectl -n %[2]s patch -p '{"spec":{"resources":{"requests":{"storage":"%[4]s"}}}}'
+  kubectl -n %[2]s delete statefulset %[5]s --cascade=orphan
+` $size $.Release.Namespace $.Release.Name $.Values.storage.size $name) }}
+{{- end }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "quorumlog.nodeLabels" . | nindent 4 }}
+  annotations:
+    quorumlog/storage-size: {{ .Values.storage.size }} # as it was spelled: below, 1024Gi would come back as 1Ti
+spec:
+  replicas: {{ .Values.replicas }}
+  ordinals: { start: 1 } # as node ids do
+  serviceName: {{ $name }}-nodes
+  # No node is ready without a majority, so none can wait for the one before it. Updates still go one by one.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "quorumlog.nodeLabels" . | nindent 6 }}
+  # Nothing in it depends on `replicas`, so scaling restarts no node.
+  template:
+    metadata:
+      labels: {{ merge (include "quorumlog.nodeLabels" . | fromYaml) .Values.podLabels | toJson }}
+      annotations:
+        kubectl.kubernetes.io/default-container: node
+        checksum/sidecar: {{ .Files.Get "scripts/sidecar.py" | sha256sum }}
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+    spec:
+      {{- include "quorumlog.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      priorityClassName: {{ .Values.priorityClassName | quote }}
+      # There is no preStop hook: SIGTERM hands leadership over, and replicas stay for the pod that comes back.
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      {{- if or .Values.onePodPerMachine .Values.rackLabel }}
+      affinity:
+        podAntiAffinity:
+          {{- if .Values.onePodPerMachine }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "quorumlog.nodeLabels" . | nindent 18 }}
+          {{- end }}
+          {{- with .Values.rackLabel }}
+          # Not required: there may be more nodes than zones.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: {{ . }}
+                labelSelector:
+                  matchLabels: {{- include "quorumlog.nodeLabels" $ | nindent 20 }}
+          {{- end }}
+      {{- end }}
+      initContainers:
+        - name: sidecar
+          {{- include "quorumlog.container" . | nindent 10 }}
+          restartPolicy: Always
+          command: [python, /scripts/sidecar.py]
+          env:
+            - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: MACHINE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: NAMESPACE, value: {{ .Release.Namespace | quote }} }
+            - { name: SECRET, value: $(POD)-tls }
+            - { name: RACK_LABEL, value: {{ .Values.rackLabel | quote }} }
+            - { name: REFRESH_SECONDS, value: {{ .Values.tls.refreshSeconds | quote }} }
+          startupProbe:
+            exec: { command: [test, -e, /etc/quorumlog/node.toml] }
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 600
+          resources:
+            requests: { cpu: 10m, memory: 64Mi }
+            limits: { memory: 64Mi }
+          volumeMounts:
+            - { name: config, mountPath: /etc/quorumlog }
+            - { name: scripts, mountPath: /scripts, readOnly: true }
+            - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
+      containers:
+        - name: node
+          {{- include "quorumlog.container" . | nindent 10 }}
+          args: [node, --config, /etc/quorumlog/node.toml]
+          # The image sets the data folder, and where the node listens.
+          env:
+            - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - name: QUORUMLOG_NODE_ID
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
+            - { name: QUORUMLOG_HOST, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: QUORUMLOG_CLIENT_ADVERTISED, value: "$(POD).{{ $domain }}:7070" }
+            - { name: QUORUMLOG_PEER_ADVERTISED, value: "$(POD).{{ $domain }}:7170" }
+            - { name: QUORUMLOG_PEERS, value: "{{ $name }}-nodes.{{ $domain }}:7170" }
+            - { name: QUORUMLOG_TLS, value: /etc/quorumlog/tls }
+            {{- range $key, $value := .Values.settings }}
+            {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "peers" "tls") }}
+            {{- fail (printf "settings.%s is set by the chart, for each pod: leave it out" $key) }}
+            {{- end }}
+            {{- /* By JSON, or a large whole number would be written with an exponent. */}}
+            - { name: QUORUMLOG_{{ upper $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
+            {{- end }}
+            {{- with .Values.env }}{{ toYaml . | nindent 12 }}{{ end }}
+          ports:
+            - { name: client, containerPort: 7070 }
+            - { name: peer, containerPort: 7170 }
+            - { name: http, containerPort: 7270 }
+          # The peer port opens when the start is over. /livez answers earlier, and then falls silent while RocksDB
+          # replays its journal. A day, because a salvage that is broken off begins anew.
+          startupProbe:
+            tcpSocket: { port: peer }
+            periodSeconds: 2
+            failureThreshold: 43200
+          livenessProbe:
+            httpGet: { path: /livez, port: http }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: http }
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 3
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/quorumlog }
+            - { name: config, mountPath: /etc/quorumlog, readOnly: true }
+      volumes:
+        - { name: config, emptyDir: { medium: Memory, sizeLimit: 4Mi } }
+        - { name: scripts, configMap: { name: {{ $name }}-scripts } }
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: { path: token }
+              - configMap: { name: kube-root-ca.crt }
+  # Claims outlive their pods and the release: a `kubectl scale` by mistake deletes nothing.
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ .Values.storage.size }} }

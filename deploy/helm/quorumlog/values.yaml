@@ -1,0 +1,76 @@
+image:
+  # Where you have pushed what deploy/Containerfile builds. Required.
+  repository: ""
+  # The chart's appVersion if empty.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Nodes; pod NAME-3 is node 3. Change it with `helm upgrade`: `kubectl scale` neither adds nor drains.
+replicas: 3
+
+# A hook before each upgrade and rollback drains and removes the nodes beyond `replicas`.
+drainOnScaleDown: true
+
+# Settings of every node, as `quorumlog config explain` names them, such as `log_level: debug`.
+settings: {}
+
+# Further variables of every node, as in a container: [{name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector:4317"}]
+env: []
+
+tls:
+  # An issuer of cert-manager that fills in ca.crt, such as {name: quorumlog-ca, kind: Issuer}. Whoever gets any
+  # certificate of its authority is let in, so use it for nothing else.
+  # Without one, make the secrets NAME-1-tls, NAME-2-tls, ... and NAME-admin-tls yourself.
+  issuerRef: {}
+  duration: 2160h
+  # How often a pod reads its secret.
+  refreshSeconds: 30
+
+storage:
+  size: 20Gi
+  # The default class if empty. Take one with allowVolumeExpansion, and volumeBindingMode WaitForFirstConsumer.
+  className: ""
+
+# The label of a machine whose value is the `rack` of the node on it; pods avoid sharing one. To read it takes a
+# ClusterRole. Empty: no racks, and no ClusterRole.
+rackLabel: topology.kubernetes.io/zone
+
+# Turn it off only to try the chart on fewer machines than `replicas`.
+onePodPerMachine: true
+
+# A node uses little more than one core. Set no limit for it: a node that is throttled gives its leaderships away.
+resources:
+  requests: { cpu: "1", memory: 2Gi }
+  limits: { memory: 2Gi }
+
+# Handing leadership over (stop_timeout_seconds, 10), the last sync (30) and closing the database (30).
+terminationGracePeriodSeconds: 90
+
+# A pod with the administrator's certificate: kubectl exec deploy/NAME-admin -- quorumlog doctor
+adminPod: true
+
+monitoring:
+  # For the Prometheus operator.
+  podMonitor: false
+  # --set-file monitoring.rules=deploy/prometheus/alerts.yaml makes a PrometheusRule. One serves all clusters.
+  rules: ""
+  # By which your Prometheus selects the two.
+  labels: {}
+  # --set-file monitoring.dashboard=deploy/grafana/dashboard.json makes a ConfigMap for Grafana's sidecar.
+  dashboard: ""
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+
+clusterDomain: cluster.local
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
