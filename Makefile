@@ -18,7 +18,7 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 PROCESSES := tests/integration tests/packaging
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants proto bench lock
+.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check proto bench lock
 
 # Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
@@ -63,7 +63,7 @@ lint: setup ## ruff and mypy
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p quorumlog
-	$(BIN)/mypy tests
+	$(BIN)/mypy tests deploy
 
 sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
 	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going
@@ -117,6 +117,9 @@ convict: setup ## runs of real processes convict broken builds, and acquit the s
 
 mutants: setup ## each known bug, put into a copy, is caught; what is known for this tree is not run again
 	$(BIN)/python -m tests.mutants
+
+deploy-check: setup ## run or lint each file of deploy/, and say which; needs root, and fetches its tools into .tools/
+	$(BIN)/python -m tests.deploy
 
 proto: setup ## generate the Python code of proto/*.proto
 	PYTHON=$(CURDIR)/$(BIN)/python proto/generate

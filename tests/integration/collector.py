@@ -40,7 +40,7 @@ class Sent(NamedTuple):
 class Collector:
     """Listens until it is closed."""
 
-    def __init__(self) -> None:
+    def __init__(self, address: str = "127.0.0.1:0") -> None:
         self._metrics = _Service(metrics_service_pb2.ExportMetricsServiceResponse())
         self._traces = _Service(trace_service_pb2.ExportTraceServiceResponse())
         self._logs = _Service(logs_service_pb2.ExportLogsServiceResponse())
@@ -48,7 +48,7 @@ class Collector:
         metrics_service_pb2_grpc.add_MetricsServiceServicer_to_server(self._metrics, self._server)  # type: ignore[no-untyped-call]
         trace_service_pb2_grpc.add_TraceServiceServicer_to_server(self._traces, self._server)  # type: ignore[no-untyped-call]
         logs_service_pb2_grpc.add_LogsServiceServicer_to_server(self._logs, self._server)  # type: ignore[no-untyped-call]
-        self.endpoint = f"http://127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        self.endpoint = f"http://127.0.0.1:{self._server.add_insecure_port(address)}"
         self._server.start()
 
     def close(self) -> None:

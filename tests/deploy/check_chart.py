@@ -1,0 +1,211 @@
+"""The chart: installed into a real API server, and its containers run."""
+
+import json
+import re
+import socket
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from cryptography import x509
+
+from tests.deploy.containers import Container, Containers
+from tests.deploy.kubernetes import NAMESPACE, Pod, create, get, start_api_server
+from tests.deploy.queries import ALERTS, DASHBOARD
+from tests.deploy.tools import DEPLOY, run
+
+CHART = DEPLOY / "helm/quorumlog"
+POD_NAME = "statefulset.kubernetes.io/pod-name"
+VALUES = "--set=image.repository=example.org/quorumlog,tls.refreshSeconds=1", f"--namespace={NAMESPACE}"
+EVERYTHING = (
+    "--set=tls.issuerRef.name=ca,monitoring.podMonitor=true,storage.className=fast,podLabels.a=b,podAnnotations.c=d",
+    "--set=env[0].name=OTEL_SERVICE_NAME,env[0].value=log",
+    f"--set-file=monitoring.rules={DEPLOY}/prometheus/alerts.yaml,monitoring.dashboard={DEPLOY}/grafana/dashboard.json",
+)
+NOTHING = "--set=replicas=1,rackLabel=,onePodPerMachine=false,adminPod=false,drainOnScaleDown=false"
+
+
+def templates(*names: str) -> list[str]:
+    return [f"helm/quorumlog/templates/{name}.*" for name in names]
+
+
+def rendered(*values: str) -> dict[tuple[str, str], Any]:
+    """By kind and name."""
+    made = yaml.safe_load_all(run("helm", "template", "quorumlog", CHART, *VALUES, *values))
+    return {(one["kind"], one["metadata"]["name"]): one for one in made if one}
+
+
+def upgrade(*values: str, code: int = 0) -> str:
+    number = "--set-json=settings.disk_free_bytes_min=10000000"  # a float to Helm, as any number in a file is
+    return run("helm", "upgrade", "--install", "--no-hooks", "quorumlog", CHART, *VALUES, number, *values, code=code)
+
+
+def follow(advice: str) -> None:
+    """Run the commands in what Helm has said."""
+    run("bash", "-e", "-o", "pipefail", input="\n".join(re.findall("^  .*", advice, re.MULTILINE)))
+
+
+def run_pod(containers: Containers, owner: Any, *instead: str, code: int = 0) -> str:
+    spec = owner["spec"]["template"]["spec"]
+    return Pod(containers, containers.host(), spec, {}).start(spec["containers"][0], *instead).result(code)
+
+
+class Node:
+    """A pod of the StatefulSet on a machine of its own, with its sidecar started."""
+
+    main: Container
+
+    def __init__(self, containers: Containers, nodes: Any, index: int, zone: str = "") -> None:
+        ordinal, spec = nodes["ordinals"]["start"] + index, nodes["template"]["spec"]
+        name = f"quorumlog-{ordinal}"
+        labels = nodes["template"]["metadata"]["labels"] | {POD_NAME: name}
+        names = [  # only those that lead to it before it is ready
+            f"{one['metadata']['name']}.{NAMESPACE}.svc.cluster.local"
+            for one in get("services")["items"]
+            if one["spec"].get("publishNotReadyAddresses") and one["spec"]["selector"].items() <= labels.items()
+        ]
+        create("Node", machine := f"machine-{ordinal}", {"topology.kubernetes.io/zone": zone} if zone else {})
+        fields = {
+            "metadata.name": name,
+            "metadata.labels['apps.kubernetes.io/pod-index']": str(ordinal),
+            "spec.nodeName": machine,
+        }
+        (self._sidecar,), (self._main,) = spec["initContainers"], spec["containers"]
+        self._ports = {port["name"]: port["containerPort"] for port in self._main["ports"]}
+        self._pod = Pod(containers, containers.host(*names), spec, fields)
+        self.sidecar = self._pod.start(self._sidecar)
+
+    def start(self) -> None:
+        self.sidecar.until_said("wrote /etc/quorumlog/node.toml")
+        self._pod.start(self._sidecar, *self._sidecar["startupProbe"]["exec"]["command"]).result()
+        self.main = self._pod.start(self._main)
+
+    def until(self, probe: str, status: int = 200) -> None:
+        page = self._main[probe]["httpGet"]
+        self._pod.host.until(self._ports[page["port"]], page["path"], status)
+
+    def passes_startup_probe(self) -> bool:
+        port = self._ports[self._main["startupProbe"]["tcpSocket"]["port"]]
+        with socket.socket() as probe:
+            return probe.connect_ex((self._pod.host.address, port)) == 0
+
+
+@pytest.fixture
+def api_server(containers: Containers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "kubeconfig"))
+    start_api_server(containers, tmp_path / "kubeconfig")
+
+
+@pytest.mark.checks(
+    "taken by kube-apiserver",
+    *templates("admin", "disruption-budget", "jobs", "rbac", "s*"),
+)
+@pytest.mark.checks(
+    "run: founding, renewal, scaling up and down, without a kubelet",
+    "helm/quorumlog/scripts/members.py",
+    "helm/quorumlog/scripts/sidecar.py",
+    *templates("NOTES", "_helpers", "admin", "jobs", "rbac", "scripts", "statefulset"),
+)
+@pytest.mark.usefixtures("api_server")
+def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None:
+    def join() -> str:
+        (job,) = get("jobs", "--selector=app.kubernetes.io/component=join")["items"]
+        return run_pod(containers, job)
+
+    def leave(replicas: int, code: int = 0) -> str:
+        return run_pod(containers, rendered(f"--set=replicas={replicas}")["Job", "quorumlog-leave"], code=code)
+
+    def admin(command: str) -> Any:
+        words = f"quorumlog {command} --output json".split()
+        said = run_pod(containers, get("deployment", "quorumlog-admin"), *words)
+        return json.loads(said[said.index("{") :])
+
+    assert_all_is_valid_and_restricted()
+    notes = upgrade()
+    before = get("statefulset", "quorumlog")["spec"]
+    nodes = [Node(containers, before, index, f"zone-{index + 1}") for index in range(3)]
+    nodes[0].sidecar.until_said("secrets/quorumlog-1-tls: Not Found; make it from the node's folder")
+    follow(notes)
+    assert_cert_manager_is_asked_for_the_same_names()
+    account = f"--as=system:serviceaccount:{NAMESPACE}:quorumlog"
+    assert "Forbidden" in run("kubectl", "get", "secret", "quorumlog-admin-tls", account, code=1)
+
+    leave(3)  # a cluster that is down can be upgraded
+    assert "no cluster answers, so node 3 cannot be drained" in leave(2, code=1)
+    for node in nodes:
+        node.start()
+    for node in nodes:
+        node.until("livenessProbe")
+        node.until("readinessProbe", 503)
+    assert "founded from 3 nodes" in join()
+    admin("topic create orders -p 1 -r 3")
+
+    follow(upgrade("--set=replicas=4"))
+    assert get("statefulset", "quorumlog")["spec"] == before | {"replicas": 4}, "scaling restarts no pod"
+    fourth = Node(containers, before, 3)
+    fourth.sidecar.until_said("has no label topology.kubernetes.io/zone, so this node has no rack")
+    fourth.start()
+    assert "is a member" in join()
+    for node in nodes:
+        node.main.until_said("has taken new files for TLS")
+    for node in (*nodes, fourth):
+        node.until("readinessProbe")
+        assert node.passes_startup_probe()
+    admin("cluster reassign orders 0 --to 4,1,2")
+
+    refusal = leave(2, code=1)
+    assert "node 3 cannot be drained, so none is removed" in refusal
+    assert "node 4 is placed on again" in refusal
+    assert "node 4 was removed" in leave(3)
+    fourth.main.stop()
+    fourth.sidecar.stop()
+    left = admin("cluster status")["nodes"]
+    assert [(one["host"], one["rack"]) for one in left] == [(f"machine-{n}", f"zone-{n}") for n in (1, 2, 3)]
+    assert all("orders" in {replica["topic"] for replica in one["replicas"]} for one in left)
+
+    assert "delete statefulset quorumlog --cascade=orphan" in upgrade("--set=storage.size=30Gi", code=1)
+
+
+def assert_all_is_valid_and_restricted() -> None:
+    of_operators = "Certificate", "PodMonitor", "PrometheusRule"
+    made = [*rendered(*EVERYTHING).values(), *rendered(NOTHING).values()]
+    known = yaml.safe_dump_all(one for one in made if one["kind"] not in of_operators)
+    run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f", "-", input=known)
+
+
+def assert_cert_manager_is_asked_for_the_same_names() -> None:
+    asked = rendered(*EVERYTHING)["Certificate", "quorumlog-2"]["spec"]
+    made = x509.load_pem_x509_certificate(Path("pki/node-2/tls.crt").read_bytes())
+    names = made.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert (asked["secretName"], set(asked["dnsNames"])) == ("quorumlog-2-tls", {name.value for name in names})
+
+
+@pytest.mark.checks("linted: helm lint", "helm/quorumlog/*.yaml", "helm/quorumlog/values.schema.json", *templates("*"))
+def test_helm_finds_no_fault_with_the_chart_and_names_wrong_values() -> None:
+    for values in ((), EVERYTHING, (NOTHING,)):
+        run("helm", "lint", "--strict", CHART, *VALUES, *values)
+    assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version("quorumlog")
+    for wrong, words in {
+        "image.repository=": "set image.repository to where you have pushed",
+        "settings.node_id=1": "settings.node_id is set by the chart",
+        "replicaCount=5": "replicaCount",
+    }.items():
+        assert words in run("helm", "template", CHART, *VALUES, f"--set={wrong}", code=1)
+
+
+@pytest.mark.checks("linted: selectors and contents", *templates("services", "disruption-budget", "monitoring"))
+def test_what_is_meant_for_nodes_selects_them_alone_and_need_not_wait_for_them() -> None:
+    made = rendered(*EVERYTHING)
+    specs = {key: one["spec"] for key, one in made.items() if "spec" in one}
+    pods = [(kind, spec["template"]["metadata"]["labels"]) for (kind, _), spec in specs.items() if "template" in spec]
+    for (kind, _), spec in specs.items():
+        if kind in ("Service", "PodDisruptionBudget", "PodMonitor") and POD_NAME not in spec["selector"]:
+            selector = spec["selector"].get("matchLabels", spec["selector"])
+            assert [owner for owner, labels in pods if selector.items() <= labels.items()] == ["StatefulSet"], kind
+    assert specs["StatefulSet", "quorumlog"]["podManagementPolicy"] == "Parallel"
+    assert specs["PrometheusRule", "quorumlog"]["groups"][0]["rules"] == ALERTS
+    assert json.loads(made["ConfigMap", "quorumlog-dashboard"]["data"]["quorumlog.json"]) == DASHBOARD

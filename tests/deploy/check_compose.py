@@ -1,0 +1,130 @@
+"""The services of the compose file, as compose itself reads them."""
+
+import json
+import tomllib
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+import yaml
+
+from tests.deploy import image
+from tests.deploy.containers import OUTSIDE, PATIENCE_SECONDS, Container, Containers, Host, Mount
+from tests.deploy.queries import ALERT_QUERIES, ALERTS, PANEL_QUERIES
+from tests.deploy.tools import DEPLOY, ROOT, run, tool
+from tests.integration.cluster import eventually
+from tests.integration.collector import Collector, get
+
+NODES = "node-1", "node-2", "node-3"
+
+
+@pytest.fixture(scope="module")
+def services() -> Any:
+    told = run("docker-compose", "--profile=*", "config", "--format=json", cwd=DEPLOY / "compose")
+    return json.loads(told)["services"]
+
+
+@pytest.fixture
+def collector(containers: Containers) -> Iterator[Collector]:
+    """The tests' receiver, where the collector would listen."""
+    config = yaml.safe_load((DEPLOY / "compose/collector.yaml").read_text())
+    containers.name(OUTSIDE, "collector")
+    with closing(Collector(config["receivers"]["otlp"]["protocols"]["grpc"]["endpoint"])) as made:
+        yield made
+
+
+def mounts_of(service: Any, containers: Containers) -> Iterator[Mount]:
+    for volume in service["volumes"]:
+        # A new volume belongs to whom its folder belongs in the image, and to root where there is none.
+        owner = image.USER if volume["target"] in (image.VOLUME, "/prometheus") else 0
+        source = Path(volume["source"]) if volume["type"] == "bind" else containers.volume(volume["source"], owner)
+        yield Mount(source, volume["target"], volume.get("read_only", False))
+
+
+def ask(prometheus: Host, path: str, **parameters: str) -> Any:
+    status, text = get(f"{prometheus.address}:9090", f"/api/v1/{path}?{urlencode(parameters)}")
+    assert status == 200, (parameters, text)
+    return json.loads(text)["data"]
+
+
+def series(prometheus: Host, expression: str) -> list[dict[str, str]]:
+    """The labels of those that have a number now."""
+    return [one["metric"] for one in ask(prometheus, "query", query=expression)["result"] if one["value"][1] != "NaN"]
+
+
+@pytest.mark.checks("run: all services but collector and Grafana, without an engine", "compose/compose.yaml")
+@pytest.mark.checks(
+    "run: Prometheus finds every metric and label at real nodes",
+    "prometheus/prometheus.yaml",
+    "prometheus/alerts.yaml",
+    "grafana/dashboard.json",
+)
+def test_the_services_form_a_cluster_of_which_prometheus_has_all_that_is_asked_for(
+    services: Any, containers: Containers, collector: Collector
+) -> None:
+    hosts = {name: containers.host(name) for name in ("certificates", *NODES, "init", "cli", "prometheus")}
+
+    def up(name: str, *more: Mount, **changes: list[str]) -> Container:
+        service = services[name] | changes
+        command = (service.get("entrypoint") or image.ENTRYPOINT) + (service.get("command") or image.COMMAND)
+        user = int(service["user"].partition(":")[0]) if "user" in service else image.USER
+        environment = image.ENVIRONMENT | service.get("environment", {})
+        return containers.start(hosts[name], command, environment, [*mounts_of(service, containers), *more], user)
+
+    up("prometheus", Mount(Path(tool("prometheus")), "/opt/prometheus"), entrypoint=["/opt/prometheus"])
+    up("certificates").result()
+    nodes = [up(name) for name in NODES]
+    assert "founded from 3 nodes" in up("init").result()
+
+    up("certificates").result()  # as a second `docker compose up` does
+    up("cli", entrypoint=["python"], command=[str(Path(__file__).with_name("traffic.py"))])
+    assert "already founded" in up("init").result()
+    for node in nodes:
+        node.until_said("has taken new files for TLS")
+
+    (prometheus := hosts["prometheus"]).until(9090, "/-/ready")
+    for expression in ("sum(quorumlog_ready) == 3", *(query.expression for query in PANEL_QUERIES)):
+        eventually(f"{expression} shows something", partial(series, prometheus, expression), PATIENCE_SECONDS)
+    for query in (*ALERT_QUERIES, *PANEL_QUERIES):
+        assert query.selectors, f"{query.expression}: select the job"
+        for selector in query.selectors:
+            assert series(prometheus, selector), f"no node exports {selector}"
+            exported = {label for one in series(prometheus, selector.partition("{")[0]) for label in one}
+            assert query.labels <= exported, query
+    assert sum(len(group["rules"]) for group in ask(prometheus, "rules")["groups"]) == len(ALERTS)
+    eventually("spans of nodes reach the collector", lambda: collector.spans("append orders"))
+
+
+@pytest.mark.checks("linted: compose's schema", "compose/compose.yaml")
+def test_the_files_that_are_named_exist_and_ports_are_published_on_loopback_alone(services: Any) -> None:
+    for service in services.values():
+        assert all(Path(one["source"]).exists() for one in service["volumes"] if one["type"] == "bind")
+        assert all(port["host_ip"] == "127.0.0.1" for port in service.get("ports", ()))
+    builder, version = (
+        services["certificates"],
+        tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"],
+    )
+    assert Path(builder["build"]["context"], builder["build"]["dockerfile"]) == DEPLOY / "Containerfile"
+    assert builder["image"] == f"quorumlog:{version}"
+
+
+@pytest.mark.checks("linted: otelcol validate", "compose/collector.yaml")
+def test_the_collector_takes_its_configuration() -> None:
+    run("otelcol", "validate", "--config", DEPLOY / "compose/collector.yaml")
+
+
+@pytest.mark.checks(
+    "linted: parsed and held against compose.yaml, not read by Grafana",
+    "grafana/provider.yaml",
+    "grafana/datasource.yaml",
+)
+def test_grafana_is_told_where_the_dashboard_and_prometheus_are(services: Any) -> None:
+    (provider,) = yaml.safe_load((DEPLOY / "grafana/provider.yaml").read_text())["providers"]
+    (source,) = yaml.safe_load((DEPLOY / "grafana/datasource.yaml").read_text())["datasources"]
+    targets = {Path(one["source"]).name: Path(one["target"]) for one in services["grafana"]["volumes"]}
+    assert targets["dashboard.json"].parent == Path(provider["options"]["path"])
+    assert source["url"] == f"http://prometheus:{services['prometheus']['ports'][0]['target']}"

@@ -1,0 +1,41 @@
+"""What the alerts and the dashboard ask of Prometheus."""
+
+import json
+import re
+from typing import NamedTuple
+
+import yaml
+
+from tests.deploy.tools import DEPLOY
+
+ALERTS = [
+    rule
+    for group in yaml.safe_load((DEPLOY / "prometheus/alerts.yaml").read_text())["groups"]
+    for rule in group["rules"]
+]
+DASHBOARD = json.loads((DEPLOY / "grafana/dashboard.json").read_text())
+
+
+class Query(NamedTuple):
+    expression: str
+    caption: str
+    """A legend or a summary."""
+
+    @property
+    def selectors(self) -> list[str]:
+        return re.findall(r"\w+\{.*?\}", self.expression)
+
+    @property
+    def labels(self) -> set[str]:
+        """Those that it matches, groups by or shows."""
+        matched = re.findall(r'(\w+)[=!~]+"', self.expression)
+        grouped = re.findall(r"\w+", " ".join(re.findall(r"by \((.*?)\)", self.expression)))
+        return {*matched, *grouped, *re.findall(r"(\w+) ?\}\}", self.caption)}
+
+
+ALERT_QUERIES = [Query(rule["expr"], rule["annotations"]["summary"]) for rule in ALERTS]
+PANEL_QUERIES = [
+    Query(target["expr"].replace("$job", "quorumlog").replace("$__rate_interval", "1m"), target.get("legendFormat", ""))
+    for panel in DASHBOARD["panels"]
+    for target in panel.get("targets", ())
+]

@@ -1,0 +1,27 @@
+"""A program that gives every panel something to show, errors too, until it is killed."""
+
+import os
+import time
+from pathlib import Path
+
+import grpc
+
+import quorumlog
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.client_pb2_grpc import LogStub
+from quorumlog.proto.tls import read_tls
+
+files = read_tls(Path(os.environ["QUORUMLOG_CLIENT_TLS"]))
+credentials = grpc.ssl_channel_credentials(files.authorities, files.key, files.certificate)
+careless = LogStub(grpc.secure_channel(os.environ["QUORUMLOG_BOOTSTRAP"].split(",")[0], credentials))
+
+with quorumlog.connect() as client:
+    client.topics.create("orders", partitions=3, replicas=3)
+    with client.producer() as producer, client.consumer("orders", group="billing") as consumer:
+        producer.send("orders", b"first")
+        for _ in consumer:
+            consumer.commit()
+            producer.send("orders", b"next")
+            careless.ProduceOnce(pb.ProduceRequest(batches=[pb.PartitionBatch(topic="missing")]))
+            careless.Fetch(pb.FetchRequest(partitions=[pb.FetchPartition(topic="missing")]))
+            time.sleep(0.2)
