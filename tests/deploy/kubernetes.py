@@ -84,7 +84,13 @@ class Pod:
         """One of its containers, or another command in it."""
         environment = image.ENVIRONMENT | {"KUBERNETES_SERVICE_HOST": OUTSIDE, "KUBERNETES_SERVICE_PORT": PORT}
         for one in container["env"]:
-            text = self._fields[one["valueFrom"]["fieldRef"]["fieldPath"]] if "valueFrom" in one else one["value"]
+            match one:
+                case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
+                    text = self._fields[path]
+                case {"valueFrom": {"resourceFieldRef": {"resource": "limits.memory"}}}:
+                    text = str(int(container["resources"]["limits"]["memory"].removesuffix("Gi")) << 30)
+                case _:
+                    text = one["value"]
             environment[one["name"]] = re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], text)
         mounts = [
             Mount(self._folder(one["name"]), one["mountPath"], one.get("readOnly", False))

@@ -70,6 +70,7 @@ containers:
       - { name: tls, mountPath: /etc/quorumlog/tls, readOnly: true }
       - { name: scripts, mountPath: /scripts, readOnly: true }
 volumes:
-  - { name: tls, secret: { secretName: {{ $name }}-admin-tls, defaultMode: 0440 } }
+  {{- /* The hook must not wait for a secret that only the upgrade behind it brings. */}}
+  - { name: tls, secret: { secretName: {{ $name }}-admin-tls, defaultMode: 0440, optional: {{ has "leave" (rest .) }} } }
   - { name: scripts, configMap: { name: {{ $name }}-scripts } }
 {{- end }}

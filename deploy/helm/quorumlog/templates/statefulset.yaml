@@ -95,6 +95,9 @@ spec:
             - { name: QUORUMLOG_PEER_ADVERTISED, value: "$(POD).{{ $domain }}:7170" }
             - { name: QUORUMLOG_PEERS, value: "{{ $name }}-nodes.{{ $domain }}:7170" }
             - { name: QUORUMLOG_TLS, value: /etc/quorumlog/tls }
+            {{- if and (dig "limits" "memory" "" (.Values.resources | default dict)) (not (hasKey .Values.settings "memory_bytes")) }}
+            - { name: QUORUMLOG_MEMORY_BYTES, valueFrom: { resourceFieldRef: { resource: limits.memory } } }
+            {{- end }}
             {{- range $key, $value := .Values.settings }}
             {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "peers" "tls") }}
             {{- fail (printf "settings.%s is set by the chart, for each pod: leave it out" $key) }}
