@@ -69,12 +69,12 @@ async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: 
         acknowledged=sum(len(stream.acks) for stream in streams),
         lost=sum(lost for lost, _ in verdicts),
         duplicated=sum(duplicated for _, duplicated in verdicts),
-        settings={"rate": rate, **settings.of_cluster()},
+        settings={"rate": rate, "rate_reached": round(load.result()), **settings.of_cluster()},
     )
 
 
-async def _load(producer: aio.Producer, topic: str, settings: Settings, rate: int, ending: asyncio.Event) -> None:
-    """What cannot be delivered is raised by the producer when it is left."""
+async def _load(producer: aio.Producer, topic: str, settings: Settings, rate: int, ending: asyncio.Event) -> float:
+    """Return the records a second that were sent. What cannot be delivered is raised by the producer when it is left."""
     values = payload_lists(settings)[0]
     began, sent = monotonic(), 0
     while not ending.is_set():
@@ -82,6 +82,7 @@ async def _load(producer: aio.Producer, topic: str, settings: Settings, rate: in
         await producer.send_many(topic, due)
         sent += len(due)
         await asyncio.sleep(LOAD_PAUSE_SECONDS if len(due) < len(values) else 0)
+    return sent / (monotonic() - began)
 
 
 async def _read(consumer: aio.Consumer, read_at: defaultdict[int, list[float]], ending: asyncio.Event) -> None:

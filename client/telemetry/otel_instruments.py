@@ -6,6 +6,7 @@ import os
 import threading
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -106,7 +107,8 @@ def _export_log() -> None:
     _shut_down_at_exit(provider.shutdown)
 
     def export(record: logging.LogRecord) -> bool:
-        provider.get_logger(record.name).emit(**log_fields(record, _logs.SeverityNumber))
+        with suppress(Exception):  # a filter would raise it to whoever logs
+            provider.get_logger(record.name).emit(**log_fields(record, _logs.SeverityNumber))
         return True
 
     # Not a handler: with one, a program that has set up no logging would see our errors on standard error no more.
