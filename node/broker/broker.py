@@ -152,7 +152,7 @@ class Broker(ReplicaHooks):
             tails_bytes_max=budgets_of(config).tails_bytes,
         )
         self.liveness = Liveness(self.multi, clock.now())
-        self.rejoining = Rejoining(self.multi, self.liveness)
+        self.rejoining = Rejoining(self.node_id, self.multi, self.catalogue, self.liveness)
         self.lag = Lag(clock, timers)
         self.ticker = Ticker(self.multi, self.catalogue, self.liveness, self.lag)
         self.witness = Witness(storage)
@@ -346,6 +346,7 @@ class Broker(ReplicaHooks):
     def start(self) -> None:
         """Open the replicas and begin to tick."""
         self.hosting.open_stored()
+        self.rejoining.start()
         self.hosting.found(self.founding)
         self._tick_after(self.clock.now())
         self.lag.start()

@@ -29,21 +29,27 @@ class StartClaims:
         self._ticker = ticker
         self._left = CLAIMS
         self._next_at = 0.0
+        self._led: set[int] = set()
+        """Groups that have had a leader since the start. One that has none again may be changing hands, and pre-vote
+        does not guard a successor that is not elected yet."""
 
     def tick(self, now: float, others: Sequence[int]) -> None:
         """Campaign, once a majority of the nodes is there: the streams to them may be coming up still, so one campaign
         may go unheard.
         """
-        if not self._left or now < self._next_at:
+        if not self._left:
             return
         alive = 1 + sum(self._liveness.is_alive(node_id) for node_id in others)
         if 2 * alive <= len(others) + 1:
+            return
+        self._led.update(group_id for group_id, replica in self._multi.replicas.items() if replica.raft.leader_id)
+        if now < self._next_at:
             return
         turn = CLAIMS - self._left
         self._left -= 1
         self._next_at = now + CLAIM_SECONDS * self._ticker.stretch()
         for replica in self._multi.replicas.values():
-            waits = replica.raft.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and not replica.raft.leader_id
+            waits = replica.raft.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and replica.group_id not in self._led
             if replica.stopped is None and waits and self._is_my_turn(replica, turn):
                 replica.raft.campaign()
                 self._multi.touch(replica)

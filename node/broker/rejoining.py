@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from quorumlog.node.broker.liveness import Liveness
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.reassigning import moving
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import LogIndex, Message, MessageType
@@ -19,13 +21,20 @@ class Rejoining:
     """Ends once for each process: a node that serves must not be taken away from its clients because it is given a new
     replica, or because another node fails."""
 
-    def __init__(self, multi: MultiRaft, liveness: Liveness) -> None:
+    def __init__(self, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness) -> None:
+        self._node_id = node_id
+        self._catalogue = catalogue
         self._multi = multi
         self._liveness = liveness
         self._goals: dict[int, LogIndex] = {}
         """By group, the commit index of the first APPEND that has left no gap up to it."""
+        self._came_empty = False
         self.waits_for: str | None = "the other nodes"
         """In words, as of the last tick; None once it has caught up."""
+
+    def start(self) -> None:
+        """The stored replicas are open."""
+        self._came_empty = not self._multi.replicas
 
     def on_stepped(self, messages: Iterable[tuple[int, Message]]) -> None:
         """The groups have taken these messages."""
@@ -48,9 +57,18 @@ class Rejoining:
         elif behind is not None:
             lacking = "entries" if behind.raft.leader_id else "a leader"
             self.waits_for = f"{lacking} of {behind.descriptor.topic}[{behind.descriptor.partition}]"
+        elif self._came_empty and (due := self._due_here()) is not None:
+            self.waits_for = f"a replica of {due}"
         else:
             self.waits_for = None
             self._goals.clear()
+
+    def _due_here(self) -> str | None:
+        """A partition that is on its way here, or may be next: a wiped node gets its replicas back a few at a time."""
+        for topic, partition, wanted in moving(self._catalogue):
+            if self._node_id in partition.replicas or len(partition.placed) < wanted:
+                return f"{topic.name}[{partition.partition}]"
+        return None
 
     def _has_caught_up(self, replica: Replica) -> bool:
         if replica.ready_to_decide:

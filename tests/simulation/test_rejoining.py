@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.node.broker.liveness import GONE_SECONDS
+from quorumlog.raft import NodeId, Role
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
 
 
@@ -69,3 +70,30 @@ def test_it_waits_for_a_node_that_may_be_restarting_and_not_for_one_that_is_gone
     world.run(2.0)
     assert waits_for(node) == f"node {absent.node_id}"
     until_caught_up(world, node, GONE_SECONDS)
+
+
+def test_a_wiped_node_has_not_caught_up_before_it_votes_in_all_its_partitions_again() -> None:
+    world, _ = with_topic(partitions=10)
+    Admission(world)
+    node = others(world, leader(world))[0]
+    node.stop()
+    node.lose_disk()
+    node.start()
+    world.run_until(lambda: node.broker is not None, 30.0, "it is not admitted")
+    until_caught_up(world, node, 60.0)
+    assert all(node.node_id in replica_of(node, partition).voters for partition in range(10))
+
+
+def test_a_node_that_has_just_started_does_not_campaign_against_the_successor_it_has_voted_for() -> None:
+    world, _ = with_topic(pace=Pace())
+    former = leader(world)
+    node, successor = others(world, former)
+    node.stop()
+    node.start()
+    until_caught_up(world, node)
+    replica_of(former).raft.transfer_leadership(NodeId(successor.node_id))
+    world.run_until(lambda: replica_of(successor).raft.role is Role.CANDIDATE, 1.0, "nobody takes over")
+    world.cut |= {(node.node_id, successor.node_id), (former.node_id, successor.node_id)}  # its votes are late
+    term = replica_of(successor).raft.term
+    world.run(0.9)  # less than any election timeout
+    assert replica_of(node).raft.term == term
