@@ -43,6 +43,10 @@ def read_checked(folder: Path, node_id: int, client_host: str, now: datetime, kn
         if known is not None and known.files == files and known.begins <= now <= known.ends:
             return known
         return _check(files, node_id, client_host, now)
+    except PermissionError as error:
+        raise CertificateUnusable(
+            f"cannot read {error.filename}: let the node's user read it (chown, chmod)"
+        ) from error
     except OSError as error:
         raise CertificateUnusable(f"cannot read {error.filename}: {error.strerror}; {fix}") from error
     except CertificateUnusable as error:

@@ -8,6 +8,7 @@ import stat
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from cryptography import x509
@@ -280,3 +281,9 @@ def test_files_that_stay_as_they_are_are_checked_again_only_when_their_time_is_o
     assert read_checked(folder, 1, "127.0.0.1", now, known) is known
     with pytest.raises(CertificateUnusable, match="is valid from"):
         read_checked(folder, 1, "127.0.0.1", now + 2 * YEAR, known)
+
+
+def test_a_key_that_the_node_may_not_read_is_not_to_be_made_anew(pki: Pki) -> None:
+    folder, denied = pki.node(1), PermissionError(13, "Permission denied", "tls.key")  # root may read anything
+    with patch.object(Path, "read_bytes", side_effect=denied), pytest.raises(CertificateUnusable, match="user read it"):
+        check(folder)
