@@ -41,6 +41,8 @@ class MemoryWatch:
         self._last_resort = Mark(memory_bytes, LAST_RESORT_SHARE)
         self._ledgers: dict[int, Ledger] = {}
         self._paused_until: dict[int, float] = {}
+        self._admitted: set[tuple[int, str]] = set()
+        """Port and address of the connections that were there at the latest look."""
         self._sockets = Sockets()
         self._loop = asyncio.get_running_loop()
         self._clock = SystemClock()
@@ -76,9 +78,9 @@ class MemoryWatch:
     def _look(self, used_bytes: int, descriptors: range) -> None:
         has_grown, is_last_resort = self._short.is_passed(used_bytes), self._last_resort.is_passed(used_bytes)
         ends_round = self._clock.now() >= self._round_due
-        if not (has_grown or is_last_resort or ends_round):
+        if not (has_grown or is_last_resort or ends_round or self._paused_until):
             return
-        connections = self._sockets.accepted_at(self._ledgers, descriptors)
+        connections = self._admit(self._sockets.accepted_at(self._ledgers, descriptors))
         if used_bytes > self._short.size_bytes:
             holders = [
                 Holder(account.held_bytes + max(0, one.received_bytes - account.read_bytes), one)
@@ -92,18 +94,34 @@ class MemoryWatch:
             if used_bytes > self._memory_bytes * PAUSE_SHARE:
                 for port in {holder.connection.port for holder in chosen}:
                     self._paused_until[port] = self._clock.now() + PAUSE_SECONDS_MAX
-                    self._sockets.set_accepting(port, accepting=False)
             self._shed(chosen, f"the node uses {used_bytes >> 20} of {self._memory_bytes >> 20} MiB")
         if ends_round:
             self._round_due = self._clock.now() + ROUND_SECONDS
             for port, ledger in self._ledgers.items():
                 self._end_round(ledger, [one for one in connections if one.port == port])
 
+    def _admit(self, connections: list[Accepted]) -> list[Accepted]:
+        """Hang up on who is new at a paused port, and return the others. A socket filter would keep them out sooner,
+        but for TCP that takes CAP_NET_ADMIN on newer kernels."""
+        new = {
+            one
+            for one, _ in self._strangers(connections)
+            if one.port in self._paused_until and (one.port, one.address) not in self._admitted
+        }
+        for one in new:
+            self._hang_up(one)
+        admitted = [one for one in connections if one not in new]
+        self._admitted = {(one.port, one.address) for one in admitted}
+        return admitted
+
+    def _hang_up(self, connection: Accepted) -> None:
+        self._sockets.hang_up(connection)
+        self._ledgers[connection.port].accounts.setdefault(connection.address, Account()).hung_up = True
+
     def _recover(self, used_bytes: int) -> None:
         for port, until in list(self._paused_until.items()):
             if used_bytes <= self._memory_bytes * PAUSE_SHARE or self._clock.now() >= until:
                 del self._paused_until[port]
-                self._sockets.set_accepting(port, accepting=True)
         if used_bytes > self._short.size_bytes and self._clock.now() >= self._trim_due:
             # It may wait long for the locks of other threads.
             threading.Thread(target=_give_back_freed_memory, name="trim", daemon=True).start()
@@ -124,8 +142,7 @@ class MemoryWatch:
 
     def _shed(self, holders: list[Holder], why: str) -> None:
         for holder in holders:
-            self._sockets.hang_up(one := holder.connection)
-            self._ledgers[one.port].accounts.setdefault(one.address, Account()).hung_up = True
+            self._hang_up(holder.connection)
         if holders and self._clock.now() >= self._warning_due:
             self._warning_due = self._clock.now() + WARNING_SECONDS
             worst = holders[0]

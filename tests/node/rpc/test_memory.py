@@ -96,16 +96,12 @@ def test_a_node_that_stays_large_passes_a_mark_once() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
-def test_a_connection_is_found_with_what_it_has_sent_and_goes_on_while_no_new_one_is_taken() -> None:
+def test_a_connection_is_found_with_what_it_has_sent_and_hung_up_on() -> None:
     sockets = Sockets()
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = listener.getsockname()
         with socket.create_connection(address) as caller, listener.accept()[0] as served:
             descriptors = range(max(listener.fileno(), served.fileno()) + 1)
-            sockets.accepted_at([address[1]], descriptors)
-            sockets.set_accepting(address[1], accepting=False)
-            with pytest.raises(TimeoutError):
-                socket.create_connection(address, timeout=0.1)
             caller.sendall(b"12345")
             served.recv(5)
             (found,) = sockets.accepted_at([address[1]], descriptors)
@@ -113,8 +109,6 @@ def test_a_connection_is_found_with_what_it_has_sent_and_goes_on_while_no_new_on
             sockets.hang_up(found)
             with pytest.raises(ConnectionResetError):
                 caller.recv(1)
-        sockets.set_accepting(address[1], accepting=True)
-        socket.create_connection(address, timeout=30).close()
 
 
 def test_connections_leave_files_to_the_database() -> None:
