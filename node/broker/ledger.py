@@ -23,6 +23,9 @@ COPIES: Final = 2
 MODEST_SHARE: Final = 1 / 64
 """The second half of the limit is kept for connections that hold less than this of it."""
 NO_ROOM_RETRY_MS: Final = 50
+FRAMING_BYTES: Final = 512
+FRAMING_SHARE: Final = 1 / 128
+"""Together more than HTTP/2 and TLS add to a request."""
 
 
 @dataclass(slots=True, eq=False)
@@ -31,12 +34,24 @@ class Account:
 
     held_bytes: int = 0
     read_bytes: int = 0
-    """Of all requests that were let in. What its socket has received beyond that may still be in gRPC."""
+    """Of all requests that were let in, with an allowance for their framing."""
+    unused_bytes: int = 0
+    """Of that allowance. It lapses, or it could be saved up to hide unfinished messages."""
     trusted_calls: int = 0
     rounds_without_room: int = 0
     costly_until: float = 0.0
     hung_up: bool = False
     """Its calls may not have heard of that yet; nothing more is done for them."""
+
+    def on_read(self, size_bytes: int) -> None:
+        """A request was let in."""
+        self.read_bytes += size_bytes + FRAMING_BYTES + int(size_bytes * FRAMING_SHARE)
+
+    def unread_bytes(self, received_bytes: int) -> int:
+        """Take what its socket has received in all; return how much of that may still be in gRPC."""
+        ahead_bytes = self.read_bytes - received_bytes
+        self.unused_bytes = max(self.unused_bytes, ahead_bytes)
+        return self.unused_bytes - ahead_bytes
 
 
 class Ledger:

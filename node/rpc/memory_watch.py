@@ -1,7 +1,8 @@
 """Hangs up on callers when memory is short, for what a ledger cannot refuse or take back: gRPC gathers unfinished
 messages without a limit and without telling, and keeps an answer for as long as nobody reads it.
 
-It is a thread, because gRPC goes on reading while the loop is busy. In the ledgers it only sets `hung_up`.
+It is a thread, because gRPC goes on reading while the loop is busy. In the ledgers it only sets `hung_up` and
+`unused_bytes`.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class MemoryWatch:
     def __init__(self, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes
         self._short = Mark(memory_bytes, SHORT_SHARE)
-        self._last_resort = Mark(memory_bytes, LAST_RESORT_SHARE)
+        self._last_resort = Mark(memory_bytes, LAST_RESORT_SHARE, swing_share=LAST_RESORT_SHARE - PAUSE_SHARE)
         self._ledgers: dict[int, Ledger] = {}
         self._paused_until: dict[int, float] = {}
         self._admitted: set[tuple[int, str]] = set()
@@ -81,11 +82,11 @@ class MemoryWatch:
         if not (has_grown or is_last_resort or ends_round or self._paused_until):
             return
         connections = self._admit(self._sockets.accepted_at(self._ledgers, descriptors))
+        # Not what the ledgers have granted: that is bounded, and a large node would hang up for every full fetch.
+        holders = [
+            Holder(account.unread_bytes(one.received_bytes), one) for one, account in self._strangers(connections)
+        ]
         if used_bytes > self._short.size_bytes:
-            holders = [
-                Holder(account.held_bytes + max(0, one.received_bytes - account.read_bytes), one)
-                for one, account in self._strangers(connections)
-            ]
             chosen = (
                 sorted(holders, reverse=True)
                 if is_last_resort

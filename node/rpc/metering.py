@@ -121,6 +121,7 @@ class _MeteredCall:
             return data
         parse = self._handler.request_deserializer
         if tab.trusted:
+            tab.account.on_read(len(data))  # its connection may outlast the stream
             return parse(data)
         if len(data) > meter.size_bytes_max:
             message = f"a request of {len(data)} bytes; {meter.size_bytes_max} are allowed"
@@ -130,7 +131,7 @@ class _MeteredCall:
             if tab.account.hung_up:
                 raise asyncio.CancelledError  # as gRPC is about to
             await asyncio.sleep(NO_ROOM_RETRY_MS / 1000)  # waking all who wait at each release would cost more
-        tab.account.read_bytes += len(data)
+        tab.account.on_read(len(data))
         with working():
             request = self._parse(parse.__self__, data)
         if isinstance(request, client_pb2.Error):

@@ -46,15 +46,17 @@ def largest(holders: Sequence[Holder], kept_bytes: float) -> list[Holder]:
 
 class Mark:
     """A share of the memory. It is passed again only by growing a further step: a node that needs more for itself than
-    it was given does not get smaller by hanging up, and goes on serving."""
+    it was given does not get smaller by hanging up, and goes on serving. Nor is it passed again by falling and rising
+    within `swing_share`, as memtables and legal traffic make it do."""
 
-    def __init__(self, memory_bytes: int, share: float) -> None:
+    def __init__(self, memory_bytes: int, share: float, swing_share: float = STEP_SHARE) -> None:
         self.size_bytes = self._next_bytes = memory_bytes * share
         self._step_bytes = memory_bytes * STEP_SHARE
+        self._swing_bytes = memory_bytes * swing_share
 
     def is_passed(self, used_bytes: int) -> bool:
         """Take the latest measure."""
         passed = used_bytes > self._next_bytes
-        beyond = max(self.size_bytes, used_bytes + self._step_bytes)
+        beyond = max(self.size_bytes, used_bytes + (self._step_bytes if passed else self._swing_bytes))
         self._next_bytes = beyond if passed else min(self._next_bytes, beyond)
         return passed

@@ -12,6 +12,7 @@ import pytest
 from quorumlog.node.broker.ledger import CALL_BYTES, Account, Ledger
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.rpc.log_service import LogService
+from quorumlog.node.rpc.memory_watch import MemoryWatch
 from quorumlog.node.rpc.metering import CURRENT_TAB
 from quorumlog.node.rpc.pace import Pace
 from quorumlog.node.rpc.shedding import Holder, Mark, largest
@@ -109,6 +110,39 @@ def test_a_connection_is_found_with_what_it_has_sent_and_hung_up_on() -> None:
             sockets.hang_up(found)
             with pytest.raises(ConnectionResetError):
                 caller.recv(1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
+@pytest.mark.parametrize(
+    ("held_mib", "used_mib", "hung_up"),
+    [(100, [1100, 1400], False), (0, [1300, 1500], False), (0, [1600], True), (0, [1000, 1500], True)],
+)
+def test_a_large_node_hangs_up_for_growth_and_not_for_what_it_has_granted_or_for_its_swing(
+    held_mib: int, used_mib: list[int], hung_up: bool
+) -> None:
+    async def scene() -> None:
+        watch, ledger = MemoryWatch(2 << 30), Ledger(256 << 20)
+        watch._look(1500 << 20, range(0))
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            address = listener.getsockname()
+            watch._ledgers[address[1]] = ledger
+            with socket.create_connection(address) as caller, listener.accept()[0] as served:
+                tab = ledger.open(f"127.0.0.1:{caller.getsockname()[1]}")
+                tab.hold(held_mib << 20)
+                for used in used_mib:
+                    watch._look(used << 20, range(served.fileno() + 1))
+                assert tab.is_over == hung_up
+
+    asyncio.run(scene())
+
+
+def test_framing_does_not_add_up_and_hides_no_unfinished_message() -> None:
+    account, received_bytes = Account(), 0
+    for size_bytes, framing_bytes in [(50, 150), (1 << 20, 2000)] * 1000:
+        account.on_read(size_bytes)
+        received_bytes += size_bytes + framing_bytes
+    assert account.unread_bytes(received_bytes) == 0
+    assert account.unread_bytes(received_bytes + 1000) == 1000
 
 
 def test_connections_leave_files_to_the_database() -> None:
