@@ -74,7 +74,7 @@ async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: 
 
 
 async def _load(producer: aio.Producer, topic: str, settings: Settings, rate: int, ending: asyncio.Event) -> float:
-    """Return the records a second that were sent. What cannot be delivered is raised by the producer when it is left."""
+    """Return the records a second that were sent. The producer raises what it cannot deliver when it is left."""
     values = payload_lists(settings)[0]
     began, sent = monotonic(), 0
     while not ending.is_set():

@@ -39,7 +39,9 @@ def test_they_are_told_to_come_again(name: str) -> None:
 def test_the_leader_of_a_partition_does_not_say_that_it_both_leads_and_does_not() -> None:
     world, _ = with_topic(1)
     node = leader(world)
-    replica_of(node).raft.transfer_leadership(NodeId(others(world, node)[0].node_id))
+    successor = others(world, node)[0]
+    successor.hold_syncs()  # for longer than the answer waits for it
+    replica_of(node).raft.transfer_leadership(NodeId(successor.node_id))
     error = answer(world, produce(node, batch([b"a"]))).error
     assert error.code == pb.NOT_LEADER
     assert error.message.endswith("; that is changing hands just now")

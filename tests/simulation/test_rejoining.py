@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorumlog.chaos.sim.admission import Admission
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import Pace, World
