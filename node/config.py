@@ -307,9 +307,11 @@ class NodeConfig:
                     f"{setting} = {getattr(self, setting)!r} is no address that others could connect to: set "
                     f"{whom}_advertised to the address of this machine that they shall use"
                 )
-        if self.client_address == self.peer_address and not self.client_address.endswith(":0"):
+        # Also at different hosts: the watch over memory tells callers apart by the port alone.
+        port = split_address(self.client_address, "client_address")[1]
+        if port and port == split_address(self.peer_address, "peer_address")[1]:
             raise ConfigError(
-                f"client_address and peer_address are both {self.client_address}: clients and peers need a port each"
+                f"client_address and peer_address are both at port {port}: clients and peers need a port each"
             )
 
     def check_private(self) -> None:
