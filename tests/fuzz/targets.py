@@ -28,10 +28,21 @@ from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, inflate
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.items import count_items
 from quorumlog.proto.rows import batch_to_rows, rows_to_batch
 
 LIMITS: Final = BatchLimits(1 << 20, 1 << 20, INFLATED_RATIO_MAX)
 BETWEEN_COMMANDS: Final = b"\xfe\xfe"
+
+
+def request(data: bytes) -> None:
+    """Parsing makes no more than was counted before."""
+    try:
+        counted = count_items(client_pb2.ProduceRequest.DESCRIPTOR, data, len(data))
+        batches = client_pb2.ProduceRequest.FromString(data).batches
+    except (ValueError, DecodeError):
+        return
+    assert counted >= len(batches) + sum(1 + len(row.headers) for one in batches for row in one.rows.records)
 
 
 def batch(data: bytes) -> None:
@@ -150,6 +161,7 @@ def settings(data: bytes) -> None:
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     target.__name__: target
     for target in (
+        request,
         batch,
         rows,
         compressed,
