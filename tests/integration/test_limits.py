@@ -85,6 +85,14 @@ def test_the_items_of_a_request(node: NodeProcess) -> None:
     assert (error.retriable, error.outcome) == (False, pb.NOT_APPENDED)
 
 
+@pytest.mark.parametrize(
+    ("sent", "said"), [([], "the call has ended without a request"), ([b"\xff"], "what was sent is no HelloRequest")]
+)
+def test_what_is_no_request_is_told_so(node: NodeProcess, sent: list[bytes], said: str) -> None:
+    hello: grpc.StreamUnaryMultiCallable[bytes, bytes] = node.channel.stream_unary(LOG + "Hello")
+    assert error_of(lambda: hello(iter(sent), timeout=30)).message.startswith(said)
+
+
 def test_a_refusal_that_ends_a_stream_does_not_deny_what_came_before(node: NodeProcess) -> None:
     requests = [produce("t", encode_columns([b"x"])), pb.ProduceRequest(batches=[pb.PartitionBatch()] * 4097)]
     error = error_of(lambda: list(node.log.Produce(iter(requests))))

@@ -81,6 +81,7 @@ def test_a_wiped_node_has_not_caught_up_before_it_votes_in_all_its_partitions_ag
     node.lose_disk()
     node.start()
     world.run_until(lambda: node.broker is not None, 30.0, "it is not admitted")
+    world.run_until(lambda: str(waits_for(node)).startswith("a replica of "), 30.0, "it does not say what it lacks")
     until_caught_up(world, node, 60.0)
     assert all(node.node_id in replica_of(node, partition).voters for partition in range(10))
 
@@ -98,3 +99,12 @@ def test_a_node_that_has_just_started_does_not_campaign_against_the_successor_it
     term = replica_of(successor).raft.term
     world.run(0.9)  # less than any election timeout
     assert replica_of(node).raft.term == term
+
+
+def test_alone_it_says_that_it_lacks_a_leader() -> None:
+    world, _ = with_topic()
+    for node in world.nodes.values():
+        node.stop()
+    node.start()
+    world.run(GONE_SECONDS + 1.0)
+    assert str(waits_for(node)).startswith("a leader of ")
