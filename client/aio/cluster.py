@@ -125,8 +125,9 @@ class Cluster:
         self._silent: dict[str, None] = {}
         self._unaware: dict[str, None] = {}
         """Who last named no leader for something: another node may know it, where only this one is cut off from it."""
-        self._adrift: set[str] = set()
-        """Who last named no leader of the metadata: its topics may have been deleted, and made again."""
+        self._adrift: dict[str, None] = {}
+        """Who last named no leader of the metadata: its topics may have been deleted, and made again. In that
+        order: after a rolling restart it may be all of them, and only the latest one is still so."""
         self._asked_at: dict[str, float] = {}
         self._leaderless_since: dict[str, float] = {}
         """By topic; counted anew whenever another node was asked because of it."""
@@ -312,15 +313,17 @@ class Cluster:
         first = [self.cache.cluster_leader] if self.cache.cluster_leader else []
         candidates = dict.fromkeys([*first, *nodes, *self.bootstrap])
         up = {node.address for node in self.cache.nodes.values() if node.up}
-        silent = {address: place for place, address in enumerate(self._silent, 1)}
-        unaware = {address: place for place, address in enumerate(self._unaware, 1)}
+        silent, adrift, unaware = (
+            {address: place for place, address in enumerate(marked, 1)}
+            for marked in (self._silent, self._adrift, self._unaware)
+        )
         # A node that hears no majority is more likely cut off than right about the others.
         down = {*candidates} - up if 2 * len(up) > len(self.cache.nodes) else set()
         # Whoever kept silent is asked last, the latest one at the very end: a paused node costs a whole timeout, and
         # one that was silent before may have come back without being asked since.
         return sorted(
             candidates,
-            key=lambda one: (silent.get(one, 0), one in down, one in self._adrift, one not in up, unaware.get(one, 0)),
+            key=lambda one: (silent.get(one, 0), one in down, adrift.get(one, 0), one not in up, unaware.get(one, 0)),
         )
 
     async def _unanswered(self, causes: Causes, deadline: Deadline) -> QuorumlogError:
@@ -519,9 +522,9 @@ class Cluster:
                     code="WRONG_CLUSTER",
                 )
             failed = self.cache.update(response, connection.address)
-            self._adrift.discard(connection.address)
+            self._adrift.pop(connection.address, None)
             if not response.cluster_leader.address:
-                self._adrift.add(connection.address)
+                self._adrift[connection.address] = None
             self._unaware.pop(connection.address, None)
             if any(not partition.leader.address for topic in response.topics for partition in topic.partitions):
                 self._unaware[connection.address] = None

@@ -79,6 +79,7 @@ class Fetcher:
             request = fetch.request(self._core.settings)
             connection = await self._cluster.pool.get(fetch.address, ATTEMPT_SECONDS)
             response = await connection.log.Fetch(request, timeout=fetch.timeout(self._core.settings))
+            self._cluster.heard(fetch.address)
             self._core.fetched(fetch, response, monotonic())
         except aio.AioRpcError as error:
             self._fetch_failed(fetch, rpc_failed(fetch.address, error))

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+from quorumlog.aio.channels import no_answer
 from quorumlog.bench.stalls import longest_gaps
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.clock import monotonic
-from tests.outages.scenes import Scene, play
+from tests.outages.scenes import SOON_SECONDS, Scene, play
 
 STALL_SECONDS_MAX = 0.2
 
@@ -50,5 +51,37 @@ def test_no_partition_is_away_for_long() -> None:
             series = [[stopped_at[0], *moments, monotonic()] for moments in (*acked_at, *read_at)]
         stalls = longest_gaps(map(sorted, series), stopped_at)
         assert max(stalls) < STALL_SECONDS_MAX, stalls
+
+    play(act)
+
+
+def test_a_client_does_not_stay_with_a_node_that_has_met_nobody_because_the_others_once_had_not() -> None:
+    async def act(scene: Scene) -> None:
+        lonely = scene.site.machines[-1]
+        await scene.client.topics.create("other", partitions=1)
+        await scene.send()
+        with scene.fault("alone", lonely):
+            with scene.fault("alone", scene.site.others(lonely)[0]):
+                await asyncio.sleep(SOON_SECONDS)
+                for _ in scene.site.machines:
+                    await scene.client._cluster.refresh(["other"], None)
+            await asyncio.sleep(SOON_SECONDS)
+            async with scene.client.consumer("t") as consumer:
+                assert await consumer.poll(timeout=STALL_SECONDS_MAX)
+
+    play(act)
+
+
+def test_a_node_that_answers_fetches_is_no_longer_taken_for_silent() -> None:
+    async def act(scene: Scene) -> None:
+        await scene.send()
+        async with scene.client.consumer("t") as consumer:
+            assert await consumer.poll()
+            cluster = scene.client._cluster
+            for address in cluster.cache.addresses():
+                cluster.note(address, no_answer(address))
+            assert cluster.out_of_reach
+            await consumer.poll()
+            assert not scene.client._cluster.out_of_reach
 
     play(act)
