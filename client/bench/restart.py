@@ -1,6 +1,8 @@
 """How long any partition is away for its clients while the nodes are restarted one after the other, under load."""
 
 import asyncio
+import gc
+import random
 import secrets
 from collections import defaultdict
 
@@ -15,13 +17,16 @@ from quorumlog.clock import monotonic
 from quorumlog.dev_cluster import DevCluster
 
 LOAD_PAUSE_SECONDS = 0.02
+WATCHED_MAX = 12
+"""Partitions. Each takes a commit for every record: with many more, the pauses would be those of an overloaded node."""
 
 
 async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: int, progress: Progress) -> Restarts:
     """Stop the nodes in turn (SIGTERM) and start them again, each as soon as the one before has caught up.
 
-    One client sends numbered records to every partition, and `rate` records a second besides; another one reads
-    them in a group. A restart lasts until the next one, so leaders that get their partitions back are measured too.
+    One client sends numbered records to up to WATCHED_MAX partitions, drawn by the seed, and `rate` records a second to
+    all; another one reads them in a group. A restart lasts until the next one, so leaders that get their partitions
+    back are measured too.
 
     Raises:
         TimedOut: a node does not catch up in time.
@@ -30,20 +35,21 @@ async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: 
     topic = f"bench-{secrets.token_hex(4)}"
     read_at: defaultdict[int, list[float]] = defaultdict(list)
     stopped_at: list[float] = []
+    watched = random.Random(settings.seed).sample(range(settings.partitions), min(settings.partitions, WATCHED_MAX))
     async with (
         aio.connect(cluster.bootstrap, client_id=f"{CLIENT_ID}-bench") as client,
         aio.connect(cluster.bootstrap, client_id=f"{CLIENT_ID}-bench-watch") as watcher,
     ):
         await watcher.topics.create(topic, partitions=settings.partitions, replicas=settings.replicas)
         async with client.producer() as producer, watcher.consumer(topic, group=topic) as consumer:
-            streams = [Stream(producer, topic, partition, settings) for partition in range(settings.partitions)]
+            streams = {partition: Stream(producer, topic, partition, settings) for partition in watched}
             ending = asyncio.Event()
             load = asyncio.ensure_future(_load(producer, topic, settings, rate, ending))
             reading = asyncio.ensure_future(_read(consumer, read_at, ending))
 
             async def until_all_flow() -> None:
                 now = monotonic()
-                for partition, stream in enumerate(streams):
+                for partition, stream in streams.items():
                     await stream.until_acked(now)
                     while max(read_at[partition][-1:], default=now) <= now and not reading.done():
                         await until_next_look(now, WHOLE_SECONDS)
@@ -51,6 +57,7 @@ async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: 
             await until_all_flow()
             while len(stopped_at) < restarts:
                 node_id = len(stopped_at) % len(cluster.nodes) + 1
+                gc.freeze()  # else this process would halt for ever longer to look through what it has measured
                 stopped_at.append(monotonic())
                 await asyncio.to_thread(cluster.kill, node_id, in_order=True)
                 cluster.start_again(node_id)
@@ -58,15 +65,15 @@ async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: 
                 progress.show(f"{len(stopped_at)} of {restarts} restarts")
             await until_all_flow()
             ending.set()
-            await asyncio.gather(load, reading, *(stream.end() for stream in streams))
+            await asyncio.gather(load, reading, *(stream.end() for stream in streams.values()))
         seconds = monotonic() - stopped_at[0]
         logs = await read_numbers(client, topic)
-    verdicts = [compare(stream.acks, logs[partition]) for partition, stream in enumerate(streams)]
+    verdicts = [compare(stream.acks, logs[partition]) for partition, stream in streams.items()]
     return Restarts(
-        stalls=longest_gaps(([ack.acked_at for ack in stream.acks] for stream in streams), stopped_at),
-        read_stalls=longest_gaps(read_at.values(), stopped_at),
+        stalls=longest_gaps(([ack.acked_at for ack in stream.acks] for stream in streams.values()), stopped_at),
+        read_stalls=longest_gaps((read_at[partition] for partition in watched), stopped_at),
         seconds=seconds,
-        acknowledged=sum(len(stream.acks) for stream in streams),
+        acknowledged=sum(len(stream.acks) for stream in streams.values()),
         lost=sum(lost for lost, _ in verdicts),
         duplicated=sum(duplicated for _, duplicated in verdicts),
         settings={"rate": rate, "rate_reached": round(load.result()), **settings.of_cluster()},
