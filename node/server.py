@@ -291,7 +291,7 @@ class NodeServer:
         while not driver.failed:
             broker.begin_stop()
             driver.wake()
-            if not broker.leads_with_peers or self._clock.now() >= deadline:
+            if not broker.hand_over.unfinished or self._clock.now() >= deadline:
                 return
             await asyncio.sleep(STOP_POLL_SECONDS)
 

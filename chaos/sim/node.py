@@ -247,6 +247,7 @@ class SimNode(WatchedNode):
                 produce_timeout_seconds=pace.produce_timeout_seconds,
                 scrub_bytes_per_second=pace.scrub_bytes_per_second,
                 scrub_period_seconds=pace.scrub_period_seconds,
+                stop_timeout_seconds=pace.stop_timeout_seconds,
             ),
             opened=opened,
             founding=world.founding,

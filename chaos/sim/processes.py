@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import random
-from typing import Final
 
 from quorumlog.chaos.sim.field import Field
 from quorumlog.chaos.sim.node import SimNode
-
-CLEAN_STOP_SECONDS: Final = 1.0
-"""A node that stops has this long to hand over what it leads."""
 
 
 def kill(field: Field, rng: random.Random) -> bool:
@@ -67,7 +63,7 @@ def stop(field: Field, rng: random.Random) -> bool:
             node.stop()
             field.world.start_later(node, seconds)
 
-    field.world.after(CLEAN_STOP_SECONDS, end)
+    field.world.after(broker.config.stop_timeout_seconds, end)
     return True
 
 

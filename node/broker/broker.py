@@ -20,6 +20,7 @@ from quorumlog.node.broker.directory import Directory
 from quorumlog.node.broker.fetch import FetchPath
 from quorumlog.node.broker.findings import Findings
 from quorumlog.node.broker.groups import GroupsPath
+from quorumlog.node.broker.hand_over import HandOver
 from quorumlog.node.broker.hosting import Hosting
 from quorumlog.node.broker.lag import Lag
 from quorumlog.node.broker.leadership import LeaderBalance
@@ -237,6 +238,13 @@ class Broker(ReplicaHooks):
         self.fetching = FetchPath(reader, clock, timers)
         self.subscribing = SubscribePath(reader, clock, timers)
         self.offsets = OffsetsPath(self.directory, clients_reads)
+        self.hand_over = HandOver(
+            multi=self.multi,
+            liveness=self.liveness,
+            clock=clock,
+            timers=timers,
+            timeout_seconds=config.stop_timeout_seconds,
+        )
         self.producing = ProducePath(
             directory=self.directory,
             multi=self.multi,
@@ -244,6 +252,7 @@ class Broker(ReplicaHooks):
             clock=clock,
             timers=timers,
             gate=self.gate,
+            hand_over=self.hand_over,
             timeout_seconds=config.produce_timeout_seconds,
             limits=door_limits(config),
         )
@@ -634,19 +643,10 @@ class Broker(ReplicaHooks):
     # stopping
 
     def begin_stop(self) -> None:
-        """Take no more records and hand leadership over."""
-        self.gate.stopping = True
-        self.balance.hand_over_all()
-
-    @property
-    def leads_with_peers(self) -> bool:
-        """Whether a group is still led here that another node could lead which is not stopping itself."""
-        return any(
-            replica.raft.is_leader
-            and replica.stopped is None
-            and any(voter != self.node_id and not self.liveness.is_stopping(voter) for voter in replica.voters)
-            for replica in self.multi.replicas.values()
-        )
+        """Hand leadership over, and take no more records after that. A second call does nothing."""
+        if not self.gate.stopping:
+            self.gate.stopping = True
+            self.hand_over.begin()
 
     def fold_all(self) -> None:
         """Write a fold of every group into the next batch, so that the next start has little to replay."""

@@ -1,6 +1,6 @@
-"""Which of its groups a node leads: preferred leaders get their groups back, a stopping node hands all of its own
-over, and so, a few at a time, does one whose catalogue stays behind. A group is not led from where fewer of its
-replicas are reached than from elsewhere, nor by a node that lags where another would do as well.
+"""Which of its groups a node leads: preferred leaders get their groups back, and a node whose catalogue stays behind
+hands its own over. A group is not led from where fewer of its replicas are reached than from elsewhere, nor by a node
+that lags where another would do as well.
 """
 
 from __future__ import annotations
@@ -43,7 +43,6 @@ class LeaderBalance:
         self._version_due = 0
         """The highest version of the catalogue that any node had a round ago. Who lacks it may be cut off from the
         leader of `__cluster` alone: its partitions would not move, and its consumer groups would get no new topics."""
-        self._offered: dict[int, set[int]] = {}
         self._given_back: dict[tuple[int, int], float] = {}
         """When, by group and to whom, until that one is seen to lead."""
         self._unreached: dict[int, frozenset[int]] = {}
@@ -159,26 +158,3 @@ class LeaderBalance:
         except NotLeader:
             return
         self._multi.touch(replica)
-
-    def hand_over_all(self) -> None:
-        """Give every group led here to the whole replica that has most of it, on a node that is alive and not stopping
-        as well. Called again, it goes on with the groups that are led here still, and offers them to replicas that have
-        not declined yet: one whose disk hangs holds everything and takes nothing over.
-        """
-        for replica in self._multi.replicas.values():
-            if not replica.raft.is_leader or replica.stopped is not None or replica.raft.transferring_to is not None:
-                continue
-            matches = {}
-            for voter in replica.voters:
-                progress = replica.raft.progress(NodeId(voter)) if voter != replica.node_id else None
-                stays = self._liveness.is_alive(voter) and not self._liveness.is_stopping(voter)
-                if progress is not None and progress.counting and stays:
-                    matches[voter] = progress.match_index
-            if not matches:
-                continue
-            offered = self._offered.setdefault(replica.group_id, set())
-            if offered >= matches.keys():
-                offered.clear()
-            best = max((voter for voter in matches if voter not in offered), key=matches.__getitem__)
-            offered.add(best)
-            self._transfer(replica, best)

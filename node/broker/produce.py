@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from quorumlog.node.broker.directory import Directory, Found
+from quorumlog.node.broker.hand_over import HandOver
 from quorumlog.node.broker.liveness import Liveness
 from quorumlog.node.broker.produced import Produced
 from quorumlog.node.broker.redirects import Redirects
@@ -34,7 +35,7 @@ Reply = Callable[[client_pb2.ProduceResult], None]
 
 @dataclass(slots=True)
 class ProduceGate:
-    """Reasons for this node not to take records at all."""
+    """Reasons for this node not to take records."""
 
     stopping: bool = False
     disk_full: str | None = None
@@ -54,6 +55,7 @@ class ProducePath:
         clock: Clock,
         timers: Timers,
         gate: ProduceGate,
+        hand_over: HandOver,
         timeout_seconds: float,
         limits: BatchLimits,
     ) -> None:
@@ -63,6 +65,7 @@ class ProducePath:
         self._clock = clock
         self._timers = timers
         self._gate = gate
+        self._hand_over = hand_over
         self._timeout_seconds = timeout_seconds
         self._limits = limits
         self.produced = Produced()
@@ -110,7 +113,7 @@ class ProducePath:
                     f"topic {found.topic.name!r} is internal: only the cluster writes to it",
                 )
             )
-        if replica is None or not replica.leads or self._gate.stopping:
+        if replica is None or not replica.leads or (self._gate.stopping and not self._hand_over.still_serves(replica)):
             return self._send_on(found, answer)
         if (refusal := self._refusal()) is not None:
             return answer.fail(refusal)

@@ -270,7 +270,9 @@ def test_leadership_is_not_offered_to_it(monkeypatch: pytest.MonkeyPatch) -> Non
 
     node.broker.begin_stop()
     node.pump()
-    world.run_until(lambda: not (node.broker and node.broker.leads_with_peers), 1.0, "leadership is not handed over")
+    world.run_until(
+        lambda: not (node.broker and node.broker.hand_over.unfinished), 1.0, "leadership is not handed over"
+    )
     assert leader(world) not in (node, preferred)
 
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from quorumlog.chaos.sim.node import SimNode
 from quorumlog.chaos.sim.world import World
+from quorumlog.node.broker.hand_over import ROUND_SECONDS, TRANSFERS_MAX
 from quorumlog.node.broker.leadership import BALANCE_SECONDS
 from quorumlog.node.broker.redirects import HOLD_SECONDS
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import (
+    FAST,
     acked,
     answer,
     batch,
@@ -24,13 +28,18 @@ from tests.simulation.scenes import (
 
 
 def hand_over(world: World, nodes: list[SimNode]) -> None:
-    """Let nodes begin to stop, all at a time, and go on with it as a server does."""
-    for _ in range(10):
-        for node in nodes:
-            assert node.broker is not None
-            node.broker.begin_stop()
-            node.pump()
-        world.run(0.02)
+    """Let nodes begin to stop, all at a time."""
+    for node in nodes:
+        assert node.broker is not None
+        node.enter(node.broker.begin_stop)
+    world.run(1.0)
+
+
+def until_its_turn(world: World, node: SimNode) -> None:
+    """Begin to stop, and go on until partition 0 is being handed over."""
+    assert node.broker is not None
+    node.enter(node.broker.begin_stop)
+    world.run_until(lambda: replica_of(node).raft.transferring_to is not None, 10.0, "it is offered to nobody")
 
 
 def test_a_stopping_node_hands_its_leadership_over_within_moments_and_without_an_election_timeout() -> None:
@@ -42,7 +51,9 @@ def test_a_stopping_node_hands_its_leadership_over_within_moments_and_without_an
     node.broker.begin_stop()
     node.pump()
     # An election timeout is 10 ticks of 0.02 s at least.
-    world.run_until(lambda: not (node.broker and node.broker.leads_with_peers), 0.15, "leadership is not handed over")
+    world.run_until(
+        lambda: not (node.broker and node.broker.hand_over.unfinished), 0.15, "leadership is not handed over"
+    )
     world.run_until(
         lambda: all(leaders(world, partition) for partition in range(3)), 0.05, "the partitions are not led again"
     )
@@ -52,21 +63,47 @@ def test_a_stopping_node_hands_its_leadership_over_within_moments_and_without_an
     acked(world, produce(new, batch([b"b"])))
 
 
+def test_a_stopping_node_hands_over_a_few_partitions_at_a_time_and_serves_the_others_meanwhile() -> None:
+    world, _ = with_topic(partitions=60)
+    node = leader(world)
+    world.run(0.2)
+    led = [partition for partition in range(60) if leader(world, partition) is node]
+    assert node.broker is not None
+    node.enter(node.broker.begin_stop)
+    results = produce(node, batch([b"a"]), partition=led[-1])
+
+    def all_are_led_elsewhere() -> bool:
+        assert sum(replica_of(node, partition).raft.transferring_to is not None for partition in led) <= TRANSFERS_MAX
+        return all(leaders(world, partition) not in ([], [node]) for partition in led)
+
+    world.run_until(all_are_led_elsewhere, 1.0, "leadership is not handed over")
+    acked(world, results)
+    assert values_on(world, leader(world, led[-1]), led[-1]) == [b"a"]
+    heirs = [leader(world, partition) for partition in led]
+    assert all(heirs.count(other) > len(led) / 3 for other in others(world, node))
+
+
+def test_a_node_with_little_time_to_stop_hands_over_as_many_at_a_time_as_that_takes() -> None:
+    world, _ = with_topic(partitions=60, pace=replace(FAST, stop_timeout_seconds=4 * ROUND_SECONDS))
+    node = leader(world)
+    assert node.broker is not None
+    node.enter(node.broker.begin_stop)
+    world.run(4 * ROUND_SECONDS)
+    assert not node.broker.hand_over.unfinished
+
+
 def test_a_stopping_node_goes_on_to_the_next_replica_when_one_does_not_take_over() -> None:
     world, _ = with_topic()
     node = leader(world)
     world.run(0.2)
     assert node.broker is not None
-    node.broker.begin_stop()
+    until_its_turn(world, node)
     first = replica_of(node).raft.transferring_to
     assert first is not None
     world.nodes[first].hold_syncs()
-    for _ in range(10):
-        node.broker.begin_stop()
-        node.pump()
-        world.run(0.1)
+    world.run(1.0)
     assert replica_of(node).raft.leader_id not in (node.node_id, first)
-    assert not node.broker.leads_with_peers
+    assert not node.broker.hand_over.unfinished
 
 
 def test_a_stopping_node_hands_over_to_one_that_stays_and_is_not_given_anything_back() -> None:
@@ -82,14 +119,13 @@ def test_a_stopping_node_hands_over_to_one_that_stays_and_is_not_given_anything_
 def test_nodes_that_stop_together_do_not_wait_for_each_other() -> None:
     world, _ = with_topic(partitions=3)
     hand_over(world, list(world.nodes.values()))
-    assert not any(node.broker.leads_with_peers for node in world.nodes.values() if node.broker is not None)
+    assert not any(node.broker.hand_over.unfinished for node in world.nodes.values() if node.broker is not None)
 
 
 def test_a_stopping_node_sends_producers_on_to_its_successor() -> None:
     world, _ = with_topic()
     node = leader(world)
-    assert node.broker is not None
-    node.broker.begin_stop()
+    until_its_turn(world, node)
     error = answer(world, produce(node, batch([b"a"]))).error
     assert (error.code, error.outcome) == (pb.NOT_LEADER, pb.NOT_APPENDED)
     assert error.leader.node_id == leader(world).node_id != node.node_id
@@ -98,7 +134,7 @@ def test_a_stopping_node_sends_producers_on_to_its_successor() -> None:
 
 @pytest.mark.parametrize("timeout_ms", [1, 60_000])
 def test_a_stopping_node_without_a_successor_takes_no_records_and_says_that_it_did_not(timeout_ms: int) -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=replace(FAST, stop_timeout_seconds=0.0))
     node = leader(world)
     assert node.broker is not None
     for other in others(world, node):
