@@ -5,8 +5,11 @@ import gc
 import random
 import secrets
 from collections import defaultdict
+from contextlib import suppress
 
 from quorumlog import aio
+from quorumlog.aio.channels import Connection
+from quorumlog.aio.cluster import Cluster
 from quorumlog.bench.failover import Stream, read_numbers
 from quorumlog.bench.measure import Settings, payload_lists
 from quorumlog.bench.stalls import Restarts, compare, longest_gaps
@@ -15,6 +18,8 @@ from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.output import Progress
 from quorumlog.clock import monotonic
 from quorumlog.dev_cluster import DevCluster
+from quorumlog.errors import Retriable
+from quorumlog.proto import client_pb2 as pb
 
 LOAD_PAUSE_SECONDS = 0.02
 WATCHED_MAX = 12
@@ -61,7 +66,7 @@ async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: 
                 stopped_at.append(monotonic())
                 await asyncio.to_thread(cluster.kill, node_id, in_order=True)
                 cluster.start_again(node_id)
-                await _until_caught_up(watcher)
+                await _until_caught_up(cluster.nodes[node_id].address)
                 progress.show(f"{len(stopped_at)} of {restarts} restarts")
             await until_all_flow()
             ending.set()
@@ -98,7 +103,18 @@ async def _read(consumer: aio.Consumer, read_at: defaultdict[int, list[float]], 
             read_at[partition].append(monotonic())
 
 
-async def _until_caught_up(client: aio.Client) -> None:
-    began = monotonic()
-    while any(node.state != "member" or node.catching_up for node in (await client.cluster.status()).nodes):
-        await until_next_look(began, WHOLE_SECONDS)
+async def _until_caught_up(address: str) -> None:
+    """Only that node is asked: the status of many partitions takes the time of those that are being measured."""
+
+    async def status(connection: Connection, seconds: float) -> pb.StatusResponse:
+        return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
+
+    began, node = monotonic(), Cluster([address], f"{CLIENT_ID}-bench-watch", random.Random(0))
+    try:
+        while True:
+            with suppress(Retriable):
+                if not (await node.ask(address, status, WHOLE_SECONDS)).catching_up:
+                    return
+            await until_next_look(began, WHOLE_SECONDS)
+    finally:
+        await node.close()
