@@ -22,6 +22,8 @@ RESPONSE_BYTES = 8 << 20
 # What an answer may take beyond the time that the node is asked to wait for records, unless it is known to be slow.
 ANSWER_SECONDS = 2.5
 SLOWNESS_MAX = 32
+# At one node; more are made one.
+IDLE_POLLS_MAX = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,7 @@ class FetchSettings:
     any_replica: bool = False
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Fetch:
     """One request to one node: the cursors it is for, with their generations.
 
@@ -81,7 +83,7 @@ class Fetch:
         return settings.max_wait + ANSWER_SECONDS * self.slowness
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Lookup:
     """One question to one node: where partitions begin, and where their stop is.
 
@@ -126,6 +128,8 @@ class FetchCore:
         self._rng = rng
         self._coordinated = coordinated
         self._outstanding_bytes = 0
+        self._polls: dict[Fetch, None] = {}
+        """The fetches in flight for whose partitions no further records are known."""
         self._slowness: dict[str, int] = {}
         self._turns: deque[Cursor] = deque()
 
@@ -239,8 +243,7 @@ class FetchCore:
                 if address is not None:
                     wanted.setdefault(address, []).append(cursor)
         fetches = []
-        # A long poll reserves room whether records come or not: in the same order each time, the first leaders would
-        # leave none to the others for ever.
+        # In the same order each time, the first leaders would leave no room to the others for ever.
         longest_waiting = sorted(wanted.items(), key=lambda leader: min(cursor.asked_at for cursor in leader[1]))
         for address, cursors in longest_waiting:
             budget = self.settings.prefetch_bytes - self.buffered_bytes - self._outstanding_bytes
@@ -248,13 +251,34 @@ class FetchCore:
                 break
             slowness = self._slowness.get(address, 1)
             wished = min(RESPONSE_BYTES, len(cursors) * self.settings.partition_bytes) // slowness
+            if is_poll := all(cursor.fetch_offset >= cursor.high_watermark for cursor in cursors):
+                # A long poll holds its room whether records come or not, so all of them together get half.
+                wished = min(wished, self.settings.prefetch_bytes * len(cursors) // (2 * len(self.cursors)))
             max_bytes = min(budget, max(1, wished))
             self._outstanding_bytes += max_bytes
             for cursor in cursors:
                 cursor.fetching = True
                 cursor.asked_at = now
             fetches.append(Fetch(address, {c.tp: (c, c.generation) for c in cursors}, max_bytes, now, slowness))
+            if is_poll:
+                self._polls[fetches[-1]] = None
         return fetches
+
+    def give_up_idle(self, now: float) -> list[Fetch]:
+        """Return long polls that are to be cancelled, so that `fetches` asks for all their partitions in one.
+
+        Partitions find a new leader one by one, and each would keep a poll of its own from then on.
+        """
+        idle: dict[str, list[Fetch]] = {}
+        for poll in self._polls:
+            # Later than `max_wait` the answer is on its way, or the node silent: that is for the timeout to find.
+            if self.settings.max_wait / 2 <= now - poll.asked_at < self.settings.max_wait:
+                idle.setdefault(poll.address, []).append(poll)
+        given_up = [poll for polls in idle.values() if len(polls) > IDLE_POLLS_MAX for poll in polls]
+        for poll in given_up:
+            self._land(poll)
+            poll.wanted.clear()
+        return given_up
 
     def _wants(self, cursor: Cursor, now: float) -> bool:
         if not cursor.resolved or cursor.fetching or cursor.error is not None or now < cursor.retry_at:
@@ -355,6 +379,7 @@ class FetchCore:
     def _land(self, asked: Fetch | Lookup) -> None:
         """It is in flight no longer."""
         if isinstance(asked, Fetch):
+            self._polls.pop(asked, None)
             self._outstanding_bytes -= asked.max_bytes
             asked.max_bytes = 0  # given back once, also where taking over its answer fails half-way
         for cursor in self._current(asked):

@@ -27,7 +27,7 @@ class Fetcher:
         self._cluster = cluster
         self._core = core
         self._loop = asyncio.get_running_loop()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[Fetch | Lookup, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._refresher: asyncio.Task[None] | None = None
         self._scheduled = False
@@ -45,7 +45,7 @@ class Fetcher:
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
-        tasks = [*self._tasks, *([self._refresher] if self._refresher is not None else [])]
+        tasks = [*self._tasks.values(), *([self._refresher] if self._refresher is not None else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -57,9 +57,12 @@ class Fetcher:
         now = monotonic()
         core = self._core
         for lookup in core.lookups(now):
-            self._spawn(self._look_up(lookup))
+            self._spawn(lookup, self._look_up(lookup))
+        for fetch in core.give_up_idle(now):
+            if fetch in self._tasks:  # a channel that closes cancels its calls
+                self._tasks[fetch].cancel()
         for fetch in core.fetches(now):
-            self._spawn(self._fetch(fetch))
+            self._spawn(fetch, self._fetch(fetch))
         if core.leaderless and self._refresher is None:
             self._refresher = asyncio.ensure_future(self._find_leaders())
         if self._timer is not None:
@@ -69,10 +72,9 @@ class Fetcher:
         if at is not None:
             self._timer = self._loop.call_later(max(0.001, at - now), self.wake)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    def _spawn(self, asked: Fetch | Lookup, work: Coroutine[Any, Any, None]) -> None:
+        task = self._tasks[asked] = self._loop.create_task(work)
+        task.add_done_callback(lambda _: self._tasks.pop(asked))
 
     async def _fetch(self, fetch: Fetch) -> None:
         try:

@@ -11,7 +11,7 @@ import pytest
 
 from quorumlog.cursor import Chunk, Cursor
 from quorumlog.errors import BatchCorrupt, ConnectionFailed, Diverged, OffsetOutOfRange, TimedOut, UnknownTopic
-from quorumlog.fetching import Fetch, FetchCore, FetchSettings, Reset
+from quorumlog.fetching import RESPONSE_BYTES, Fetch, FetchCore, FetchSettings, Reset
 from quorumlog.metadata import MetadataCache
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import encode_columns, header_for, seal
@@ -264,7 +264,7 @@ def test_a_node_whose_answers_come_too_late_is_asked_for_less_with_more_time_unt
     [(5, 40, FetchSettings()), (2, 2, FetchSettings(prefetch_bytes=1 << 20))],
     ids=["five leaders by default", "little memory"],
 )
-def test_every_leader_is_asked_though_long_polls_take_all_the_room(
+def test_every_leader_is_asked_though_backlogs_take_all_the_room(
     leaders: int, partitions: int, settings: FetchSettings
 ) -> None:
     cache = MetadataCache()
@@ -272,7 +272,7 @@ def test_every_leader_is_asked_though_long_polls_take_all_the_room(
     for number in range(partitions):
         node = number % leaders + 1
         cache.learn_leader("orders", number, pb.Leader(node_id=node, address=f"node-{node}:7070", leader_epoch=2))
-        consumer.add(TopicPartition("orders", number), ID, Offset(0))
+        consumer.add(TopicPartition("orders", number), ID, Offset(0)).high_watermark = 99
     asked = set()
     polls: deque[Fetch] = deque()
     for now in range(2 * leaders):  # each poll is answered in its turn, without a record
@@ -281,6 +281,31 @@ def test_every_leader_is_asked_though_long_polls_take_all_the_room(
         asked.add(poll.address)
         consumer.fetched(poll, pb.FetchResponse(), now)
     assert len(asked) == leaders
+
+
+def test_long_polls_for_idle_partitions_keep_no_other_partition_waiting() -> None:
+    cache = MetadataCache()
+    consumer = core(400, cache=cache)
+    for number in range(400):
+        cache.learn_leader("orders", number, pb.Leader(address=f"node-{number % 5}:7070", leader_epoch=2))
+        consumer.add(TopicPartition("orders", number), ID, Offset(0))
+    first, *others = consumer.fetches(0.0)
+    assert len(others) == 4
+    answer(consumer, first, batch(0, 1))
+    assert only(consumer.fetches(0.0)).max_bytes == RESPONSE_BYTES, "there is more, and room for a full answer"
+
+
+def test_idle_polls_at_one_node_are_made_one_and_a_late_answer_to_them_counts_for_nothing() -> None:
+    consumer = core(4)
+    polls = []
+    for number, now in enumerate((0.0, 0.01, 0.02, 0.2)):
+        consumer.add(TopicPartition("orders", number), ID, Offset(0))
+        polls.append(only(consumer.fetches(now)))
+    assert consumer.give_up_idle(0.2) == []
+    assert consumer.give_up_idle(0.3) == polls[:3]
+    assert [tp.partition for tp in only(consumer.fetches(0.3)).wanted] == [0, 1, 2]
+    answer(consumer, polls[0], batch(0, 1))
+    assert (consumer.take(), consumer.fetches(0.3)) == (None, [])
 
 
 def test_partitions_take_turns() -> None:

@@ -8,7 +8,8 @@ from quorumlog.aio.channels import no_answer
 from quorumlog.bench.stalls import longest_gaps
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.clock import monotonic
-from tests.outages.scenes import SOON_SECONDS, Scene, play
+from quorumlog.fetching import IDLE_POLLS_MAX
+from tests.outages.scenes import SOON_SECONDS, Scene, broker_of, play
 
 STALL_SECONDS_MAX = 0.2
 
@@ -83,5 +84,20 @@ def test_a_node_that_answers_fetches_is_no_longer_taken_for_silent() -> None:
             assert cluster.out_of_reach
             await consumer.poll()
             assert not scene.client._cluster.out_of_reach
+
+    play(act)
+
+
+def test_a_consumer_is_not_left_with_a_long_poll_for_each_partition_that_has_moved() -> None:
+    async def act(scene: Scene) -> None:
+        await scene.client.topics.create("wide", partitions=60)
+        async with scene.client.consumer("wide") as consumer:
+            await consumer.poll()
+            for machine in scene.site.machines:
+                await restart(machine)
+            await consumer.poll(timeout=2.0)
+            for machine in scene.site.machines:
+                polls = {poll for polls in broker_of(machine).fetching._waiting.values() for poll in polls}
+                assert len(polls) <= 2 * IDLE_POLLS_MAX + 1
 
     play(act)
