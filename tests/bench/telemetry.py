@@ -1,21 +1,24 @@
-"""What telemetry costs a producer: `python -m tests.bench.telemetry`.
+"""What telemetry costs a producer: `python -m tests.bench.telemetry`. Linux only.
 
-Whole runs on a shared machine differ by more than the few hundredths in question. So two clusters run side by side, one
-with every signal exported and scraped, and `bench produce` goes back and forth between them in short bursts. Spans are
-exported within the burst that has made them, not every five seconds, or the other cluster would pay for half of that.
+The speed of a shared machine changes from one second to the next by more than the few hundredths in question. So two
+clusters run at the same time, each under `bench produce` from a process of its own, and one has every signal exported
+and scraped. Records for each second of processor time are told as well, since a disk that both wait for would hide a
+cost. `--control` leaves telemetry off on both sides, to show what the method makes of nothing.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import logging
 import math
+import multiprocessing
 import os
 import statistics
 import tempfile
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import Future, ProcessPoolExecutor, wait
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
@@ -28,67 +31,91 @@ from tests.integration.cluster import FAST, LocalCluster, free_ports
 from tests.integration.collector import Collector, get
 
 DEFAULTS: dict[str, object] = {name: FIELDS[name].default for name in FAST}
-BURST_SECONDS = 0.5
+ROUND_SECONDS = 15.0
+"""In which Prometheus scrapes once."""
+WARM_UP_SECONDS = 1.0
 PARTITIONS = 12
-PAIRS = 30
-"""On the same two clusters: they hold gigabytes by then. And 15 s of bursts, in which Prometheus scrapes once."""
+
+Rates = dict[str, float]
+
+
+def processor_seconds(pids: list[int]) -> float:
+    fields = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
+    return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
+
+
+def measure(bootstrap: str, pids: list[int], settings: Settings) -> Rates:
+    async def run() -> Rates:
+        async with aio.connect(bootstrap) as client:
+            own, nodes = time.process_time(), processor_seconds(pids)
+            figures = await produce(client, "bench", settings, Progress())
+            return {
+                "records a second": figures.records / figures.seconds,
+                "for the producer's processor time": figures.records / (time.process_time() - own),
+                "for the nodes' processor time": figures.records / (processor_seconds(pids) - nodes),
+            }
+
+    return asyncio.run(run())
 
 
 class Side:
-    """A cluster, and the variables of its nodes and its producer."""
+    """A cluster, and the process of its producer."""
 
-    def __init__(self, cluster: LocalCluster, variables: dict[str, str], pages: list[str]) -> None:
-        self._cluster, self._variables, self._pages = cluster, variables, pages
+    def __init__(self, cluster: LocalCluster, producer: ProcessPoolExecutor, pages: list[str]) -> None:
+        self._cluster, self._producer, self.pages = cluster, producer, pages
 
-    async def records_per_second(self, api: str, number: int) -> float:
-        settings = Settings("produce", BURST_SECONDS, PARTITIONS, 3, 100, api, 8 << 20, seed=number, own_nodes=3)
-        scraped = self._pages if number == PAIRS // 2 else []
-        with patch.dict(os.environ, self._variables):
-            async with aio.connect(self._cluster.bootstrap) as client:
-                scrapes = asyncio.gather(*(asyncio.to_thread(get, page, "/metrics") for page in scraped))
-                figures = await produce(client, "bench", settings, Progress())
-                await scrapes
-        return figures.records / figures.seconds
+    def begin(self, api: str, seconds: float) -> Future[Rates]:
+        settings = Settings("produce", seconds, PARTITIONS, 3, 100, api, 8 << 20, seed=1, own_nodes=3)
+        pids = [node.pid for node in self._cluster.nodes]
+        return self._producer.submit(measure, self._cluster.bootstrap, pids, settings)
 
 
 @contextmanager
-def side(variables: dict[str, str]) -> Iterator[Side]:
-    with tempfile.TemporaryDirectory() as folder:
+def side(api: str, variables: dict[str, str]) -> Iterator[Side]:
+    spawning = multiprocessing.get_context("spawn")
+    with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, spawning) as producer:
         cluster = LocalCluster(Path(folder), settings=DEFAULTS)
-        pages = [f"127.0.0.1:{port}" for port in free_ports(3)] if variables else []
+        made = Side(cluster, producer, [f"127.0.0.1:{port}" for port in free_ports(3)] if variables else [])
         try:
-            for node, page in zip(cluster.nodes, pages, strict=False):
+            for node, page in zip(cluster.nodes, made.pages, strict=False):
                 node.configure(http_address=page, **DEFAULTS)
             with patch.dict(os.environ, variables):
                 cluster.up().create_topic("bench", PARTITIONS)
-            yield Side(cluster, variables or {"OTEL_SDK_DISABLED": "true"}, pages)
+                made.begin(api, WARM_UP_SECONDS).result()
+            yield made
         finally:
             cluster.clean_up()
 
 
-async def log_ratios(api: str, collector: Collector) -> list[float]:
-    variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.endpoint, "OTEL_BSP_SCHEDULE_DELAY": "250"}
-    found = []
-    with side({}) as off, side(variables) as on:
-        for number in range(PAIRS):
-            rates = {one: await one.records_per_second(api, number) for one in ((off, on) if number % 2 else (on, off))}
-            found.append(math.log(rates[on] / rates[off]))
-    return found
+def log_ratios(api: str, variables: dict[str, str], order: tuple[bool, bool]) -> Rates:
+    """One round, on new processes: two of the same kind may differ for as long as they live."""
+    with ExitStack() as stack:
+        sides = {is_on: stack.enter_context(side(api, variables if is_on else {})) for is_on in order}
+        runs = {is_on: one.begin(api, ROUND_SECONDS) for is_on, one in sides.items()}
+        wait(runs.values(), ROUND_SECONDS / 2)
+        for page in sides[True].pages:
+            get(page, "/metrics")
+        on, off = runs[True].result(), runs[False].result()
+    return {name: math.log(on[name] / off[name]) for name in on}
 
 
-async def main(rounds: int) -> None:
+def main(api: str, rounds: int, *, control: bool) -> None:
     collector = Collector()
-    for api in ("send_many", "send"):
-        found = [one for _ in range(rounds) for one in await log_ratios(api, collector)]
-        assert collector.spans("send bench"), "the producer has not traced"
-        assert collector.spans("append bench"), "the nodes have not traced"
-        ratio, error = math.exp(statistics.mean(found)), statistics.stdev(found) / math.sqrt(len(found))
-        print(f"{api}: {ratio:.3f} of the throughput without, standard error {error:.3f}, {len(found)} pairs")
+    variables = {} if control else {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.endpoint}
+    found = [log_ratios(api, variables, (number % 2 == 0, number % 2 == 1)) for number in range(rounds)]
+    assert control or collector.spans("send bench"), "the producer has not traced"
+    assert control or collector.spans("append bench"), "the nodes have not traced"
     collector.close()
-    logging.disable()  # at the exit the client complains that it is gone
+    print(f"{api}, {rounds} rounds: one side's share of the other's, and its standard error")
+    for name in found[0]:
+        each = [one[name] for one in found]
+        print(f"  {math.exp(statistics.mean(each)):.3f} ± {statistics.stdev(each) / math.sqrt(rounds):.3f}  {name}")
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Measure what telemetry costs a producer.")
-    parser.add_argument("--rounds", type=int, default=4, help=f"of {PAIRS} pairs, for each API (default 4)")
-    asyncio.run(main(parser.parse_args().rounds))
+    parser.add_argument("--api", choices=["send_many", "send"], default="send_many")
+    parser.add_argument("--rounds", type=int, default=12, help=f"of {ROUND_SECONDS:g} s; at least 2 (default 12)")
+    parser.add_argument("--control", action="store_true", help="leave telemetry off on both sides")
+    arguments = parser.parse_args()
+    main(arguments.api, arguments.rounds, control=arguments.control)
