@@ -267,10 +267,10 @@ class Producer:
         stamp = wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
         stamps = [stamp] * len(chunk.values)
         first_headers: Headers = ()
-        follow = None
-        if self._tracer is not None:  # the first record carries the context for all
+        now, tracer, follow = monotonic(), self._tracer, None
+        if tracer is not None and (now >= tracer.root_at or tracer.context()):  # the first record carries it for all
             key = None if chunk.keys is None else chunk.keys[0]
-            first_headers, follow = self._tracer.begin(core, topic, chunk.values[0], key, ())
+            first_headers, follow = tracer.begin(core, topic, chunk.values[0], key, ())
         part = core.extend(
             topic,
             route.topic_id,
@@ -279,7 +279,7 @@ class Producer:
             chunk.keys,
             stamps,
             chunk.size_bytes,
-            monotonic(),
+            now,
             first_headers,
         )
         dispatcher.wake()

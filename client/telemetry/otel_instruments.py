@@ -4,7 +4,7 @@ import atexit
 import logging
 import os
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -18,6 +18,7 @@ from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
+from quorumlog.clock import monotonic
 from quorumlog.process import PROCESS
 from quorumlog.proto.telemetry import (
     DURATION_BOUNDS_SECONDS,
@@ -29,10 +30,14 @@ from quorumlog.proto.telemetry import (
     log_fields,
     operation,
 )
+from quorumlog.telemetry.thinning import Thinning
 
 _log = logging.getLogger("quorumlog")
 _making = threading.RLock()
 
+TIMED_PER_SECOND = 10
+"""Batches of each topic and outcome. The SDK has no observable histogram, and to record every batch in one takes up to
+4 % of a producer's time."""
 FAREWELL_SECONDS = 1.0
 """How long a program that ends waits for its collector, for each signal of which something is left."""
 
@@ -42,6 +47,7 @@ class Counts:
 
     def __init__(self, meter: metrics.Meter) -> None:
         self._sent: Counter[tuple[str, str]] = Counter()
+        self._timed: dict[tuple[str, str], Thinning] = defaultdict(lambda: Thinning(TIMED_PER_SECOND, monotonic()))
         self._counting = threading.Lock()  # each client has a thread
         meter.create_observable_counter(
             "messaging.client.sent.messages", [self._observe_sent], "{message}", "Records that were sent"
@@ -50,7 +56,7 @@ class Counts:
         self._duration = meter.create_histogram(
             "messaging.client.operation.duration",
             "s",
-            "From the first record of a batch to its outcome",
+            "From the first record of a batch to its outcome; a sample, where batches are many",
             explicit_bucket_boundaries_advisory=DURATION_BOUNDS_SECONDS,
         )
 
@@ -58,7 +64,9 @@ class Counts:
         """Count a batch that has its outcome; `error_type` is empty for one that was acknowledged."""
         with self._counting:
             self._sent[topic, error_type] += records
-        self._duration.record(seconds, _of_send(topic, error_type))
+            is_timed = self._timed[topic, error_type].picks(monotonic())
+        if is_timed:
+            self._duration.record(seconds, _of_send(topic, error_type))
 
     def _observe_sent(self, _: object) -> list[metrics.Observation]:
         return [metrics.Observation(records, _of_send(*labels)) for labels, records in dict(self._sent).items()]

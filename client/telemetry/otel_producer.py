@@ -1,7 +1,7 @@
 """Begins the traces of a producer's records, and counts them.
 
 A span costs many times what a `send` does. So a record has one where it is sent within a span of the program, whose
-sampler has decided on that price; of the others only a few in each second begin a trace.
+sampler has decided on that price; of the others only one in each second begins a trace.
 """
 
 import logging
@@ -24,7 +24,7 @@ from quorumlog.proto.columns import TRACE_HEADER
 from quorumlog.send_plan import check_record
 from quorumlog.telemetry.otel_instruments import Instruments
 
-ROOT_PAUSE_SECONDS = 0.1
+ROOT_PAUSE_SECONDS = 1.0
 """Between two traces that a producer begins by itself."""
 
 _log = logging.getLogger("quorumlog")
