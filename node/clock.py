@@ -31,6 +31,11 @@ def wall_time(clock: Clock) -> datetime:
     return datetime.fromtimestamp(clock.wall_ms() / 1000, UTC)
 
 
+def wall_ns() -> int:
+    """Return the machine's wall clock as spans have it, in nanoseconds since 1970-01-01 UTC."""
+    return time.time_ns()
+
+
 class SystemClock:
     """The time of this machine."""
 

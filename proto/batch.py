@@ -237,15 +237,18 @@ def to_wire(
     )
 
 
-def check_batch(batch: pb.RecordBatch, limits: BatchLimits, *, flags_allowed: int = FLAGS_FROM_CLIENTS) -> BatchHeader:
-    """Return the header of a batch that is sound in every respect, or raise BatchInvalid with what is wrong with it.
+def check_batch(
+    batch: pb.RecordBatch, limits: BatchLimits, *, flags_allowed: int = FLAGS_FROM_CLIENTS
+) -> tuple[BatchHeader, bool]:
+    """Return the header of a batch that is sound in every respect, and whether any of its records has headers; or raise
+    BatchInvalid with what is wrong with it.
 
     Codes: UNSUPPORTED_VERSION (format, flag, compression), BATCH_INVALID (unknown fields, counts or timestamps that
     disagree, an empty batch, no CRC), RECORD_TOO_LARGE, BATCH_CORRUPT (wrong CRC), COMPRESSION_BOMB. Raises
     CodecUnavailable where the library of a codec is missing.
     """
-    header, _ = _checked(batch, limits, flags_allowed)
-    return header
+    header, columns = _checked(batch, limits, flags_allowed)
+    return header, bool(columns.headers)
 
 
 def open_batch(

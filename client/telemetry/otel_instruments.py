@@ -35,7 +35,7 @@ from quorumlog.telemetry.thinning import Thinning
 _log = logging.getLogger("quorumlog")
 _making = threading.RLock()
 
-TIMED_PER_SECOND = 10
+TIMED_PER_SECOND = 2
 """Batches of each topic and outcome. The SDK has no observable histogram, and to record every batch in one takes up to
 4 % of a producer's time."""
 FAREWELL_SECONDS = 1.0

@@ -71,17 +71,21 @@ class ProducePath:
         self.produced = Produced()
         self.redirects = Redirects(clock)
 
-    def produce(self, request: client_pb2.ProduceRequest, reply: Reply) -> None:
+    def produce(self, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
         """Append every batch of the request; `reply` gets one result per batch, each when it is decided, in any
-        order.
+        order. Returns the positions of those whose records may have headers: only they can carry a trace.
         """
         timeout_seconds = request.timeout_ms / 1000 if request.timeout_ms else self._timeout_seconds
         arrived_at = self._clock.now()
+        with_headers = []
         for position, batch in enumerate(request.batches):
             answer = _Answer(request.correlation_id, position, reply, arrived_at)
             self._produce_batch(batch, answer)
             if not answer.given:
                 answer.timer = self._timers.at(self._clock.now() + timeout_seconds, answer.time_out)
+            if answer.may_have_headers:
+                with_headers.append(position)
+        return with_headers
 
     def _refusal(self) -> client_pb2.Error | None:
         """Only for what is led here: a producer that is told this waits, and does not look for another leader."""
@@ -123,7 +127,7 @@ class ProducePath:
             return answer.fail(_storage_full(found, min(full)))
         config = effective(found.topic.configs)
         try:
-            batch, header = self._check(request, config.max_message_bytes)
+            batch, header, answer.may_have_headers = self._check(request, config.max_message_bytes)
         except BatchInvalid as error:
             where = f"topic {found.topic.name!r}, partition {request.partition}: "
             return answer.fail(make_error(error.code, where + error.message, hint=error.hint or None))
@@ -156,8 +160,8 @@ class ProducePath:
 
     def _check(
         self, request: client_pb2.PartitionBatch, size_bytes_max: int
-    ) -> tuple[client_pb2.RecordBatch, BatchHeader]:
-        """The batch and its header, sound. Raises BatchInvalid or CodecUnavailable."""
+    ) -> tuple[client_pb2.RecordBatch, BatchHeader, bool]:
+        """The batch, sound, and what `check_batch` tells of it. Raises BatchInvalid or CodecUnavailable."""
         match request.WhichOneof("data"):
             case "rows":
                 batch = rows_to_batch(request.rows, self._clock.wall_ms())
@@ -165,7 +169,7 @@ class ProducePath:
                 batch = request.batch
             case _:
                 raise BatchInvalid(client_pb2.BATCH_INVALID, "it holds neither a batch nor rows", "send one of them")
-        return batch, check_batch(batch, self._limits._replace(size_bytes_max=size_bytes_max))
+        return batch, *check_batch(batch, self._limits._replace(size_bytes_max=size_bytes_max))
 
     def _append(
         self, found: Found, replica: Replica, header: BatchHeader, batch: client_pb2.RecordBatch, answer: _Answer
@@ -292,7 +296,10 @@ def _sequence_error(header: BatchHeader, judgement: Judgement, attempt: int) -> 
 class _Answer:
     """The one answer to one batch."""
 
-    __slots__ = ("_batch", "_correlation_id", "_reply", "arrived_at", "given", "refuse", "tells_time", "timer")
+    __slots__ = (
+        "_batch", "_correlation_id", "_reply", "arrived_at", "given", "may_have_headers", "refuse", "tells_time",
+        "timer",
+    )  # fmt: skip
 
     def __init__(self, correlation_id: int, batch: int, reply: Reply, arrived_at: float) -> None:
         self._correlation_id = correlation_id
@@ -301,6 +308,7 @@ class _Answer:
         self.arrived_at = arrived_at
         self.given = False
         self.tells_time = False
+        self.may_have_headers = True
         self.timer: Timer | None = None
         self.refuse: Callable[[], None] | None = None
         """Set once it is certain that the batch is not appended: a timeout must not put that in doubt."""

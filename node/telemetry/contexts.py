@@ -1,6 +1,6 @@
 """Finds the W3C contexts that records carry. What is wrong with a batch is not for this to say.
 
-It runs on the loop, and before anybody has checked the batch: so it opens little, and looks at few headers.
+It runs on the loop, also for batches that nobody has checked: so it opens little, and looks at few headers.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.produce import Reply
+from quorumlog.node.clock import wall_ns
 from quorumlog.node.telemetry.budget import Budget
 from quorumlog.node.telemetry.contexts import contexts_in
 from quorumlog.node.telemetry.traffic import Traffic, topic_name
@@ -47,25 +48,32 @@ class Tracing:
         """See Observer."""
         self._traffic.on_call(method, status, began)
 
-    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> None:
-        """See Observer."""
-        appends: dict[int, Span] = {}
-        commits: dict[int, Span] = {}
-        for position, batch in enumerate(request.batches):
-            records = batch.rows if batch.HasField("rows") else batch.batch
-            if (span := self._begin("append", topic_name(broker, batch), batch.partition, records)) is not None:
-                appends[position] = span
+    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
+        """See Observer. Spans are made afterwards, when it is known which batches are not worth opening again."""
+        results: dict[int, client_pb2.ProduceResult] = {}
+        waiting: dict[int, tuple[Span, Span]] = {}
 
         def on_result(result: client_pb2.ProduceResult) -> None:
             reply(result)
-            if (append := appends.pop(result.batch, None)) is not None:
+            results[result.batch] = result
+            if result.batch in waiting:
                 with self._budget:
-                    _end_append(append, commits.get(result.batch), result)
+                    _end_append(*waiting.pop(result.batch), result)
 
-        self._traffic.produce(broker, request, on_result if appends else reply)
-        for position, append in appends.items():  # those that were not answered at once wait for a majority
+        arrived_ns = wall_ns()
+        with_headers = self._traffic.produce(broker, request, on_result)
+        for position in with_headers:
+            batch = request.batches[position]
+            records = batch.rows if batch.HasField("rows") else batch.batch
+            append = self._begin("append", topic_name(broker, batch), batch.partition, records, arrived_ns)
+            if append is None:
+                continue
             with self._budget:
-                commits[position] = self._tracer.start_span("commit", trace.set_span_in_context(append))
+                if position in results:
+                    _end_append(append, None, results[position])
+                else:  # it waits for a majority
+                    waiting[position] = append, self._tracer.start_span("commit", trace.set_span_in_context(append))
+        return with_headers
 
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
         """See Observer. The span is the moment at which records leave: a long poll begins before they are sent."""
@@ -78,7 +86,12 @@ class Tracing:
                         span.end()
 
     def _begin(
-        self, verb: str, topic: str, partition: int, records: client_pb2.RecordBatch | client_pb2.Rows
+        self,
+        verb: str,
+        topic: str,
+        partition: int,
+        records: client_pb2.RecordBatch | client_pb2.Rows,
+        began_ns: int | None = None,
     ) -> Span | None:
         if self._budget.used_up:
             self._traffic.untraced_batches += 1
@@ -96,7 +109,7 @@ class Tracing:
             }
             parent = trace.set_span_in_context(trace.NonRecordingSpan(senders[0]))
             links = [Link(sender) for sender in senders]
-            return self._tracer.start_span(f"{verb} {topic}", parent, SpanKind.SERVER, attributes, links)
+            return self._tracer.start_span(f"{verb} {topic}", parent, SpanKind.SERVER, attributes, links, began_ns)
 
 
 def _sender(value: bytes) -> SpanContext:

@@ -34,7 +34,7 @@ class Traffic:
         """See Observer."""
         self._calls[method, status].add(self.clock.now() - began)
 
-    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> None:
+    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
         """See Observer."""
         # Not the request itself, whose payloads would be kept until the commit.
         batches = [(topic_name(broker, batch), *_size(batch)) for batch in request.batches]
@@ -51,8 +51,9 @@ class Traffic:
             reply(result)
 
         arrived = appended = self.clock.now()
-        broker.producing.produce(request, on_result)
+        with_headers = broker.producing.produce(request, on_result)
         appended = self.clock.now()
+        return with_headers
 
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:
         """See Observer."""

@@ -81,7 +81,7 @@ def test_what_is_fetched_is_what_was_sent_and_stamped() -> None:
     stored = pack_stored(header_of(sent), sent.payload)
     fetched = to_wire(stored, base_offset=500, leader_epoch=9, append_time_ms=1234, crc=sent.crc)
     assert (fetched.base_offset, fetched.leader_epoch, fetched.append_time_ms) == (500, 9, 1234)
-    assert check_batch(fetched, LIMITS) == HEADER
+    assert check_batch(fetched, LIMITS)[0] == HEADER
     columns = open_batch(fetched, LIMITS)
     assert columns.values == VALUES
     assert columns.timestamps_ms == [1234] * 3, "the flag says that the leader's clock counts"
@@ -95,7 +95,7 @@ def test_compressed_batches_open(codec: int) -> None:
     timestamps_ms = [1000 + number % 7 for number in range(300)]
     header = header_for(300, first_timestamp_ms=1000, max_timestamp_ms=1006, compression=codec)
     batch = seal(header, deflate(codec, encode_columns(values, values, timestamps_ms=timestamps_ms)))
-    assert check_batch(batch, LIMITS) == header
+    assert check_batch(batch, LIMITS)[0] == header
     columns = open_batch(batch, LIMITS)
     assert columns.values == columns.keys == values
     assert columns.timestamps_ms == timestamps_ms

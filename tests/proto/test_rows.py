@@ -16,7 +16,7 @@ ROWS = [
 
 def test_round_trip() -> None:
     batch = rows_to_batch(pb.Rows(records=ROWS), now_ms=1000)
-    header = check_batch(batch, LIMITS)
+    header, _ = check_batch(batch, LIMITS)
     assert (header.count, header.first_timestamp_ms, header.max_timestamp_ms) == (3, 2000, 2000)
     batch.base_offset, batch.leader_epoch = 40, 6
     rows = batch_to_rows(batch, LIMITS)

@@ -244,3 +244,14 @@ def test_a_producer_sends_again_in_order_when_the_leader_knows_it_not_because_it
     now = sender.retry_at + 1.0
     again = [sender.next_attempt(now, linger=0.0, batch_size=1, idle=True) for _ in range(2)]
     assert [(attempt.batch.base_sequence, attempt.batch.epoch) for attempt in again if attempt] == [(0, 0), (1, 0)]
+
+
+def test_only_batches_that_were_opened_and_have_no_headers_are_said_to_carry_no_trace() -> None:
+    world, _ = with_topic()
+    broker = leader(world).broker
+    assert broker is not None
+    request = pb.ProduceRequest()
+    request.batches.add(topic="t", batch=batch([b"plain"]))
+    request.batches.add(topic="t", rows=pb.Rows(records=[pb.Record(value=b"a", headers=[pb.Header(name="h")])]))
+    request.batches.add(topic="t", partition=9, batch=batch([b"refused unopened"]))
+    assert broker.producing.produce(request, lambda _: None) == [1, 2]
