@@ -12,7 +12,6 @@ import ctypes
 import logging
 import os
 import re
-import sys
 import threading
 from typing import Final
 
@@ -31,10 +30,11 @@ GROWTH_BYTES_PER_SECOND_MAX: Final = 4e9
 PAUSE_SECONDS_MAX: Final = 5.0
 TRIM_SECONDS: Final = 0.5
 WARNING_SECONDS: Final = 10.0
+_STATUS: Final = "/proc/self/status"
 
 
 class MemoryWatch:
-    """Watches from `start` to `stop`. On other systems than Linux it finds nobody to hang up on."""
+    """Watches from `start` to `stop`. Without the /proc of Linux it finds nobody to hang up on."""
 
     def __init__(self, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes
@@ -65,15 +65,18 @@ class MemoryWatch:
 
     def _run(self) -> None:
         # Kept open, for there may be no descriptor to spare when it matters.
-        status = os.open("/proc/self/status" if sys.platform == "linux" else os.devnull, os.O_RDONLY)
+        status = os.open(_STATUS if os.access(_STATUS, os.R_OK) else os.devnull, os.O_RDONLY)
         seconds = 0.0
         while not self._stopping.wait(min(max(seconds, LOOK_SECONDS_MIN), ROUND_SECONDS)):
-            told = dict(re.findall(rb"(RssAnon|FDSize):\s+(\d+)", os.pread(status, 1 << 14, 0)))
-            used_bytes = int(told.get(b"RssAnon", 0)) << 10
-            descriptors = range(int(told.get(b"FDSize", 0)))
-            self._look(used_bytes, descriptors)
-            self._recover(used_bytes)
-            seconds = (self._short.size_bytes - used_bytes) / GROWTH_BYTES_PER_SECOND_MAX
+            try:
+                told = dict(re.findall(rb"(RssAnon|FDSize):\s+(\d+)", os.pread(status, 1 << 14, 0)))
+                used_bytes = int(told.get(b"RssAnon", 0)) << 10
+                self._look(used_bytes, range(int(told.get(b"FDSize", 0))))
+                self._recover(used_bytes)
+                seconds = (self._short.size_bytes - used_bytes) / GROWTH_BYTES_PER_SECOND_MAX
+            except Exception:  # memory or threads are most likely to run out just when this is needed
+                log.exception("a look at the memory has failed; the next one comes within a second")
+                seconds = ROUND_SECONDS
         os.close(status)
 
     def _look(self, used_bytes: int, descriptors: range) -> None:
@@ -148,7 +151,7 @@ class MemoryWatch:
             self._warning_due = self._clock.now() + WARNING_SECONDS
             worst = holders[0]
             log.warning(
-                "%s: hung up on %d connection(s), of which %s held most, %d KiB in requests and unread answers; stop "
+                "%s: hung up on %d connection(s), of which %s held most, %d KiB in requests or unread answers; stop "
                 "that client, or raise memory_bytes",
                 why,
                 len(holders),

@@ -6,6 +6,10 @@ import asyncio
 import socket
 import subprocess
 import sys
+import threading
+from contextlib import ExitStack
+from itertools import chain, repeat
+from unittest.mock import patch
 
 import pytest
 
@@ -134,6 +138,43 @@ def test_a_large_node_hangs_up_for_growth_and_not_for_what_it_has_granted_or_for
                 assert tab.is_over == hung_up
 
     asyncio.run(scene())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
+def test_a_port_at_which_it_has_hung_up_takes_nobody_new_until_the_memory_is_back() -> None:
+    async def scene() -> None:
+        watch, ledger = MemoryWatch(2 << 30), Ledger(256 << 20)
+        watch._clock = ManualClock()  # type: ignore[assignment]  # the pause would end by itself
+
+        def is_hung_up_on_at(used_mib: int) -> bool:
+            caller = sockets.enter_context(socket.create_connection(listener.getsockname()))
+            served = sockets.enter_context(listener.accept()[0])
+            tab = ledger.open(f"127.0.0.1:{caller.getsockname()[1]}")
+            watch._recover(used_mib << 20)
+            watch._look(used_mib << 20, range(served.fileno() + 1))
+            return tab.is_over
+
+        with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as sockets:
+            watch._ledgers[listener.getsockname()[1]] = ledger
+            assert [is_hung_up_on_at(used) for used in (1100, 1500, 1100, 1000)] == [False, True, True, False]
+
+    asyncio.run(scene())
+
+
+def test_the_watch_goes_on_after_a_look_that_failed(caplog: pytest.LogCaptureFixture) -> None:
+    async def scene() -> None:
+        watch, recovered = MemoryWatch(2 << 30), threading.Event()
+        with (
+            patch.object(watch, "_look", side_effect=chain([MemoryError], repeat(None))),
+            patch.object(watch, "_recover", lambda _: recovered.set()),
+        ):
+            watch.start(1, Ledger(LIMIT))
+            went_on = await asyncio.to_thread(recovered.wait, 30)
+            watch.stop()
+        assert went_on
+
+    asyncio.run(scene())
+    assert "a look at the memory has failed" in caplog.text
 
 
 def test_framing_does_not_add_up_and_hides_no_unfinished_message() -> None:
