@@ -305,9 +305,9 @@ class Findings:
             yield _problem(
                 nodes,
                 f"not heard of by {self._me}, and without a majority {len(dead)} {total}: {some(_names(dead))}",
-                f"start {nodes} again, or check the network between them and {self._me}; if all nodes have new "
-                "addresses, name each: quorumlog cluster add PEER_ADDRESS; only if they are gone for good: quorumlog "
-                "cluster recover says what can be saved",
+                f"start {nodes} again, or check the network between them and {self._me}, and its peer_advertised; if "
+                "all nodes have new addresses, name each: quorumlog cluster add PEER_ADDRESS; only if they are gone "
+                "for good: quorumlog cluster recover says what can be saved",
             )
         if electing:
             yield _problem(
