@@ -1,15 +1,17 @@
-"""What follows from `memory_bytes`. Caches and queues gain nothing beyond its default; clients do."""
+"""What follows from `memory_bytes`."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from quorumlog.node.config import INFLATED_SIZE_BYTES_MAX, MESSAGE_SIZE_BYTES_MAX, NodeConfig
+from quorumlog.node.config import INFLATED_SIZE_BYTES_MAX, MESSAGE_SIZE_BYTES_MAX, USUAL_MEMORY_BYTES, NodeConfig
 
 
 class Budgets(NamedTuple):
     """The most that a node gives to each."""
 
+    memory_bytes: int
+    """All together."""
     clients_bytes: int
     """Calls, requests and answers at the client port."""
     strangers_bytes: int
@@ -31,15 +33,16 @@ class Budgets(NamedTuple):
 
 def budgets_of(config: NodeConfig) -> Budgets:
     """Return the shares, or what is set in their place."""
-    memory_bytes = config.memory_bytes
+    memory_bytes = config.memory_bytes or USUAL_MEMORY_BYTES
     return Budgets(
+        memory_bytes=memory_bytes,
         clients_bytes=memory_bytes // 8,
         strangers_bytes=memory_bytes // 32,
         tails_bytes=min(memory_bytes // 16, 128 << 20),
         memtable_bytes=min(memory_bytes // 64, 16 << 20),
         lane_bytes=min(memory_bytes // 32, 64 << 20),
-        window_bytes=memory_bytes >> 13 if memory_bytes < 2 << 30 else None,
+        window_bytes=memory_bytes >> 13 if memory_bytes < USUAL_MEMORY_BYTES else None,
         request_bytes=config.request_bytes_max or min(memory_bytes // 64, MESSAGE_SIZE_BYTES_MAX),
         inflated_bytes=config.batch_inflated_bytes_max or min(memory_bytes // 32, INFLATED_SIZE_BYTES_MAX),
-        connections=config.connections_max or memory_bytes >> 19,
+        connections=config.connections_max or min(memory_bytes >> 19, 8192),
     )

@@ -9,6 +9,7 @@ import logging
 import os
 import signal
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import uvloop
@@ -19,6 +20,7 @@ from quorumlog.node.config_sources import load_config, misspelt_in
 from quorumlog.node.config_text import chosen, commented_file, explanation
 from quorumlog.node.dev import DevCluster
 from quorumlog.node.errors import NodeError
+from quorumlog.node.memory_limit import memory_bytes_here
 from quorumlog.node.pidfile import pid_file
 from quorumlog.node.systemd import Notifier
 
@@ -75,6 +77,10 @@ def run_node(arguments: argparse.Namespace) -> int:
     logging.basicConfig(
         level=config.log_level.upper(), stream=sys.stderr, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
     )
+    if not config.memory_bytes:
+        found = memory_bytes_here(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+        config = replace(config, memory_bytes=found)
+        logging.getLogger(__name__).info("memory_bytes is not set: node %d goes by %d MiB", config.node_id, found >> 20)
     return uvloop.run(_serve_or_end(config))
 
 

@@ -21,6 +21,11 @@ MESSAGE_SIZE_BYTES_MAX: Final = 32 << 20
 INFLATED_SIZE_BYTES_MAX: Final = 64 << 20
 """What every node and client can open."""
 
+MEMORY_BYTES_MIN: Final = 512 << 20
+MEMORY_BYTES_MAX: Final = 1 << 44
+USUAL_MEMORY_BYTES: Final = 2 << 30
+"""Caches and queues gain nothing beyond it. A node inside another program has it, unless it is told otherwise."""
+
 
 class ConfigError(NodeError):
     """The configuration cannot be used; the message names the file, the setting and the fix."""
@@ -190,11 +195,12 @@ class NodeConfig:
         zero="checks nothing",
     )
     memory_bytes: int = _setting(
-        "The memory that it shall stay within: that of its container. Caches, queues and what clients may hold are "
+        "The memory that it shall stay within. Caches, queues and what clients may hold are "
         "shares of it, and when it runs short the node hangs up on the clients that hold most.",
-        2 << 30,
+        0,
         unit="bytes",
-        between=(512 << 20, 1 << 44),
+        between=(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX),
+        zero="takes the limit of its container or unit, or else half of the machine (of a small one, up to 2 GiB)",
     )
     request_bytes_max: int = _setting(
         "The size of one message of a client. Keep it 2 MiB above max.message.bytes of every topic.",
@@ -231,7 +237,7 @@ class NodeConfig:
         0,
         unit="connections",
         between=(16, 1 << 20),
-        zero="takes two for each MiB of memory_bytes",
+        zero="takes two for each MiB of memory_bytes, up to 8,192",
     )
     connection_streams_max: int = _setting(
         "How many calls one connection may have at a time; gRPC clients keep further ones waiting.",

@@ -53,7 +53,7 @@ class Servers:
         self._config = config
         self._budgets = budgets_of(config)
         self._connections_max = connections_that_fit(self._budgets.connections)
-        self._memory = MemoryWatch(config.memory_bytes)
+        self._memory = MemoryWatch(self._budgets.memory_bytes)
         self._host = host
         self._transport = transport
         self.observer: Observer | None = None

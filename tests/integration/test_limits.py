@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections.abc import Coroutine, Iterator
 from contextlib import AsyncExitStack, suppress
@@ -11,6 +12,7 @@ import grpc
 import pytest
 
 import quorumlog
+from quorumlog.node.memory_limit import memory_bytes_here
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.batch import encode_columns
@@ -237,3 +239,9 @@ def test_what_another_node_has_taken_is_replicated_to_a_tight_one_and_read_there
     request.batches[0].partition = partition
     assert refusal(generous, request).code == pb.OK
     assert [record.value for record in tight.read("t", partition, len(values))] == values
+
+
+def test_a_node_says_how_much_memory_it_has_found(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(nodes=1, settings={"log_level": "info"}).up()
+    found = memory_bytes_here(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    assert f"memory_bytes is not set: node 1 goes by {found >> 20} MiB" in cluster.node(1).output()

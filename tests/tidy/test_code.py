@@ -37,7 +37,18 @@ NOT_FOR_CHAOS = (
 
 # Inside node an import goes down or stays on its level. The simulator drives everything below `rpc`.
 NODE_LEVELS = [
-    {"budgets", "clock", "config", "config_sources", "config_text", "errors", "pidfile", "timers", "state_machine"},
+    {
+        "budgets",
+        "clock",
+        "config",
+        "config_sources",
+        "config_text",
+        "errors",
+        "memory_limit",
+        "pidfile",
+        "timers",
+        "state_machine",
+    },
     {"storage", "tls"},
     {"metadata", "groups"},
     {"replica"},
