@@ -40,7 +40,8 @@ async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: 
     topic = f"bench-{secrets.token_hex(4)}"
     read_at: defaultdict[int, list[float]] = defaultdict(list)
     stopped_at: list[float] = []
-    watched = random.Random(settings.seed).sample(range(settings.partitions), min(settings.partitions, WATCHED_MAX))
+    rng = random.Random(settings.seed)
+    watched = rng.sample(range(settings.partitions), min(settings.partitions, WATCHED_MAX))
     async with (
         aio.connect(cluster.bootstrap, client_id=f"{CLIENT_ID}-bench") as client,
         aio.connect(cluster.bootstrap, client_id=f"{CLIENT_ID}-bench-watch") as watcher,
@@ -66,7 +67,7 @@ async def restart(cluster: DevCluster, settings: Settings, restarts: int, rate: 
                 stopped_at.append(monotonic())
                 await asyncio.to_thread(cluster.kill, node_id, in_order=True)
                 cluster.start_again(node_id)
-                await _until_caught_up(cluster.nodes[node_id].address)
+                await _until_caught_up(cluster.nodes[node_id].address, rng)
                 progress.show(f"{len(stopped_at)} of {restarts} restarts")
             await until_all_flow()
             ending.set()
@@ -103,13 +104,13 @@ async def _read(consumer: aio.Consumer, read_at: defaultdict[int, list[float]], 
             read_at[partition].append(monotonic())
 
 
-async def _until_caught_up(address: str) -> None:
+async def _until_caught_up(address: str, rng: random.Random) -> None:
     """Only that node is asked: the status of many partitions takes the time of those that are being measured."""
 
     async def status(connection: Connection, seconds: float) -> pb.StatusResponse:
         return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
 
-    began, node = monotonic(), Cluster([address], f"{CLIENT_ID}-bench-watch", random.Random(0))
+    began, node = monotonic(), Cluster([address], f"{CLIENT_ID}-bench-watch", rng)
     try:
         while True:
             with suppress(Retriable):
