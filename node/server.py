@@ -288,9 +288,10 @@ class NodeServer:
 
     async def _hand_over(self, broker: Broker, driver: Driver) -> None:
         deadline = self._clock.now() + self.config.stop_timeout_seconds
-        while not driver.failed:
+        if not driver.failed:
             broker.begin_stop()
             driver.wake()
+        while not driver.failed:
             if not broker.hand_over.unfinished or self._clock.now() >= deadline:
                 return
             await asyncio.sleep(STOP_POLL_SECONDS)

@@ -20,7 +20,7 @@ LATE_JOINS = 10
 CLIENTS = 0
 """Stands for all clients in `World.cut`: (CLIENTS, node) and (node, CLIENTS)."""
 
-Send = Callable[[Broker, Callable[[Any], None]], None]
+Send = Callable[[Broker, Callable[[Any], None]], object]
 
 
 class Call:

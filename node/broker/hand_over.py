@@ -40,19 +40,17 @@ class HandOver:
         self._waiting: dict[Replica, float] = {}
         """Those whose turn has not come, and when it does at the latest; in that order."""
         self._offered: dict[int, set[NodeId]] = {}
+        self._declined: set[NodeId] = set()
+        """Any group: whatever kept them from it is likely to hold up the next one as well."""
         self._given = Counter[NodeId]()
+        self.is_idle = False
+        """The latest round has found nothing to hand over, or nobody to take it: the node takes no records."""
 
     def begin(self) -> None:
         """Give the first groups away, and the others in later rounds."""
-        # What has no other replica is away until this node is back, so it is served longest.
-        led = sorted(self._led(), key=lambda replica: len(replica.voters) == 1)
-        now = self._clock.now()
+        now, led = self._clock.now(), self._led()
         self._waiting = {replica: now + self._paced_seconds * place / len(led) for place, replica in enumerate(led)}
         self._round()
-
-    def still_serves(self, replica: Replica) -> bool:
-        """Whether the turn of a group has not come yet."""
-        return replica in self._waiting
 
     @property
     def unfinished(self) -> bool:
@@ -71,6 +69,7 @@ class HandOver:
                 break
             del self._waiting[replica]
             transfers += replica in led and self._offer(replica)
+        self.is_idle = not transfers
         self._timers.at(now + ROUND_SECONDS, self._round)
 
     def _offer(self, replica: Replica) -> bool:
@@ -87,9 +86,11 @@ class HandOver:
         if not matches:
             return False
         offered = self._offered.setdefault(replica.group_id, set())
+        self._declined |= offered
         if offered >= matches.keys():
             offered.clear()
-        best = max((one for one in matches if one not in offered), key=lambda one: (matches[one], -self._given[one]))
+        untried = (one for one in matches if one not in offered)
+        best = max(untried, key=lambda one: (one not in self._declined, matches[one], -self._given[one]))
         offered.add(best)
         self._given[best] += 1
         replica.raft.transfer_leadership(best)

@@ -117,7 +117,7 @@ class ProducePath:
                     f"topic {found.topic.name!r} is internal: only the cluster writes to it",
                 )
             )
-        if replica is None or not replica.leads or (self._gate.stopping and not self._hand_over.still_serves(replica)):
+        if replica is None or not replica.leads or self._hand_over.is_idle:
             return self._send_on(found, answer)
         if (refusal := self._refusal()) is not None:
             return answer.fail(refusal)

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.topics import create_topic
 from quorumlog.chaos.sim.world import World
 from quorumlog.node.broker.hand_over import ROUND_SECONDS, TRANSFERS_MAX
 from quorumlog.node.broker.leadership import BALANCE_SECONDS
@@ -104,6 +105,36 @@ def test_a_stopping_node_goes_on_to_the_next_replica_when_one_does_not_take_over
     world.run(1.0)
     assert replica_of(node).raft.leader_id not in (node.node_id, first)
     assert not node.broker.hand_over.unfinished
+
+
+def test_a_node_that_has_not_taken_one_partition_over_is_not_offered_the_next_ones() -> None:
+    world, _ = with_topic(partitions=60, pace=replace(FAST, stop_timeout_seconds=10.0))
+    node = leader(world)
+    world.run(0.2)
+    broker, hung = node.broker, others(world, node)[0]
+    assert broker is not None
+    hung.hold_syncs()
+    node.enter(broker.begin_stop)
+    offered: set[int] = set()
+
+    def is_through() -> bool:
+        replicas = broker.multi.replicas.values()
+        offered.update(one.group_id for one in replicas if one.raft.transferring_to == hung.node_id)
+        return not broker.hand_over.unfinished
+
+    world.run_until(is_through, 10.0, "leadership is not handed over")
+    assert 0 < len(offered) <= TRANSFERS_MAX
+
+
+def test_a_partition_with_one_replica_takes_records_until_all_others_are_handed_over() -> None:
+    world, _ = with_topic(pace=replace(FAST, stop_timeout_seconds=0.0))
+    create_topic(world, "sole", 1, replicas=1)
+    node = leader(world, topic="sole")
+    assert node.broker is not None
+    node.enter(node.broker.begin_stop)
+    acked(world, produce(node, batch([b"a"]), topic="sole"))
+    world.run(1.0)
+    assert answer(world, produce(node, batch([b"b"]), topic="sole")).error.code == pb.SHUTTING_DOWN
 
 
 def test_a_stopping_node_hands_over_to_one_that_stays_and_is_not_given_anything_back() -> None:
