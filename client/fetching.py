@@ -1,7 +1,7 @@
 """What a consumer fetches, from whom and how much, and what answers mean. A plain class: the shell asks and reports."""
 
 import random
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass
 from typing import Literal
 
@@ -252,8 +252,10 @@ class FetchCore:
             slowness = self._slowness.get(address, 1)
             wished = min(RESPONSE_BYTES, len(cursors) * self.settings.partition_bytes) // slowness
             if is_poll := all(cursor.fetch_offset >= cursor.high_watermark for cursor in cursors):
-                # A long poll holds its room whether records come or not, so all of them together get half.
-                wished = min(wished, self.settings.prefetch_bytes * len(cursors) // (2 * len(self.cursors)))
+                # A long poll holds its room whether records come or not, so all of them together get half. But
+                # none so little that the one batch which comes in any case would not fit.
+                share = self.settings.prefetch_bytes * len(cursors) // (2 * len(self.cursors))
+                wished = min(wished, max(share, self.settings.partition_bytes))
             max_bytes = min(budget, max(1, wished))
             self._outstanding_bytes += max_bytes
             for cursor in cursors:
@@ -267,12 +269,14 @@ class FetchCore:
     def give_up_idle(self, now: float) -> list[Fetch]:
         """Return long polls that are to be cancelled, so that `fetches` asks for all their partitions in one.
 
-        Partitions find a new leader one by one, and each would keep a poll of its own from then on.
+        Partitions find a new leader one by one, and each would keep a poll of its own from then on. The more
+        polls a node has, the sooner they count as idle: each holds room.
         """
         idle: dict[str, list[Fetch]] = {}
+        polls_at = Counter(poll.address for poll in self._polls)
         for poll in self._polls:
             # Later than `max_wait` the answer is on its way, or the node silent: that is for the timeout to find.
-            if self.settings.max_wait / 2 <= now - poll.asked_at < self.settings.max_wait:
+            if self.settings.max_wait / polls_at[poll.address] <= now - poll.asked_at < self.settings.max_wait:
                 idle.setdefault(poll.address, []).append(poll)
         given_up = [poll for polls in idle.values() if len(polls) > IDLE_POLLS_MAX for poll in polls]
         for poll in given_up:

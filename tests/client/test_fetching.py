@@ -298,14 +298,22 @@ def test_long_polls_for_idle_partitions_keep_no_other_partition_waiting() -> Non
 def test_idle_polls_at_one_node_are_made_one_and_a_late_answer_to_them_counts_for_nothing() -> None:
     consumer = core(4)
     polls = []
-    for number, now in enumerate((0.0, 0.01, 0.02, 0.2)):
+    for number, now in enumerate((0.0, 0.01, 0.02, 0.1)):
         consumer.add(TopicPartition("orders", number), ID, Offset(0))
         polls.append(only(consumer.fetches(now)))
-    assert consumer.give_up_idle(0.2) == []
-    assert consumer.give_up_idle(0.3) == polls[:3]
+    assert consumer.give_up_idle(0.1) == []
+    assert consumer.give_up_idle(0.2) == polls[:3]
     assert [tp.partition for tp in only(consumer.fetches(0.3)).wanted] == [0, 1, 2]
     answer(consumer, polls[0], batch(0, 1))
     assert (consumer.take(), consumer.fetches(0.3)) == (None, [])
+
+
+def test_each_long_poll_has_room_for_a_whole_batch_however_few_of_the_partitions_it_is_for() -> None:
+    consumer = core(300)
+    for number in range(300):
+        consumer.add(TopicPartition("orders", number), ID, Offset(0)).retry_at = number
+    polls = [poll for now in range(300) for poll in consumer.fetches(now)]
+    assert len(polls) * consumer.settings.partition_bytes == consumer.settings.prefetch_bytes
 
 
 def test_partitions_take_turns() -> None:
