@@ -5,12 +5,12 @@ Not evenly in time: batches are acknowledged in bursts, and the first of each bu
 
 
 class Thinning:
-    """Goes by the rate of the second before, so all are picked in the first one, and while there are few."""
+    """Goes by the rate of the second before, and picks at most twice as many when that leaps."""
 
     def __init__(self, per_second: float, now: float) -> None:
         self._per_second = per_second
         self._since = now
-        self._events = 0
+        self._events = self._picked = 0
         self._share = 1.0
         self._due = 0.0
 
@@ -19,6 +19,10 @@ class Thinning:
         self._events += 1
         if now - self._since >= 1.0:
             self._share = min(1.0, self._per_second * (now - self._since) / self._events)
-            self._since, self._events = now, 0
-        picked, self._due = divmod(self._due + self._share, 1.0)
-        return picked > 0
+            self._since, self._events, self._picked = now, 0, 0
+        self._due += self._share
+        if self._due < 1.0:
+            return False
+        self._due -= 1.0
+        self._picked += 1
+        return self._picked <= 2 * self._per_second

@@ -15,7 +15,7 @@ def test_of_many_events_about_the_wanted_number_are_picked_from_every_place_in_t
     assert min(places[place] for place in range(7)) > 100
 
 
-def test_when_they_become_few_all_are_picked_again() -> None:
+def test_a_sudden_burst_is_not_picked_whole_and_when_they_become_few_all_are_again() -> None:
     thinning = Thinning(10, 0.0)
-    assert sum(thinning.picks(number / 1000) for number in range(3000)) < 1100
+    assert sum(thinning.picks(number / 1000) for number in range(3000)) <= 40
     assert [thinning.picks(second) for second in range(3, 10)][1:] == [True] * 6
