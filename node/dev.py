@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog.node.clock import Clock, SystemClock
-from quorumlog.node.config import split_address
+from quorumlog.node.config import USUAL_MEMORY_BYTES, split_address
 from quorumlog.node.config_sources import load_config
 from quorumlog.node.errors import NodeError
 from quorumlog.node.pidfile import serving_pid
@@ -66,6 +66,7 @@ class _DevNode:
                 f'client_address = "{self.client_address}"\n'
                 f'peer_address = "{self.peer_address}"\n'
                 f'host = "dev-{self.node_id}"\n'
+                f"memory_bytes = {USUAL_MEMORY_BYTES}\n"  # or each would count on half of this machine
                 "environment = false\n"  # its variables are meant for another node, and may name that one's folder
             )
             file.flush()
