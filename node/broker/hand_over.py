@@ -16,8 +16,8 @@ from quorumlog.node.timers import Timers
 from quorumlog.raft import NodeId
 
 ROUND_SECONDS: Final = 0.02
-TRANSFERS_MAX: Final = 4
-"""At a time, unless time runs short."""
+TRANSFERS_MAX: Final = 16
+"""At a time, unless time runs short. Four made no pause shorter, and consumers ask who leads after each round."""
 PACED_SHARE: Final = 0.5
 """Of the time for the stop, within which every group has had its turn. The rest is for those that need another try."""
 

@@ -27,6 +27,9 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
+MANY = 15 * TRANSFERS_MAX
+"""Partitions: five rounds for each of three nodes."""
+
 
 def hand_over(world: World, nodes: list[SimNode]) -> None:
     """Let nodes begin to stop, all at a time."""
@@ -65,10 +68,10 @@ def test_a_stopping_node_hands_its_leadership_over_within_moments_and_without_an
 
 
 def test_a_stopping_node_hands_over_a_few_partitions_at_a_time_and_serves_the_others_meanwhile() -> None:
-    world, _ = with_topic(partitions=60)
+    world, _ = with_topic(partitions=MANY)
     node = leader(world)
     world.run(0.2)
-    led = [partition for partition in range(60) if leader(world, partition) is node]
+    led = [partition for partition in range(MANY) if leader(world, partition) is node]
     assert node.broker is not None
     node.enter(node.broker.begin_stop)
     results = produce(node, batch([b"a"]), partition=led[-1])
@@ -85,7 +88,7 @@ def test_a_stopping_node_hands_over_a_few_partitions_at_a_time_and_serves_the_ot
 
 
 def test_a_node_with_little_time_to_stop_hands_over_as_many_at_a_time_as_that_takes() -> None:
-    world, _ = with_topic(partitions=60, pace=replace(FAST, stop_timeout_seconds=4 * ROUND_SECONDS))
+    world, _ = with_topic(partitions=MANY, pace=replace(FAST, stop_timeout_seconds=4 * ROUND_SECONDS))
     node = leader(world)
     assert node.broker is not None
     node.enter(node.broker.begin_stop)
@@ -108,7 +111,7 @@ def test_a_stopping_node_goes_on_to_the_next_replica_when_one_does_not_take_over
 
 
 def test_a_node_that_has_not_taken_one_partition_over_is_not_offered_the_next_ones() -> None:
-    world, _ = with_topic(partitions=60, pace=replace(FAST, stop_timeout_seconds=10.0))
+    world, _ = with_topic(partitions=MANY, pace=replace(FAST, stop_timeout_seconds=10.0))
     node = leader(world)
     world.run(0.2)
     broker, hung = node.broker, others(world, node)[0]
