@@ -100,6 +100,8 @@ def log_ratios(api: str, variables: dict[str, str], order: tuple[bool, bool]) ->
 
 
 def main(api: str, rounds: int, *, control: bool) -> None:
+    # Inherited by all. On two cores, rounds of `send` differed by a tenth; on one, by under two hundredths.
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     collector = Collector()
     variables = {} if control else {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.endpoint}
     found = [log_ratios(api, variables, (number % 2 == 0, number % 2 == 1)) for number in range(rounds)]
