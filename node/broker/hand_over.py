@@ -41,7 +41,7 @@ class HandOver:
         """Those whose turn has not come, and when it does at the latest; in that order."""
         self._offered: dict[int, set[NodeId]] = {}
         self._declined: set[NodeId] = set()
-        """Any group: whatever kept them from it is likely to hold up the next one as well."""
+        """Who has failed to take a group over: the cause is likely to hold up the next one as well."""
         self._given = Counter[NodeId]()
         self.is_idle = False
         """The latest round has found nothing to hand over, or nobody to take it: the node takes no records."""
