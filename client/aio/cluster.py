@@ -60,6 +60,11 @@ async def ask_nodes(connection: Connection, seconds: float) -> pb.MetadataRespon
     return await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
 
 
+async def ask_status(connection: Connection, seconds: float) -> pb.StatusResponse:
+    """The question how a node is."""
+    return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
+
+
 def _forget(running: "dict[_K, asyncio.Task[_A]]", key: _K, task: "asyncio.Task[_A]") -> None:
     """A question that was asked for several is over."""
     del running[key]

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes, ask_status
 from quorumlog.descriptions import (
     ClusterStatus,
     MovingPartition,
@@ -52,10 +52,6 @@ class ClusterAdmin:
     async def status(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> ClusterStatus:
         """Ask every node how it is. A node that does not answer is in the result as unreachable."""
         deadline = Deadline(limit("timeout", timeout))
-
-        async def status(connection: Connection, seconds: float) -> pb.StatusResponse:
-            return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
-
         answer = await self._cluster.ask_anyone(ask_nodes, deadline.left())
         leader = answer.cluster_leader.node_id if answer.HasField("cluster_leader") else None
         members = {node.node_id: node for node in answer.nodes}
@@ -64,7 +60,7 @@ class ClusterAdmin:
 
         async def ask(address: str) -> None:
             try:
-                told[address] = await self._cluster.ask(address, status, deadline.remaining(ATTEMPT_SECONDS))
+                told[address] = await self._cluster.ask(address, ask_status, deadline.remaining(ATTEMPT_SECONDS))
             except QuorumlogError as error:
                 failures[address] = error
 
@@ -89,7 +85,7 @@ class ClusterAdmin:
         """Return what is not yet where it shall be, as the leader of the cluster's metadata says."""
 
         async def call(connection: Connection, seconds: float) -> pb.StatusResponse:
-            answer = await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
+            answer = await ask_status(connection, seconds)
             if answer.cluster_leader.node_id != answer.node_id:
                 message = f"node {answer.node_id} does not lead the metadata group"
                 raise NotLeader(message, code="NOT_LEADER", leader=answer.cluster_leader.address)

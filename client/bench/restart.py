@@ -8,8 +8,7 @@ from collections import defaultdict
 from contextlib import suppress
 
 from quorumlog import aio
-from quorumlog.aio.channels import Connection
-from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.cluster import Cluster, ask_status
 from quorumlog.bench.failover import Stream, read_numbers
 from quorumlog.bench.measure import Settings, payload_lists
 from quorumlog.bench.stalls import Restarts, compare, longest_gaps
@@ -19,7 +18,6 @@ from quorumlog.cli.output import Progress
 from quorumlog.clock import monotonic
 from quorumlog.dev_cluster import DevCluster
 from quorumlog.errors import Retriable
-from quorumlog.proto import client_pb2 as pb
 
 LOAD_PAUSE_SECONDS = 0.02
 WATCHED_MAX = 12
@@ -106,15 +104,11 @@ async def _read(consumer: aio.Consumer, read_at: defaultdict[int, list[float]], 
 
 async def _until_caught_up(address: str, rng: random.Random) -> None:
     """Only that node is asked: the status of many partitions takes the time of those that are being measured."""
-
-    async def status(connection: Connection, seconds: float) -> pb.StatusResponse:
-        return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
-
     began, node = monotonic(), Cluster([address], f"{CLIENT_ID}-bench-watch", rng)
     try:
         while True:
             with suppress(Retriable):
-                if not (await node.ask(address, status, WHOLE_SECONDS)).catching_up:
+                if not (await node.ask(address, ask_status, WHOLE_SECONDS)).catching_up:
                     return
             await until_next_look(began, WHOLE_SECONDS)
     finally:

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorumlog.aio.channels import Connection, diagnose, is_of_tls
+from quorumlog.aio.channels import diagnose, is_of_tls
 from quorumlog.aio.client import bootstrap_addresses, tls_of
-from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.cluster import Cluster, ask_status
 from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.causes import Diagnosis, by_cause
@@ -64,12 +64,9 @@ async def examine(
 
 
 async def _ask(cluster: Cluster, address: str, found: Examination, groups: bool) -> None:
-    async def call(connection: Connection, seconds: float) -> pb.StatusResponse:
-        return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
-
     began = monotonic()
     try:
-        found.answers[address] = await cluster.ask(address, call, ATTEMPT_SECONDS)
+        found.answers[address] = await cluster.ask(address, ask_status, ATTEMPT_SECONDS)
     except (ConnectionFailed, TimedOut) as error:
         found.failures[address] = error if is_of_tls(error) else await diagnose(address)
     except QuorumlogError as error:
