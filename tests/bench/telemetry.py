@@ -79,7 +79,7 @@ def side(api: str, variables: dict[str, str]) -> Iterator[Side]:
         try:
             for node, page in zip(cluster.nodes, made.pages, strict=False):
                 node.configure(http_address=page, **DEFAULTS)
-            with patch.dict(os.environ, variables):
+            with patch.dict(os.environ, variables or {"OTEL_SDK_DISABLED": "true"}):
                 cluster.up().create_topic("bench", PARTITIONS)
                 made.begin(api, WARM_UP_SECONDS).result()
             yield made

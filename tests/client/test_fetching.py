@@ -264,15 +264,16 @@ def test_a_node_whose_answers_come_too_late_is_asked_for_less_with_more_time_unt
     [(5, 40, FetchSettings()), (2, 2, FetchSettings(prefetch_bytes=1 << 20))],
     ids=["five leaders by default", "little memory"],
 )
-def test_every_leader_is_asked_though_backlogs_take_all_the_room(
-    leaders: int, partitions: int, settings: FetchSettings
+@pytest.mark.parametrize("high_watermark", [-1, 99], ids=["long polls", "backlogs"])
+def test_every_leader_is_asked_though_others_take_all_the_room(
+    leaders: int, partitions: int, settings: FetchSettings, high_watermark: int
 ) -> None:
     cache = MetadataCache()
     consumer = core(partitions, cache=cache, settings=settings)
     for number in range(partitions):
         node = number % leaders + 1
         cache.learn_leader("orders", number, pb.Leader(node_id=node, address=f"node-{node}:7070", leader_epoch=2))
-        consumer.add(TopicPartition("orders", number), ID, Offset(0)).high_watermark = 99
+        consumer.add(TopicPartition("orders", number), ID, Offset(0)).high_watermark = high_watermark
     asked = set()
     polls: deque[Fetch] = deque()
     for now in range(2 * leaders):  # each poll is answered in its turn, without a record

@@ -86,6 +86,7 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
     (finding,) = status.findings
     assert (finding.severity, finding.subject) == (pb.PROBLEM, "nodes 2, 3")
     assert finding.fix.startswith("start nodes 2, 3 again, or check the network between them and node 1")
+    assert "and its peer_advertised" in finding.fix
     assert "quorumlog cluster recover" in finding.fix
 
     overview = quorumlog("cluster", "status", node=survivor, code=0)

@@ -36,14 +36,7 @@ def hand_over(world: World, nodes: list[SimNode]) -> None:
     for node in nodes:
         assert node.broker is not None
         node.enter(node.broker.begin_stop)
-    world.run(1.0)
-
-
-def until_its_turn(world: World, node: SimNode) -> None:
-    """Begin to stop, and go on until partition 0 is being handed over."""
-    assert node.broker is not None
-    node.enter(node.broker.begin_stop)
-    world.run_until(lambda: replica_of(node).raft.transferring_to is not None, 10.0, "it is offered to nobody")
+    world.run(0.2)
 
 
 def test_a_stopping_node_hands_its_leadership_over_within_moments_and_without_an_election_timeout() -> None:
@@ -101,7 +94,7 @@ def test_a_stopping_node_goes_on_to_the_next_replica_when_one_does_not_take_over
     node = leader(world)
     world.run(0.2)
     assert node.broker is not None
-    until_its_turn(world, node)
+    node.broker.begin_stop()
     first = replica_of(node).raft.transferring_to
     assert first is not None
     world.nodes[first].hold_syncs()
@@ -159,7 +152,8 @@ def test_nodes_that_stop_together_do_not_wait_for_each_other() -> None:
 def test_a_stopping_node_sends_producers_on_to_its_successor() -> None:
     world, _ = with_topic()
     node = leader(world)
-    until_its_turn(world, node)
+    assert node.broker is not None
+    node.broker.begin_stop()
     error = answer(world, produce(node, batch([b"a"]))).error
     assert (error.code, error.outcome) == (pb.NOT_LEADER, pb.NOT_APPENDED)
     assert error.leader.node_id == leader(world).node_id != node.node_id
@@ -168,7 +162,7 @@ def test_a_stopping_node_sends_producers_on_to_its_successor() -> None:
 
 @pytest.mark.parametrize("timeout_ms", [1, 60_000])
 def test_a_stopping_node_without_a_successor_takes_no_records_and_says_that_it_did_not(timeout_ms: int) -> None:
-    world, _ = with_topic(pace=replace(FAST, stop_timeout_seconds=0.0))
+    world, _ = with_topic()
     node = leader(world)
     assert node.broker is not None
     for other in others(world, node):
