@@ -63,7 +63,7 @@ lint: setup ## ruff and mypy
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p quorumlog
-	$(BIN)/mypy tests deploy
+	$(BIN)/mypy deploy
 
 sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
 	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going

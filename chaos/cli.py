@@ -14,13 +14,13 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
+from quorumlog.chaos.checkers.verdict import Finding, Verdict
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
 from quorumlog.chaos.history.reading import read_facts
 from quorumlog.chaos.judge import judge
-from quorumlog.chaos.runner import Orders, Run
-from quorumlog.chaos.schedule import check_kinds, faults_in
-from quorumlog.chaos.site import NETWORKS
-from quorumlog.chaos.verdict import Finding, Verdict
+from quorumlog.chaos.run.runner import Orders, Run
+from quorumlog.chaos.run.schedule import check_kinds, faults_in
+from quorumlog.chaos.run.setup import NETWORKS
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, check_workloads
 from quorumlog.cli.arguments import add_output, duration, whole
 from quorumlog.cli.errors import INTERRUPTED, UsageError

@@ -16,11 +16,11 @@ from typing import Final
 
 from quorumlog.chaos.checkers.all import CHECKERS
 from quorumlog.chaos.checkers.evidence import Evidence
-from quorumlog.chaos.gates import gates
+from quorumlog.chaos.checkers.validity import gates
+from quorumlog.chaos.checkers.verdict import Finding, Totals, Verdict
 from quorumlog.chaos.history.events import History
 from quorumlog.chaos.history.reading import read
 from quorumlog.chaos.report.page import write as report
-from quorumlog.chaos.verdict import Finding, Totals, Verdict
 
 log = logging.getLogger(__name__)
 

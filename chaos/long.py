@@ -21,10 +21,10 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from quorumlog.chaos.checkers.verdict import Finding
 from quorumlog.chaos.cli import EXIT_CODES, interruptible
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
 from quorumlog.chaos.record import RECORD_OF_RUNS, code_hash, commit_of
-from quorumlog.chaos.verdict import Finding
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.cli.arguments import positive_32
 from quorumlog.cli.errors import INTERRUPTED

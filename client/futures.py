@@ -11,9 +11,9 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TimedOut
-from quorumlog.locks import Latch, check_uninterrupted
-from quorumlog.process import PROCESS, check_process
 from quorumlog.records import AppendedRange, RecordMetadata
+from quorumlog.util.locks import Latch, check_uninterrupted
+from quorumlog.util.process import PROCESS, check_process
 
 _log = logging.getLogger("quorumlog")
 

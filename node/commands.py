@@ -15,14 +15,14 @@ from pathlib import Path
 import uvloop
 
 from quorumlog.node.clock import SystemClock
-from quorumlog.node.config import FIELDS, ConfigError, NodeConfig
-from quorumlog.node.config_sources import load_config, misspelt_in
-from quorumlog.node.config_text import chosen, commented_file, explanation
+from quorumlog.node.config.explain import chosen, commented_file, explanation
+from quorumlog.node.config.memory_limit import memory_bytes_here
+from quorumlog.node.config.settings import FIELDS, ConfigError, NodeConfig
+from quorumlog.node.config.sources import load_config, misspelt_in
 from quorumlog.node.dev import DevCluster
 from quorumlog.node.errors import NodeError
-from quorumlog.node.memory_limit import memory_bytes_here
-from quorumlog.node.pidfile import pid_file
-from quorumlog.node.systemd import Notifier
+from quorumlog.node.runtime.pidfile import pid_file
+from quorumlog.node.runtime.systemd import Notifier
 
 GC_THRESHOLD = 50_000
 """Allocations between collections of the youngest generation: batches come and go by reference counts, and a collection
@@ -117,8 +117,8 @@ async def _serve_or_end(config: NodeConfig) -> int:
 async def _serve(config: NodeConfig) -> BaseException | None:
     """Run a node until it is told to stop or fails; returns why it has failed."""
     # Imported here, because `dev` needs none of it and has processes to start.
-    from quorumlog.node.interrupting import Interrupted
     from quorumlog.node.server import NodeServer
+    from quorumlog.node.storage.startup.interrupt import Interrupted
     from quorumlog.node.telemetry.readiness import why_not_ready
 
     def on_signal() -> None:
@@ -159,7 +159,7 @@ def run_config_check(arguments: argparse.Namespace) -> int:
     try:
         checked = _load(arguments, "config")
         if checked.tls is not None:
-            from quorumlog.node.rotation import checked_tls
+            from quorumlog.node.runtime.tls_reload import checked_tls
 
             checked_tls(checked, SystemClock())
     except NodeError as error:

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog.node.clock import Clock, SystemClock
-from quorumlog.node.config import USUAL_MEMORY_BYTES, split_address
-from quorumlog.node.config_sources import load_config
+from quorumlog.node.config.settings import USUAL_MEMORY_BYTES, split_address
+from quorumlog.node.config.sources import load_config
 from quorumlog.node.errors import NodeError
-from quorumlog.node.pidfile import serving_pid
+from quorumlog.node.runtime.pidfile import serving_pid
 
 NODES: Final = 3
 CLIENT_PORT: Final = 7070
@@ -200,7 +200,7 @@ class DevCluster:
         interrupted. Raises DevFailed.
         """
         # Imported here, when the nodes are on their way: gRPC takes as long to load as they take to start.
-        from quorumlog.node.rpc.probe import found_cluster, serves, statuses
+        from quorumlog.node.net.probe import found_cluster, serves, statuses
         from quorumlog.proto import client_pb2
 
         deadline = self._clock.now() + READY_SECONDS

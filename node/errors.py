@@ -73,3 +73,7 @@ class ReplicaStopped(NodeError):
 
 class CertificateUnusable(NodeError):
     """The files for TLS are not ones that a node, or an authority, can work with."""
+
+
+class PortTaken(NodeError):
+    """An address cannot be listened on."""

@@ -14,34 +14,34 @@ from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final
 
-from quorumlog.node.admission import Admission
+from quorumlog.node.bootstrap.init import ClusterBootstrap
+from quorumlog.node.bootstrap.join import NodeJoin
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.findings import findings_of_opening
-from quorumlog.node.broker.outbox import Packet
-from quorumlog.node.budgets import budgets_of
+from quorumlog.node.broker.core.outbox import Packet
+from quorumlog.node.broker.health.findings import findings_of_opening
 from quorumlog.node.clock import SystemClock
-from quorumlog.node.config import NodeConfig
-from quorumlog.node.coordinating import PlaneCarrier
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
-from quorumlog.node.disk import DiskWatch
-from quorumlog.node.driver import Driver
-from quorumlog.node.errors import StorageFailed
-from quorumlog.node.founding import FoundingDesk
-from quorumlog.node.greeting import Acquaintances, Greeting
-from quorumlog.node.interrupting import interruptible
-from quorumlog.node.report import member_status, waiting_status
-from quorumlog.node.rpc.links import PeerLink, PeerLinks
-from quorumlog.node.rpc.servers import PortTaken, Servers
-from quorumlog.node.rpc.transport import Transport
-from quorumlog.node.storage.database import DatabaseFolder, StorageOpener
-from quorumlog.node.storage.files import DataFolder
-from quorumlog.node.storage.opened import Opened
-from quorumlog.node.storage.opening import open_node
-from quorumlog.node.storage.rocks import RocksStorage
-from quorumlog.node.storage.rocks_options import MemoryBudget
+from quorumlog.node.errors import PortTaken, StorageFailed
+from quorumlog.node.listeners.grpc.servers import Servers
+from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.handshake import Handshake, KnownPeers
+from quorumlog.node.peer.links import PeerLink, PeerLinks
+from quorumlog.node.runtime.coordination_driver import CoordinationDriver
+from quorumlog.node.runtime.disk_monitor import DiskMonitor
+from quorumlog.node.runtime.driver import Driver
+from quorumlog.node.runtime.status import member_status, waiting_status
+from quorumlog.node.storage.datadir.database import DatabaseFolder, StorageOpener
+from quorumlog.node.storage.datadir.files import DataFolder
+from quorumlog.node.storage.datadir.opened import Opened
+from quorumlog.node.storage.kv.rocks import RocksStorage
+from quorumlog.node.storage.kv.rocks_options import MemoryBudget
+from quorumlog.node.storage.startup.interrupt import interruptible
+from quorumlog.node.storage.startup.open import open_node
+from quorumlog.node.storage.startup.quarantine import ScratchCopies
 from quorumlog.node.telemetry.telemetry import Telemetry
-from quorumlog.node.twins import Twins
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import NodeId
@@ -79,13 +79,13 @@ class NodeServer:
         self._started_at = self._clock.now()
         # No other process of this node has had it; peers tell processes apart by it, and only by equality.
         self._session_id = secrets.randbits(63) + 1
-        self._disk = DiskWatch(config.node_id, config.data, config.disk_free_bytes_min)
-        self._twins = Twins(config.data, self._open_storage)
+        self._disk = DiskMonitor(config.node_id, config.data, config.disk_free_bytes_min)
+        self._scratch_copies = ScratchCopies(config.data, self._open_storage)
         self._rotation = None
         if config.tls is not None:
-            from quorumlog.node.rotation import Rotation  # a node without TLS starts a tenth sooner for it
+            from quorumlog.node.runtime.tls_reload import TlsReloader  # a node without TLS starts a tenth sooner for it
 
-            self._rotation = Rotation(config, self._clock)
+            self._rotation = TlsReloader(config, self._clock)
         self._transport = Transport(None) if self._rotation is None else self._rotation.transport
         self._servers = Servers(self, self._transport, config)
         self.telemetry = Telemetry(self, self._clock, None if self._rotation is None else self._rotation.time_left)
@@ -94,16 +94,16 @@ class NodeServer:
         self.starting = True
         """Until `start` is through: clients are told so, and nothing else."""
         # From the moment on when the addresses are known.
-        self._greeting: Greeting
-        self._desk: FoundingDesk
+        self._handshake: Handshake
+        self._bootstrap: ClusterBootstrap
         # Of a member.
         self._driver: Driver | None = None
         self._broker: Broker | None = None
         self._links: PeerLinks | None = None
-        self._admission: Admission | None = None
-        self._acquaintances: Acquaintances | None = None
+        self._admission: NodeJoin | None = None
+        self._known_peers: KnownPeers | None = None
         self._plane: CoordinationPlane | None = None
-        self._carrier: PlaneCarrier | None = None
+        self._coordination_driver: CoordinationDriver | None = None
         self._planes_made = 0
         self._sessions: dict[int, int] = {}
         """Of the processes at the other end of this node's streams, by peer."""
@@ -128,15 +128,15 @@ class NodeServer:
         opened = self._opened = await self._open()
         for finding in findings_of_opening(opened, f"node {config.node_id}"):
             log.warning("%s; %s", finding.message, finding.fix)
-        await asyncio.to_thread(self._twins.drop_twins)
+        await asyncio.to_thread(self._scratch_copies.drop_scratch_copies)
         await self._servers.answer_clients()
         self._servers.listen_for_peers()
         descriptor = self._describe(opened.identity.incarnation)
-        self._greeting = Greeting(descriptor, self._session_id, opened.lineage)
-        self._desk = FoundingDesk(
+        self._handshake = Handshake(descriptor, self._session_id, opened.lineage)
+        self._bootstrap = ClusterBootstrap(
             opened, descriptor, self._clock, self._transport, config, self._begin, lambda: self._opened is None
         )
-        if not self._desk.recall():
+        if not self._bootstrap.recall():
             log.info("node %d waits to be founded into a cluster, or added to one", config.node_id)
         # Last, because the first caller may already hand over a founding record, or ask who this is.
         await self._servers.serve()
@@ -185,13 +185,13 @@ class NodeServer:
         """The node belongs to a cluster: carry its broker."""
         self._opened = opened
         incarnation = opened.identity.incarnation
-        self._greeting.descriptor.admitted_at_version = opened.identity.admitted_at_version
+        self._handshake.descriptor.admitted_at_version = opened.identity.admitted_at_version
         driver = self._driver = Driver(opened, self._clock, self._on_failure)
         self._links = PeerLinks(
             incarnation=incarnation,
             transport=self._transport,
             queue_bytes_max=budgets_of(self.config).lane_bytes,
-            hello=lambda peer, lane: self._greeting.hello(broker, peer, lane),
+            hello=lambda peer, lane: self._handshake.hello(broker, peer, lane),
             on_up=self._on_peer_up,
             on_down=self._on_peer_down,
             on_waiting_peer=self._on_waiting_peer,
@@ -201,7 +201,7 @@ class NodeServer:
             config=self.config,
             opened=opened,
             founding=founding,
-            descriptor=self._greeting.descriptor,
+            descriptor=self._handshake.descriptor,
             session_id=self._session_id,
             clock=self._clock,
             timers=driver.timers,
@@ -209,7 +209,7 @@ class NodeServer:
             coordination=self._make_plane([node.node_id for node in founding.nodes]),
             syncer=self.telemetry.timed(driver.syncer),
             cold_reader=driver.cold_reader,
-            quarantine=self._twins,
+            quarantine=self._scratch_copies,
             send=self._links.send,
             reclaim=driver.reclaim,
             on_synced=driver.on_synced,
@@ -217,11 +217,11 @@ class NodeServer:
             on_coordination=self._on_coordination,
         )
         self._broker = broker
-        self._admission = Admission(broker, self._transport, self.wake, self._meet)
-        self._acquaintances = Acquaintances(broker)
+        self._admission = NodeJoin(broker, self._transport, self.wake, self._meet)
+        self._known_peers = KnownPeers(broker)
         broker.start()
         if self._plane is not None:
-            self._carrier = PlaneCarrier(
+            self._coordination_driver = CoordinationDriver(
                 self._plane,
                 broker=broker,
                 clock=self._clock,
@@ -230,7 +230,7 @@ class NodeServer:
                 session_id=self._session_id,
                 disk_free_bytes=lambda: self._disk.free_bytes,
             )
-            self._carrier.start()
+            self._coordination_driver.start()
         self._on_nodes_changed()
         driver.carry(broker)
         self.telemetry.watch(broker, opened.storage, driver.cold_reader, lambda: self._disk.free_bytes)
@@ -263,7 +263,7 @@ class NodeServer:
         if broker is not None and driver is not None:
             await self._hand_over(broker, driver)
             if not driver.failed:
-                broker.fold_all()
+                broker.snapshot_all()
                 broker.pump()
         for task in self._tasks:
             task.cancel()
@@ -292,7 +292,7 @@ class NodeServer:
             broker.begin_stop()
             driver.wake()
         while not driver.failed:
-            if not broker.hand_over.unfinished or self._clock.now() >= deadline:
+            if not broker.shutdown.unfinished or self._clock.now() >= deadline:
                 return
             await asyncio.sleep(STOP_POLL_SECONDS)
 
@@ -309,13 +309,13 @@ class NodeServer:
 
     async def init_cluster(self, request: client_pb2.InitClusterRequest) -> client_pb2.InitClusterResponse:
         """Found a cluster from the nodes at the peer addresses named, this one among them."""
-        return await self._desk.init_cluster(request)
+        return await self._bootstrap.init_cluster(request)
 
     async def found(
         self, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
     ) -> peer_pb2.FoundResponse:
         """Take the founding record, if it names this node as it is now, or if it was admitted later."""
-        return await self._desk.take(founding, admitted)
+        return await self._bootstrap.take(founding, admitted)
 
     async def add_node(self, request: client_pb2.AddNodeRequest) -> client_pb2.AddNodeResponse:
         """Have a node that waits admitted."""
@@ -324,7 +324,7 @@ class NodeServer:
 
     def identify(self) -> peer_pb2.IdentifyResponse:
         """Who this node is, for founding."""
-        return self._greeting.identify(self._desk.cluster_id, self._desk.greeted_by.values())
+        return self._handshake.identify(self._bootstrap.cluster_id, self._bootstrap.greeted_by.values())
 
     async def _on_waiting_peer(self, link: PeerLink) -> None:
         """A peer waits, although it is a member."""
@@ -336,20 +336,20 @@ class NodeServer:
     def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
         """Why a peer's stream is turned away; None when it is welcome."""
         if self._broker is None and hello.to_node_id == self.node_id:
-            self._desk.greeted_by[hello.node_id] = hello
-        refusal = self._greeting.refuse(hello, self._broker)
-        if refusal is None and self._acquaintances is not None and self._acquaintances.welcome(hello):
+            self._bootstrap.greeted_by[hello.node_id] = hello
+        refusal = self._handshake.refuse(hello, self._broker)
+        if refusal is None and self._known_peers is not None and self._known_peers.welcome(hello):
             self._on_nodes_changed()
         return refusal
 
     def _meet(self, node: internal_pb2.NodeDescriptor) -> None:
         """A member has said who and where it is."""
-        if self._acquaintances is not None and self._acquaintances.meet(node):
+        if self._known_peers is not None and self._known_peers.meet(node):
             self._on_nodes_changed()
 
     def welcome(self) -> peer_pb2.Welcome:
         """Who this node is."""
-        return self._greeting.welcome()
+        return self._handshake.welcome()
 
     def on_connected(self, peer: int, session_id: int) -> None:
         """A peer's stream was welcomed."""
@@ -386,9 +386,9 @@ class NodeServer:
         self.on_disconnected(peer)
 
     def _on_nodes_changed(self) -> None:
-        if self._broker is None or self._links is None or self._acquaintances is None:
+        if self._broker is None or self._links is None or self._known_peers is None:
             return
-        peers = self._acquaintances.peers()
+        peers = self._known_peers.peers()
         self._links.set_peers(peers)
         if self._servers.peers is not None:
             self._servers.peers.end_strangers({peer.node_id: peer.incarnation for peer in peers})
@@ -398,14 +398,14 @@ class NodeServer:
 
     def _renew_plane(self, peers: Sequence[int]) -> None:
         """Begin anew with a plane of other members when nodes came or left; what it knew is said again in seconds."""
-        if self._plane is None or self._carrier is None or self._broker is None:
+        if self._plane is None or self._coordination_driver is None or self._broker is None:
             return
         if self._plane.member_ids != {self.node_id, *peers}:
             self._plane.stop()
-            self._broker.directory.coordination = self._make_plane(peers)
+            self._broker.router.coordination = self._make_plane(peers)
             for peer, session_id in self._sessions.items():
                 self._plane.on_peer_up(NodeId(peer), session_id)
-            self._carrier.change(self._plane)
+            self._coordination_driver.change(self._plane)
 
     def _make_plane(self, node_ids: Sequence[int]) -> CoordinationView:
         if not self.config.coordination:
@@ -440,7 +440,7 @@ class NodeServer:
         if self._broker is not None and self._links is not None:
             response = member_status(self._broker, self._links)
         else:
-            response = waiting_status(self._opened, self._desk)
+            response = waiting_status(self._opened, self._bootstrap)
         if self._rotation is not None:
             response.findings.extend(self._rotation.findings())
         response.version, response.session_id = self.version, self._session_id

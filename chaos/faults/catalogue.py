@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorumlog.chaos.cluster.preload import can_compile
 from quorumlog.chaos.faults.clients import ClientKill, ClientPause, ClientTwin
 from quorumlog.chaos.faults.disks import Delete, Flip, OldCopy, Truncate, Wipe
 from quorumlog.chaos.faults.fault import Fault
@@ -24,7 +25,6 @@ from quorumlog.chaos.faults.links import (
 )
 from quorumlog.chaos.faults.membership import Drain, Reassign, Replace
 from quorumlog.chaos.faults.power import PowerCut, PowerCutAll
-from quorumlog.chaos.faults.preload import can_compile
 from quorumlog.chaos.faults.processes import Kill, KillAll, Pause, RestartStorm, Rolling
 
 FAULTS: dict[str, type[Fault]] = {

@@ -8,7 +8,7 @@ import random
 import signal
 from typing import Any
 
-from quorumlog.chaos.clients import ClientProgram
+from quorumlog.chaos.cluster.clients import ClientProgram
 from quorumlog.chaos.faults.fault import Fault, Layout
 from quorumlog.chaos.workloads.consuming import SESSION_SECONDS
 from quorumlog.chaos.workloads.program import TAKES

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.fault import LOOK_SECONDS, Fault, Layout, wait
-from quorumlog.chaos.nodes import Node
-from quorumlog.clock import monotonic
+from quorumlog.util.clock import monotonic
 
 FILE_CLASSES: dict[str, Callable[[Path], bool]] = {
     "table": lambda path: path.suffix == ".sst",

@@ -9,11 +9,11 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Protocol
 
-from quorumlog.chaos.clients import ClientProgram
+from quorumlog.chaos.cluster.clients import ClientProgram
+from quorumlog.chaos.cluster.observer import ClusterObserver
+from quorumlog.chaos.cluster.supervisor import Supervisor
 from quorumlog.chaos.faults.proxy import Way
-from quorumlog.chaos.nodes import Supervisor
-from quorumlog.chaos.sight import Sight
-from quorumlog.clock import monotonic
+from quorumlog.util.clock import monotonic
 
 LOOK_SECONDS = 0.05
 UP_SECONDS = 20.0
@@ -52,7 +52,7 @@ class Scene:
 
     supervisor: Supervisor
     network: Network
-    sight: Sight
+    sight: ClusterObserver
     rng: random.Random
     clients: dict[str, ClientProgram] = field(default_factory=dict)
     emptying: asyncio.Lock = field(default_factory=asyncio.Lock)

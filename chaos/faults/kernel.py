@@ -7,10 +7,10 @@ import random
 import signal
 from typing import Any, ClassVar
 
+from quorumlog.chaos.cluster.preload import Preload
 from quorumlog.chaos.faults.fault import Layout
-from quorumlog.chaos.faults.preload import Preload
 from quorumlog.chaos.faults.processes import OneNode
-from quorumlog.clock import monotonic
+from quorumlog.util.clock import monotonic
 
 LOOK_SECONDS = 0.05
 SECOND = 10**9

@@ -9,8 +9,8 @@ import signal
 from abc import abstractmethod
 from pathlib import Path
 
+from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.processes import OneNode
-from quorumlog.chaos.nodes import Node
 
 GREETINGS = 8
 GREETING_BYTES = 31 << 20

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from quorumlog import aio
 from quorumlog.aio.cluster_admin import ClusterAdmin
+from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.fault import Fault, Layout
-from quorumlog.chaos.nodes import Node
 from quorumlog.errors import QuorumlogError
 from quorumlog.records import TopicPartition
 

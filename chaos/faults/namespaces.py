@@ -124,7 +124,7 @@ class Namespaces:
         """How many packets were dropped since it was cut."""
         return sum(int(part["counter"]["packets"]) for part in self._rule(source, target)["expr"] if "counter" in part)
 
-    def mend(self, source: int, target: int) -> None:
+    def heal(self, source: int, target: int) -> None:
         """Drop nothing any more."""
         self._filter(target, f"delete rule {CHAIN} handle {self._rule(source, target)['handle']}")
 
@@ -162,7 +162,7 @@ class _Cable(Way):
         self.look()
         super().release()
         if not self.held:
-            self._network.mend(*self._ends)
+            self._network.heal(*self._ends)
             self.chunks_held += self.chunks_waiting
             self.chunks_waiting = 0
 

@@ -18,8 +18,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorumlog.chaos.faults.fault import Layout, wait
-from quorumlog.chaos.faults.preload import (
+from quorumlog.chaos.cluster.preload import (
     CREATED,
     CUT,
     NO_LIMIT,
@@ -30,8 +29,9 @@ from quorumlog.chaos.faults.preload import (
     Preload,
     Safe,
 )
+from quorumlog.chaos.cluster.supervisor import Node
+from quorumlog.chaos.faults.fault import Layout, wait
 from quorumlog.chaos.faults.processes import Kill, KillAll
-from quorumlog.chaos.nodes import Node
 
 PAGE_BYTES = 4096
 BUSY_SECONDS = 20.0

@@ -10,8 +10,8 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
+from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.fault import LOOK_SECONDS, Fault, Layout, wait
-from quorumlog.chaos.nodes import Node
 
 TERM_SECONDS = 5.0
 """How long it is looked for the successor of a leader."""

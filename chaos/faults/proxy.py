@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Self
 
-from quorumlog.clock import monotonic
+from quorumlog.util.clock import monotonic
 
 CHUNK_BYTES = 1 << 16
 CHUNKS_WAITING_MAX = 64

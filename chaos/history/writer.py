@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from quorumlog.clock import monotonic
+from quorumlog.util.clock import monotonic
 
 
 class Recorder:

@@ -13,7 +13,7 @@ from random import SystemRandom
 
 from quorumlog.chaos.outages.faults import FAULTS
 from quorumlog.chaos.outages.outcomes import play, table
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.seeds import PROCESSES
 from quorumlog.chaos.sim.story import LINES_MAX
 

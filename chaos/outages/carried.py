@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from quorumlog.chaos.sim.stage import WatchedNode
-from quorumlog.chaos.sim.watching import WatchedBroker
-from quorumlog.node.storage.opened import Opened
+from quorumlog.chaos.sim.cluster.stage import WatchedNode
+from quorumlog.chaos.sim.cluster.watching import WatchedBroker
+from quorumlog.node.storage.datadir.opened import Opened
 
 
 class CarriedBroker(WatchedBroker):

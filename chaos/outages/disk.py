@@ -5,10 +5,10 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from quorumlog.chaos.sim.storage import OnWrite, SimStorage
+from quorumlog.chaos.sim.cluster.storage import OnWrite, SimStorage
 from quorumlog.node.errors import StorageBusy, StorageFailed
-from quorumlog.node.storage.interface import WriteBatch
-from quorumlog.node.storage.memory import SyncToken
+from quorumlog.node.storage.kv.interface import WriteBatch
+from quorumlog.node.storage.kv.memory import SyncToken
 
 SYNC_SECONDS: Final = (0.0005, 0.005)
 
@@ -18,9 +18,9 @@ class Disk:
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self.mend()
+        self.heal()
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Have nothing be wrong."""
         self.slowness = 1.0
         self.hanging: set[str] = set()

@@ -110,7 +110,7 @@ def hung_syncs(site: Site, victim: Machine, rng: random.Random) -> Iterator[None
     victim.disk.hanging = rng.choice([{"sync"}, {"votes"}, {"sync", "votes", "read", "reclaim", "asyncio"}])
     site.tell(f"these threads hang: {sorted(victim.disk.hanging)}")
     yield
-    victim.disk.mend()
+    victim.disk.heal()
 
 
 @_fault
@@ -119,7 +119,7 @@ def slow_disk(site: Site, victim: Machine, rng: random.Random) -> Iterator[None]
     victim.disk.slowness = rng.choice([30.0, 200.0, 500.0, 2000.0])
     site.tell(f"its disk takes {victim.disk.slowness:g} times as long")
     yield
-    victim.disk.mend()
+    victim.disk.heal()
 
 
 @_fault
@@ -127,7 +127,7 @@ def write_stall(site: Site, victim: Machine, rng: random.Random) -> Iterator[Non
     """The database pushes every write back."""
     victim.disk.pushes_back = True
     yield
-    victim.disk.mend()
+    victim.disk.heal()
 
 
 @_fault
@@ -135,7 +135,7 @@ def failing_syncs(site: Site, victim: Machine, rng: random.Random) -> Iterator[N
     """Some syncs fail, or all: the process exits each time, and is started again."""
     victim.disk.failing_share = rng.choice([0.02, 0.2, 1.0])
     yield
-    victim.disk.mend()
+    victim.disk.heal()
 
 
 # ---------------------------------------------------------------------------------------------------- networks

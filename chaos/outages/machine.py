@@ -9,8 +9,8 @@ from typing import Final
 from quorumlog.chaos.outages.disk import Disk, StorageOnDisk
 from quorumlog.chaos.outages.network import Network
 from quorumlog.chaos.outages.process import Process
-from quorumlog.chaos.sim.stage import Stage, WatchedNode
-from quorumlog.node.config import NodeConfig
+from quorumlog.chaos.sim.cluster.stage import Stage, WatchedNode
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import StorageFailed
 from quorumlog.node.server import NodeServer
 

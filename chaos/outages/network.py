@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from quorumlog.chaos.outages.process import Process
-from quorumlog.chaos.sim.timeline import Timeline
+from quorumlog.chaos.sim.cluster.timeline import Timeline
 
 DELAY_SECONDS: Final = (0.0001, 0.001)
 RETRANSMIT_SECONDS: Final = 0.5

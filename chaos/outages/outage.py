@@ -19,8 +19,8 @@ from quorumlog.chaos.outages.process import Process
 from quorumlog.chaos.outages.programs import Programs
 from quorumlog.chaos.outages.sites import CLIENTS, Site
 from quorumlog.chaos.outages.stand_ins import standing_in
-from quorumlog.chaos.sim.clocks import NodeClock
-from quorumlog.chaos.sim.invariants import Invariants
+from quorumlog.chaos.sim.checks.invariants import Invariants
+from quorumlog.chaos.sim.cluster.clocks import NodeClock
 
 NODES: Final = (3, 3, 3, 4, 5)
 OUTAGE_SECONDS: Final = PATIENCE_SECONDS + 5.0

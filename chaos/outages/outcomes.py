@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.chaos.outages.outage import Outage
 from quorumlog.chaos.sim import wall
-from quorumlog.chaos.sim.failures import SimulationFailed, Verdict, verdict_of
+from quorumlog.chaos.sim.cluster.failures import SimulationFailed, Verdict, verdict_of
 from quorumlog.chaos.sim.story import TRACEBACK_LINES
 
 CPU_SECONDS_MAX: Final = 600.0

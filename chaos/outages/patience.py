@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
-from quorumlog.chaos.sim.failures import NotConverged
-from quorumlog.chaos.sim.timeline import Timeline
+from quorumlog.chaos.sim.cluster.failures import NotConverged
+from quorumlog.chaos.sim.cluster.timeline import Timeline
 from quorumlog.errors import QuorumlogError
 
 PATIENCE_SECONDS: Final = DEFAULT_TIMEOUT

@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any, Final, cast
 
 from quorumlog.chaos.outages.disk import Disk
-from quorumlog.chaos.sim.clocks import NodeClock
-from quorumlog.chaos.sim.timeline import Timeline
+from quorumlog.chaos.sim.cluster.clocks import NodeClock
+from quorumlog.chaos.sim.cluster.timeline import Timeline
 
 LATE_SECONDS: Final = 1e-5
 """Of timers and turns. Whoever sleeps until a deadline must find it passed, and whoever spins must let time go on."""

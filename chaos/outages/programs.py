@@ -13,7 +13,7 @@ from typing import Any, Final
 from quorumlog.aio import Client, Consumer, Producer, connect
 from quorumlog.chaos.outages.patience import Patience
 from quorumlog.chaos.outages.sites import Site
-from quorumlog.chaos.sim.failures import Violation
+from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.records import Record
 
 BUSY: Final = "orders"

@@ -6,7 +6,7 @@ from typing import Final
 
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.chaos.outages.network import Network
-from quorumlog.chaos.sim.stage import Stage
+from quorumlog.chaos.sim.cluster.stage import Stage
 
 CLIENTS: Final = "clients"
 """Their host."""

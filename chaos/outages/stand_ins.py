@@ -15,13 +15,13 @@ from quorumlog.chaos.outages.machine import Machine
 from quorumlog.chaos.outages.process import Thread, this_process
 from quorumlog.chaos.outages.rpc import Rpc
 from quorumlog.chaos.outages.sites import Site
-from quorumlog.chaos.sim.storage import SimQuarantine
-from quorumlog.chaos.sim.timeline import Timeline
-from quorumlog.node.storage.database import Database
-from quorumlog.node.storage.files import FileSystem
-from quorumlog.node.storage.identity import IdentityState
-from quorumlog.node.storage.opened import Opened
-from quorumlog.node.storage.opening import open_node
+from quorumlog.chaos.sim.cluster.storage import SimQuarantine
+from quorumlog.chaos.sim.cluster.timeline import Timeline
+from quorumlog.node.storage.datadir.database import Database
+from quorumlog.node.storage.datadir.files import FileSystem
+from quorumlog.node.storage.datadir.identity import IdentityState
+from quorumlog.node.storage.datadir.opened import Opened
+from quorumlog.node.storage.startup.open import open_node
 
 
 @contextmanager
@@ -47,8 +47,8 @@ def standing_in(site: Site) -> Iterator[None]:
         "grpc.aio.insecure_channel": rpc.insecure_channel,
         "grpc.aio.server": rpc.server,
         "quorumlog.aio.client.random": seeded,
-        "quorumlog.cli.examine.random": seeded,
-        "quorumlog.clock.time": SimpleNamespace(
+        "quorumlog.cli.doctor.examine.random": seeded,
+        "quorumlog.util.clock.time": SimpleNamespace(
             monotonic=clock.now,
             CLOCK_BOOTTIME=None,
             CLOCK_MONOTONIC=None,
@@ -56,16 +56,20 @@ def standing_in(site: Site) -> Iterator[None]:
             time=lambda: clock.wall_ms() / 1000,
             time_ns=lambda: clock.wall_ms() * 1_000_000,
         ),
-        "quorumlog.node.disk.shutil": SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1 << 40)),
-        "quorumlog.node.driver.ThreadPoolExecutor": lambda _, name: Thread(this_process(), name),
-        "quorumlog.node.founding.secrets": secrets,
-        "quorumlog.node.rpc.servers.MemoryWatch": lambda _: SimpleNamespace(start=lambda *_: None, stop=lambda: None),
-        "quorumlog.node.rpc.servers.connections_that_fit": lambda wanted: wanted,
+        "quorumlog.node.runtime.disk_monitor.shutil": SimpleNamespace(
+            disk_usage=lambda _: SimpleNamespace(free=1 << 40)
+        ),
+        "quorumlog.node.runtime.driver.ThreadPoolExecutor": lambda _, name: Thread(this_process(), name),
+        "quorumlog.node.bootstrap.init.secrets": secrets,
+        "quorumlog.node.listeners.grpc.servers.MemoryWatch": lambda _: SimpleNamespace(
+            start=lambda *_: None, stop=lambda: None
+        ),
+        "quorumlog.node.listeners.grpc.servers.connections_that_fit": lambda wanted: wanted,
         "quorumlog.node.server.Broker": lambda **arguments: CarriedBroker(this_machine(), **arguments),
         "quorumlog.node.server.DataFolder": lambda _: this_machine().files,
         "quorumlog.node.server.DatabaseFolder": lambda *_: this_machine().database,
         "quorumlog.node.server.SystemClock": lambda: this_process().clock,
-        "quorumlog.node.server.Twins": lambda *_: SimQuarantine(this_machine().database, rng.randbytes),
+        "quorumlog.node.server.ScratchCopies": lambda *_: SimQuarantine(this_machine().database, rng.randbytes),
         "quorumlog.node.server.open_node": open_watched,
         "quorumlog.node.server.secrets": secrets,
     }

@@ -8,9 +8,9 @@ from html import escape
 from pathlib import Path
 from typing import Any, Final
 
+from quorumlog.chaos.checkers.verdict import Finding, Verdict
 from quorumlog.chaos.history.events import History
 from quorumlog.chaos.report.timeline import SECOND, Timeline, timeline
-from quorumlog.chaos.verdict import Finding, Verdict
 
 SAID: Final = {
     Finding.PASSED: "What clients were told is possible, and enough happened for that to mean something.",

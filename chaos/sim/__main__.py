@@ -8,13 +8,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import SystemRandom
 
-from quorumlog.chaos.sim import schedule, wall
-from quorumlog.chaos.sim.failures import SimulationFailed, Verdict, verdict_of
+from quorumlog.chaos.sim import wall
+from quorumlog.chaos.sim.cluster.failures import SimulationFailed, Verdict, verdict_of
+from quorumlog.chaos.sim.cluster.swarm import SECONDS, Swarm
+from quorumlog.chaos.sim.faults import schedule
 from quorumlog.chaos.sim.many import compare
 from quorumlog.chaos.sim.record import Record
 from quorumlog.chaos.sim.seeds import PROCESSES, Job, perform, perform_all
 from quorumlog.chaos.sim.shrink import shrink
-from quorumlog.chaos.sim.swarm import SECONDS, Swarm
 from quorumlog.chaos.sim.tally import Outcome, Tally
 
 STORIES_MAX = 3

@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from quorumlog.chaos.sim.failures import NotConverged, Violation
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import Pace, World
-from quorumlog.node.broker.leadership import BALANCE_SECONDS
-from quorumlog.node.broker.outbox import Lane, Packet
+from quorumlog.chaos.sim.cluster.failures import NotConverged, Violation
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import Pace, World
+from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 
 PARTITIONS_PER_TOPIC: Final = 1000
 FALLING_ASLEEP_SECONDS: Final = 300.0

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorumlog.chaos.record import code_hash, commit_of
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.tally import Outcome, Tally
 
 GREEN = Verdict.GREEN.name

@@ -6,24 +6,24 @@ import random
 from collections.abc import Callable, Collection
 from typing import Final
 
-from quorumlog.chaos.sim import processes, schedule
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.ending import Ending
-from quorumlog.chaos.sim.failures import NotConverged, Violation
-from quorumlog.chaos.sim.field import Field
-from quorumlog.chaos.sim.invariants import Invariants
-from quorumlog.chaos.sim.load import GROUPS, Load
-from quorumlog.chaos.sim.logs import committed_offsets
-from quorumlog.chaos.sim.plane import LyingPlane
-from quorumlog.chaos.sim.queues import occupied
-from quorumlog.chaos.sim.schedule import Stroke
-from quorumlog.chaos.sim.settled import is_placed, laggard
-from quorumlog.chaos.sim.swarm import BRIEF, PARTITIONS, Swarm
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.checks.final import FinalChecks
+from quorumlog.chaos.sim.checks.invariants import Invariants
+from quorumlog.chaos.sim.checks.queues import occupied
+from quorumlog.chaos.sim.clients.load import GROUPS, Load
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.failures import NotConverged, Violation
+from quorumlog.chaos.sim.cluster.logs import committed_offsets
+from quorumlog.chaos.sim.cluster.plane import LyingPlane
+from quorumlog.chaos.sim.cluster.settled import is_placed, laggard
+from quorumlog.chaos.sim.cluster.swarm import BRIEF, PARTITIONS, Swarm
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.faults import processes, schedule
+from quorumlog.chaos.sim.faults.context import FaultContext
+from quorumlog.chaos.sim.faults.schedule import Stroke
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.settings import GroupSettings
-from quorumlog.node.storage.group_read import find_damage
+from quorumlog.node.storage.log.reads import find_damage
 
 GROUPS_PARTITIONS: Final = 4
 """Of `__groups`: fewer than usual, so that each has more to do."""
@@ -71,7 +71,7 @@ class Run:
         drawn = schedule.draw(swarm.rng, swarm.seconds, swarm.kinds_share)
         self.schedule: list[Stroke] = [one for one in drawn if strokes is None or one.number in strokes]
         self._load: Load | None = None
-        self._field: Field | None = None
+        self._field: FaultContext | None = None
         self.dead: list[int] = []
         self._healed_at: dict[int, float] = {}  # by each node's own clock
         self.began = self.world.clock.now()
@@ -88,7 +88,7 @@ class Run:
         return self._load
 
     @property
-    def field(self) -> Field:
+    def field(self) -> FaultContext:
         """Where faults strike, once the cluster is prepared."""
         assert self._field is not None, "nothing is prepared yet"
         return self._field
@@ -109,7 +109,7 @@ class Run:
             create_topic(world, name, partitions, configs, replicas=swarm.replicas)
         create_topic(world, BRIEF, 1, replicas=swarm.replicas)
         self._load = Load(world, swarm)
-        self._field = Field(
+        self._field = FaultContext(
             world,
             topics=dict(PARTITIONS),
             brief=BRIEF,
@@ -121,8 +121,8 @@ class Run:
         """The phase of safety: everybody works, and everything fails."""
         self.world.faults = self.swarm.faults
         self.load.begin()
-        if self.swarm.fold_seconds:
-            self._fold_later(random.Random(self.swarm.rng.getrandbits(64)))
+        if self.swarm.snapshot_seconds:
+            self._snapshot_later(random.Random(self.swarm.rng.getrandbits(64)))
         schedule.begin(self.field, self.schedule)
         world = self.world
         began, operations = world.clock.now(), world.counts["operations"]
@@ -132,16 +132,16 @@ class Run:
             world.count("operations_under_faults", world.counts["operations"] - operations)
             world.count("seconds_under_faults", round(world.clock.now() - began))
 
-    def _fold_later(self, rng: random.Random) -> None:
+    def _snapshot_later(self, rng: random.Random) -> None:
         """Have nodes fold now and then, as they do once enough is written: what is folded may be dropped from logs, and
         who lacks it is sent a snapshot.
         """
 
-        def fold() -> None:
-            processes.fold(self.field, rng)
-            self._fold_later(rng)
+        def snapshot() -> None:
+            processes.snapshot(self.field, rng)
+            self._snapshot_later(rng)
 
-        self.field.later(rng.expovariate(1.0 / self.swarm.fold_seconds), fold)
+        self.field.later(rng.expovariate(1.0 / self.swarm.snapshot_seconds), snapshot)
 
     def heal(self) -> None:
         """A quorum is healed, the network is perfect, and everybody else stays dead."""
@@ -187,7 +187,7 @@ class Run:
         # Under faults its stream mostly breaks before it is thrown out, so what it commits then would go unseen.
         mute = self.load.mute_member()
         self._wait(self._all_members, "a node is not taken in")
-        self._wait(lambda: self._scrubbed() and self._mended(), "what is damaged is not found and mended")
+        self._wait(lambda: self._scrubbed() and self._repaired(), "what is damaged is not found and mended")
         self._check_disks()
         self._wait(lambda: is_placed(self.world, self.dead), "groups do not come to where they are wanted")
         self._wait(lambda: mute.dead, "a member that answers no pings is not thrown out")
@@ -200,7 +200,7 @@ class Run:
             "replicas do not stay where and as they are, or the groups do not catch up again",
         )
         self.world.tell("everything has settled")
-        Ending(self.world, self.load, self.invariants).check()
+        FinalChecks(self.world, self.load, self.invariants).check()
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
         until = self.world.clock.now() + SETTLING_SECONDS
@@ -221,12 +221,12 @@ class Run:
     def _scrubbed(self) -> bool:
         """Whether every node has read all its logs through since the faults were over."""
         for node_id, node in self.world.nodes.items():
-            last_pass = node.broker.scrubbing.last_pass if node.broker is not None else None
+            last_pass = node.broker.scrubber.last_pass if node.broker is not None else None
             if not node.dead and (last_pass is None or last_pass.began_at < self._healed_at[node_id]):
                 return False
         return True
 
-    def _mended(self) -> bool:
+    def _repaired(self) -> bool:
         """Whether no node knows of a damaged entry."""
         brokers = self.world.brokers().values()
         return not any(replica.log.has_damage for broker in brokers for replica in broker.multi.replicas.values())

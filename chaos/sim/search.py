@@ -29,7 +29,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from quorumlog.chaos.sim import wall
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.small_model import ELECTION_TICKS, Broken, SmallReplica, copy_of, likeness
 from quorumlog.raft import (
     NO_NODE,

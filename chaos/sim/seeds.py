@@ -11,10 +11,10 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim import wall
-from quorumlog.chaos.sim.failures import Verdict, verdict_of
+from quorumlog.chaos.sim.cluster.failures import Verdict, verdict_of
+from quorumlog.chaos.sim.cluster.swarm import SECONDS, Swarm
 from quorumlog.chaos.sim.run import SETTLING_SECONDS, Run
 from quorumlog.chaos.sim.story import replay_command, story
-from quorumlog.chaos.sim.swarm import SECONDS, Swarm
 from quorumlog.chaos.sim.tally import Outcome
 
 PROCESSES: Final = 2

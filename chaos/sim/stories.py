@@ -21,24 +21,24 @@ from collections.abc import Collection, Sequence
 from random import SystemRandom
 from typing import Final
 
-from quorumlog.chaos.sim import disks, networks, operators, processes, schedule
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.copies import Copies
-from quorumlog.chaos.sim.failures import NotConverged, Verdict, Violation, verdict_of
-from quorumlog.chaos.sim.field import Field
-from quorumlog.chaos.sim.kinds import Kind
-from quorumlog.chaos.sim.logs import common_log
-from quorumlog.chaos.sim.losses import Losses
-from quorumlog.chaos.sim.promises import Promises
-from quorumlog.chaos.sim.readers import Readers
-from quorumlog.chaos.sim.recoveries import Recoveries
-from quorumlog.chaos.sim.rescue import Rescue
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.failures import NotConverged, Verdict, Violation, verdict_of
+from quorumlog.chaos.sim.cluster.logs import common_log
+from quorumlog.chaos.sim.cluster.swarm import SCRUB_PERIOD_SECONDS
+from quorumlog.chaos.sim.cluster.timeline import TOLD_MAX
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import Pace, World
+from quorumlog.chaos.sim.disaster.copies import Copies
+from quorumlog.chaos.sim.disaster.losses import Losses
+from quorumlog.chaos.sim.disaster.promises import Promises
+from quorumlog.chaos.sim.disaster.readers import Readers
+from quorumlog.chaos.sim.disaster.recoveries import Recoveries
+from quorumlog.chaos.sim.disaster.rescue import Rescue
+from quorumlog.chaos.sim.faults import disks, networks, operators, processes, schedule
+from quorumlog.chaos.sim.faults.catalogue import Kind
+from quorumlog.chaos.sim.faults.context import FaultContext
 from quorumlog.chaos.sim.shrink import shrink
 from quorumlog.chaos.sim.story import story
-from quorumlog.chaos.sim.swarm import SCRUB_PERIOD_SECONDS
-from quorumlog.chaos.sim.timeline import TOLD_MAX
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import Pace, World
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 
@@ -72,7 +72,7 @@ class Story:
         self.promises = Promises(self.world, self.losses)
         Copies(self.world, self.losses)
         self.recoveries = Recoveries(self.world, self.losses)
-        self.field = Field(
+        self.field = FaultContext(
             self.world,
             topics={**dict.fromkeys(TOPICS, 1), GROUPS_TOPIC: GROUPS_PARTITIONS},
             brief="",
@@ -88,7 +88,7 @@ class Story:
             "power_cut": Kind(3, processes.power_cut),
             "pause": Kind(1, processes.pause),
             "stop": Kind(3, processes.stop),
-            "fold": Kind(5, processes.fold),
+            "fold": Kind(5, processes.snapshot),
             "alone": Kind(2, networks.alone),
             "halves": Kind(2, networks.halves),
             "hung_syncs": Kind(2, disks.hung_syncs),
@@ -161,8 +161,8 @@ class Story:
                 replicas = [brokers[node_id].multi.replicas[partition.group_id] for node_id in partition.replicas]
                 if len({replica.machine.snapshot() for replica in replicas}) > 1:
                     raise Violation(f"the replicas of {topic.name} have other states", partition.group_id)
-                beyond_mending = len(replicas) == 1 and replicas[0].log.has_damage  # by a flipped bit; it says so
-                if not topic.internal and not beyond_mending:
+                beyond_repair = len(replicas) == 1 and replicas[0].log.has_damage  # by a flipped bit; it says so
+                if not topic.internal and not beyond_repair:
                     self.promises.check_written(partition.group_id, *common_log(replicas))
         self.promises.check_committed([topic.topic_id for topic in topics.values()])
         create_topic(world, "new", 1, replicas=min(3, len(catalogue.nodes.keys() - catalogue.draining)))
@@ -176,7 +176,7 @@ class Story:
             raise NotConverged(f"seed {world.seed}: not each of {names} takes a record")
 
 
-def down(field: Field, rng: random.Random) -> bool:
+def down(field: FaultContext, rng: random.Random) -> bool:
     """A node loses its power, and stays down until somebody starts it."""
     node = field.running(rng)
     if node is not None:
@@ -184,7 +184,7 @@ def down(field: Field, rng: random.Random) -> bool:
     return node is not None
 
 
-def up(field: Field, rng: random.Random) -> bool:
+def up(field: FaultContext, rng: random.Random) -> bool:
     """Somebody starts a node that is down."""
     waiting = [node for node in field.nodes() if node.opened is None and not node.dead]
     if waiting:
@@ -192,7 +192,7 @@ def up(field: Field, rng: random.Random) -> bool:
     return bool(waiting)
 
 
-def recreate(field: Field, rng: random.Random) -> bool:
+def recreate(field: FaultContext, rng: random.Random) -> bool:
     """A topic is deleted, or made again with another number of replicas."""
     field.brief, field.replicas = rng.choice(list(TOPICS)), rng.randint(1, 3)
     return operators.recreate(field, rng)

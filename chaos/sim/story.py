@@ -6,9 +6,9 @@ import traceback
 from collections.abc import Sequence
 from typing import Final
 
-from quorumlog.chaos.sim.failures import SimulationFailed, verdict_of
+from quorumlog.chaos.sim.cluster.failures import SimulationFailed, verdict_of
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.chaos.sim.run import Run
-from quorumlog.chaos.sim.world import World
 
 LINES_MAX: Final = 50
 TRACEBACK_LINES: Final = 12

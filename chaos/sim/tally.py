@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorumlog.chaos.sim.failures import Verdict
-from quorumlog.chaos.sim.kinds import KINDS
+from quorumlog.chaos.sim.cluster.failures import Verdict
+from quorumlog.chaos.sim.faults.catalogue import KINDS
 
 ENOUGH_SEEDS: Final = 200
 """From so many on every kind of fault must have struck, and the following must hold of their mean."""

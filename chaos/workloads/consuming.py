@@ -9,9 +9,9 @@ from quorumlog.chaos.history.writer import Recorder
 from quorumlog.chaos.workloads.catalogue import USERS
 from quorumlog.chaos.workloads.producing import unpad
 from quorumlog.chaos.workloads.program import Stage
-from quorumlog.clock import monotonic
 from quorumlog.errors import QuorumlogError, Retriable
 from quorumlog.records import TopicPartition
+from quorumlog.util.clock import monotonic
 
 SESSION_SECONDS = 6.0
 LIFE_SECONDS = (5.0, 20.0)

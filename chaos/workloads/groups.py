@@ -16,10 +16,10 @@ from quorumlog.chaos.workloads.producing import Producer, unpad
 from quorumlog.chaos.workloads.program import Stage, note_taken, run
 from quorumlog.chaos.workloads.session import Session, find_coordinator
 from quorumlog.chaos.workloads.wire import Refused, attempt, check
-from quorumlog.clock import monotonic
-from quorumlog.member import Assigned, Event, Lost, Member, Revoked
+from quorumlog.core.consumer.group_member import Assigned, Event, Lost, Member, Revoked
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
+from quorumlog.util.clock import monotonic
 
 MEMBERS = 4
 USERS_AT_ONCE = 3
@@ -310,7 +310,7 @@ async def play(stage: Stage) -> None:
         group.create_task(read_committed(stage, f"{name}-committed", rate / 10))
         for number in range(1, MEMBERS + 1):
             group.create_task(Consumer(stage, f"{name}-member-{number}").run())
-        if not stage.orders.twin_of:
+        if not stage.orders.scratch_copy_of:
             for number in range(1, USERS_AT_ONCE + 1):
                 group.create_task(User(stage, f"{name}-user-{number}").run())
 

@@ -12,8 +12,8 @@ from quorumlog.chaos.workloads.producing import Producer
 from quorumlog.chaos.workloads.program import OPERATION_SECONDS, Place, Stage, note_gone, note_living, run
 from quorumlog.chaos.workloads.reading import Reader
 from quorumlog.chaos.workloads.wire import Refused, attempt, check
-from quorumlog.clock import monotonic
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.clock import monotonic
 
 CHURNERS = 2
 CONTENDERS = 3

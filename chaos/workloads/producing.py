@@ -13,9 +13,9 @@ from quorumlog.chaos.history.writer import Recorder, Recording
 from quorumlog.chaos.workloads.batches import batch_of
 from quorumlog.chaos.workloads.program import OPERATION_SECONDS, Place, Stage, note_taken
 from quorumlog.chaos.workloads.wire import Refused, attempt, check
-from quorumlog.clock import monotonic
 from quorumlog.errors import DeliveryFailed, Outcome, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.clock import monotonic
 
 BATCH_MAX = 4
 CALL_SECONDS = 4.0

@@ -10,13 +10,13 @@ from typing import Any
 
 import grpc.aio
 
-from quorumlog.chaos.nodes import place_of
+from quorumlog.chaos.cluster.supervisor import place_of
 from quorumlog.chaos.workloads.wire import Refused, Wire, attempt, check
-from quorumlog.clock import monotonic
+from quorumlog.core.consumer.group_member import Ended, Event, Member
 from quorumlog.errors import QuorumlogError
-from quorumlog.member import Ended, Event, Member
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
+from quorumlog.util.clock import monotonic
 
 CALL_SECONDS = 3.0
 PAUSE_SECONDS = 0.1

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import grpc
 import grpc.aio
 
-from quorumlog.chaos.nodes import place_of
-from quorumlog.chaos.sight import CHANNEL_OPTIONS
+from quorumlog.chaos.cluster.observer import CHANNEL_OPTIONS
+from quorumlog.chaos.cluster.supervisor import place_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub, GroupsStub, LogStub
 

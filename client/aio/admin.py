@@ -5,14 +5,14 @@ from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.backoff import full_jitter
+from quorumlog.core.consumer.positions import text
+from quorumlog.core.metadata import describe
 from quorumlog.descriptions import TopicDescription
-from quorumlog.durations import Timeout, limit
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TopicExists, UnknownTopic
-from quorumlog.metadata import describe
-from quorumlog.positions import text
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_topic_name
+from quorumlog.util.backoff import full_jitter
+from quorumlog.util.durations import Timeout, limit
 
 DEFAULT_TIMEOUT = 30.0
 

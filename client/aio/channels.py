@@ -20,11 +20,11 @@ from quorumlog.errors import (
     client_closed,
     from_wire,
 )
-from quorumlog.process import before_connecting
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import client_pb2_grpc as pb_grpc
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
+from quorumlog.util.process import before_connecting
 
 PROTOCOL_VERSION = 1
 MESSAGE_BYTES_MAX = 64 << 20

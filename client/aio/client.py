@@ -15,18 +15,18 @@ from quorumlog.aio.consumer import Commit, Consumer, ConsumerSettings
 from quorumlog.aio.groups import Groups
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.telemetry.switch import make_consumer, make_producer
 from quorumlog.aio.tls import VARIABLE, ClientTls, TlsFolder
-from quorumlog.durations import Duration, Timeout, limit, milliseconds_32, seconds
+from quorumlog.core.consumer.fetcher import FetchSettings, OnDiverged, Reset
+from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, one_of, text, to_start, whole_number
+from quorumlog.core.producer.core import ProducerSettings
 from quorumlog.errors import DeliveryFailed, FailedBatch, InvalidRequest, client_closed, leaving
-from quorumlog.fetching import FetchSettings, OnDiverged, Reset
-from quorumlog.positions import Partitions, Where, check_partitions, one_of, text, to_start, whole_number
-from quorumlog.process import PROCESS, check_process
-from quorumlog.producer_core import ProducerSettings
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import CodecUnavailable, require_codec
 from quorumlog.proto.names import NameInvalid, check_group_name
 from quorumlog.records import TopicPartition
-from quorumlog.telemetry.switch import make_consumer, make_producer
+from quorumlog.util.durations import Duration, Timeout, limit, milliseconds_32, seconds
+from quorumlog.util.process import PROCESS, check_process
 from quorumlog.waiting import OnWaiting
 
 # Forgives a machine that is busy, or nodes that are just starting; what is wrong is told when it is over.

@@ -14,8 +14,8 @@ from grpc import aio
 from quorumlog.aio.channels import Connection, Pool, diagnose, is_of_tls, no_answer, rpc_failed
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.tls import ClientTls
-from quorumlog.backoff import full_jitter
-from quorumlog.clock import monotonic
+from quorumlog.core.consumer.positions import text
+from quorumlog.core.metadata import MetadataCache, Topic
 from quorumlog.errors import (
     ConnectionFailed,
     NoLeader,
@@ -28,10 +28,10 @@ from quorumlog.errors import (
     client_closed,
     from_wire,
 )
-from quorumlog.metadata import MetadataCache, Topic
-from quorumlog.positions import text
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import kind_of
+from quorumlog.util.backoff import full_jitter
+from quorumlog.util.clock import monotonic
 from quorumlog.waiting import SLOW_SECONDS, Causes, OnWaiting, Wait, nobody_answers, starts
 
 # One node is given this long to answer a small question before another one is asked.

@@ -8,6 +8,8 @@ from typing import NamedTuple
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes, ask_status
+from quorumlog.core.consumer.positions import text
+from quorumlog.core.status import moving_partitions, node_status, placement_changes, reach, unreachable
 from quorumlog.descriptions import (
     ClusterStatus,
     MovingPartition,
@@ -17,12 +19,10 @@ from quorumlog.descriptions import (
     Recovery,
     ReplicaDescription,
 )
-from quorumlog.durations import Timeout, limit
 from quorumlog.errors import InvalidRequest, NotLeader, NotYetAvailable, Outcome, QuorumlogError
-from quorumlog.positions import text
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
-from quorumlog.status import moving_partitions, node_status, placement_changes, reach, unreachable
+from quorumlog.util.durations import Timeout, limit
 
 COPYING_SECONDS_MAX = 86_400.0
 RECOVERED_AT_ONCE = 32

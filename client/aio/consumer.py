@@ -10,14 +10,14 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.fetcher import Fetcher
 from quorumlog.aio.membership import Callback, Membership
 from quorumlog.aio.timeouts import within
-from quorumlog.cursor import Chunk
-from quorumlog.durations import Timeout, limit
+from quorumlog.core.consumer.cursor import Chunk
+from quorumlog.core.consumer.fetcher import FetchCore, FetchSettings
+from quorumlog.core.consumer.group_member import Member
+from quorumlog.core.consumer.positions import Partitions, to_offset
 from quorumlog.errors import Closed, InvalidRequest, QuorumlogError, TimedOut, UnknownPartition, leaving
-from quorumlog.fetching import FetchCore, FetchSettings
-from quorumlog.member import Member
-from quorumlog.positions import Partitions, to_offset
-from quorumlog.process import PROCESS, check_process, machine_name
 from quorumlog.records import Offset, Record, TopicPartition
+from quorumlog.util.durations import Timeout, limit
+from quorumlog.util.process import PROCESS, check_process, machine_name
 
 Commit = Literal["after", "manual"]
 

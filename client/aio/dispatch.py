@@ -7,13 +7,13 @@ import math
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Cluster
 from quorumlog.aio.produce_stream import ProduceStream, Request
-from quorumlog.backoff import until_elected
-from quorumlog.clock import asleep, monotonic
+from quorumlog.core.producer.core import ProducerCore
+from quorumlog.core.producer.partition_sender import Attempt, PartitionSender
 from quorumlog.errors import QuorumlogError, TimedOut, from_wire, unexpected
-from quorumlog.partition_sender import Attempt, PartitionSender
-from quorumlog.producer_core import ProducerCore
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import kind_of
+from quorumlog.util.backoff import until_elected
+from quorumlog.util.clock import asleep, monotonic
 from quorumlog.waiting import SLOW_SECONDS
 
 # How long a leader may take for one attempt before it counts as lost.

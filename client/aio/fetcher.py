@@ -8,11 +8,11 @@ from grpc import aio
 
 from quorumlog.aio.channels import Connection, rpc_failed
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster
-from quorumlog.backoff import until_elected
-from quorumlog.clock import monotonic
+from quorumlog.core.consumer.fetcher import Fetch, FetchCore, Lookup
 from quorumlog.errors import QuorumlogError, unexpected
-from quorumlog.fetching import Fetch, FetchCore, Lookup
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.backoff import until_elected
+from quorumlog.util.clock import monotonic
 
 
 class Fetcher:

@@ -10,14 +10,14 @@ from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline, ask_nodes
 from quorumlog.aio.membership import find_coordinator, who_coordinates
 from quorumlog.aio.offsets import list_offsets, parting_offset
-from quorumlog.backoff import full_jitter
+from quorumlog.core.consumer.positions import Where, to_start
+from quorumlog.core.metadata import Topic
 from quorumlog.descriptions import GroupDescription, GroupOffset, GroupSummary, MemberDescription
-from quorumlog.durations import Timeout, limit
 from quorumlog.errors import NoLeader, Outcome, QuorumlogError, UnknownGroup, from_wire
-from quorumlog.metadata import Topic
-from quorumlog.positions import Where, to_start
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
+from quorumlog.util.backoff import full_jitter
+from quorumlog.util.durations import Timeout, limit
 from quorumlog.waiting import Causes
 
 _A = TypeVar("_A")

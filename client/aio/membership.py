@@ -13,9 +13,9 @@ from grpc import aio
 from quorumlog.aio.channels import Connection, rpc_failed
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, METADATA_SECONDS, STALLED_SECONDS, Call, Cluster, Deadline
 from quorumlog.aio.timeouts import within
-from quorumlog.backoff import full_jitter
-from quorumlog.clock import monotonic
-from quorumlog.cursor import Cursor, Mark
+from quorumlog.core.consumer.cursor import Cursor, Mark
+from quorumlog.core.consumer.fetcher import FetchCore
+from quorumlog.core.consumer.group_member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
 from quorumlog.errors import (
     Closed,
     Fatal,
@@ -27,10 +27,10 @@ from quorumlog.errors import (
     from_wire,
     unexpected,
 )
-from quorumlog.fetching import FetchCore
-from quorumlog.member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, Record, TopicPartition
+from quorumlog.util.backoff import full_jitter
+from quorumlog.util.clock import monotonic
 
 COMMIT_SECONDS = 1.0
 SILENCE_SHARE = 0.6

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Mapping
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.cursor import Start
+from quorumlog.core.consumer.cursor import Start
+from quorumlog.core.consumer.fetcher import list_offsets_partition, told_position
+from quorumlog.core.metadata import Topic
 from quorumlog.errors import Diverged, OffsetOutOfRange, from_wire
-from quorumlog.fetching import list_offsets_partition, told_position
-from quorumlog.metadata import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset
 

@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from grpc import aio
 
 from quorumlog.aio.channels import Connection, rpc_failed
-from quorumlog.clock import monotonic
-from quorumlog.encoding import encode
+from quorumlog.core.producer.encoding import encode
+from quorumlog.core.producer.partition_sender import Attempt
 from quorumlog.errors import Outcome, QuorumlogError, TimedOut, unexpected
-from quorumlog.partition_sender import Attempt
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.clock import monotonic
 
 _log = logging.getLogger("quorumlog")
 

@@ -12,8 +12,18 @@ from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.dispatch import Dispatcher
 from quorumlog.aio.timeouts import within
-from quorumlog.clock import monotonic, wall_ms
-from quorumlog.durations import Timeout, When, limit, timestamp_ms
+from quorumlog.core.producer.batch import Headers, PendingBatch
+from quorumlog.core.producer.core import ProducerCore, ProducerSettings
+from quorumlog.core.producer.partitioner import StickyPartitioner
+from quorumlog.core.producer.send_plan import (
+    Chunk,
+    Column,
+    HeadersLike,
+    check_record,
+    column_of,
+    headers_of,
+    plan_chunks,
+)
 from quorumlog.errors import (
     Closed,
     DeliveryFailed,
@@ -26,12 +36,10 @@ from quorumlog.errors import (
     leaving,
 )
 from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
-from quorumlog.partitioner import StickyPartitioner
-from quorumlog.pending import Headers, PendingBatch
-from quorumlog.process import PROCESS, check_process
-from quorumlog.producer_core import ProducerCore, ProducerSettings
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.send_plan import Chunk, Column, HeadersLike, check_record, column_of, headers_of, plan_chunks
+from quorumlog.util.clock import monotonic, wall_ms
+from quorumlog.util.durations import Timeout, When, limit, timestamp_ms
+from quorumlog.util.process import PROCESS, check_process
 
 # A limit that refuses records is asked for again at most this often: not for every record.
 LIMIT_SECONDS = 1.0

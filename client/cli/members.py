@@ -17,11 +17,11 @@ from quorumlog.cli.arguments import add_common, open_client, positive_32, whole_
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
-from quorumlog.clock import monotonic, sleep
 from quorumlog.descriptions import MovingPartition, PlacementChange, Recovery
 from quorumlog.errors import NotYetAvailable, QuorumlogError
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
+from quorumlog.util.clock import monotonic, sleep
 from quorumlog.waiting import Wait
 
 POLL_SECONDS = 0.25

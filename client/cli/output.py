@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Mapping, Sequence
 
-from quorumlog.clock import monotonic
+from quorumlog.util.clock import monotonic
 
 Cell = str | int | float | None
 

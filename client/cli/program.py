@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from importlib.metadata import EntryPoint, PackageNotFoundError, entry_points, version
 from typing import Any, NoReturn
 
-from quorumlog.bench.command import bench
 from quorumlog.cli.arguments import utf8
+from quorumlog.cli.bench.command import bench
 from quorumlog.cli.cluster import cluster
 from quorumlog.cli.consume import consume
-from quorumlog.cli.doctor import doctor
+from quorumlog.cli.doctor.command import doctor
 from quorumlog.cli.errors import FAILED, USAGE, CommandFailed, UsageError, describe
 from quorumlog.cli.group import group
 from quorumlog.cli.produce import produce

@@ -8,7 +8,7 @@ import sys
 from typing import Any, Literal, TextIO
 
 from quorumlog.cli.errors import CommandFailed
-from quorumlog.clock import SIGNAL_SECONDS
+from quorumlog.util.clock import SIGNAL_SECONDS
 
 
 def guard_streams() -> None:

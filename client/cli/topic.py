@@ -5,8 +5,8 @@ import argparse
 from quorumlog.cli.arguments import add_common, open_client, pair, pairs, positive_32
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import plain, print_json, print_table
-from quorumlog.clock import monotonic
 from quorumlog.descriptions import TopicDescription
+from quorumlog.util.clock import monotonic
 
 CONFIG_HELP = "a configuration, such as retention.ms=3600000; `quorumlog topic describe` explains all of them"
 

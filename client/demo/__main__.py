@@ -8,8 +8,8 @@ import sys
 from quorumlog.cli.errors import FAILED, INTERRUPTED, describe
 from quorumlog.demo.screen import Screen
 from quorumlog.demo.story import Outcome, Story
-from quorumlog.dev_cluster import DevCluster, end_in_order
 from quorumlog.errors import QuorumlogError
+from quorumlog.testing.cluster import DevCluster, end_in_order
 
 NODES = 3
 PROVES_NOTHING = 4

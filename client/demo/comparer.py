@@ -11,11 +11,11 @@ from pathlib import Path
 from quorumlog import aio
 from quorumlog.aio.client import bootstrap_addresses
 from quorumlog.aio.cluster import Cluster
-from quorumlog.clock import monotonic
 from quorumlog.demo.files import read_acks, read_consumed
 from quorumlog.demo.replicas import Log, read_replica
 from quorumlog.demo.verdict import Verdict, compare
 from quorumlog.errors import QuorumlogError
+from quorumlog.util.clock import monotonic
 
 CATCH_UP_SECONDS = 30.0
 

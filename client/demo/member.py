@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import TextIO
 
 from quorumlog import aio
-from quorumlog.clock import monotonic
 from quorumlog.demo.files import Consumed, consumed_path
 from quorumlog.demo.samples import decode
 from quorumlog.demo.signals import report, stop_event
 from quorumlog.demo.windows import Windows
 from quorumlog.errors import QuorumlogError
 from quorumlog.records import Record
+from quorumlog.util.clock import monotonic
 
 OPEN_SECONDS = 30.0
 POLL_SECONDS = 0.25

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import TextIO
 
 from quorumlog import aio
-from quorumlog.clock import monotonic
 from quorumlog.demo.files import Ack, acks_path
 from quorumlog.demo.samples import Identity, encode, sample_processes
 from quorumlog.demo.signals import report, stop_event
 from quorumlog.errors import QuorumlogError
 from quorumlog.futures import SendFuture
+from quorumlog.util.clock import monotonic
 
 PAUSE_SECONDS = 0.005
 REPORT_SECONDS = 0.25

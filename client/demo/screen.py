@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from quorumlog.cli.output import Cell, size, table
-from quorumlog.clock import monotonic
+from quorumlog.util.clock import monotonic
 
 LIVE_SECONDS = 0.5
 SPARSE_SECONDS = 4.0

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from quorumlog import aio
-from quorumlog.clock import monotonic
 from quorumlog.demo.children import Child, ChildFailed
 from quorumlog.demo.files import Ack, read_acks
 from quorumlog.demo.screen import Screen
-from quorumlog.dev_cluster import DevCluster
 from quorumlog.errors import NoLeader, QuorumlogError
+from quorumlog.testing.cluster import DevCluster
+from quorumlog.util.clock import monotonic
 
 TOPIC = "processes"
 GROUP = "usage"

@@ -11,45 +11,46 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from quorumlog.node.broker.admin import AdminPath
-from quorumlog.node.broker.admitting import Admitting
-from quorumlog.node.broker.claims import StartClaims
-from quorumlog.node.broker.cluster import ClusterGroup, Outcome
-from quorumlog.node.broker.cold_reads import ColdReader, TimedReads
-from quorumlog.node.broker.directory import Directory
-from quorumlog.node.broker.fetch import FetchPath
-from quorumlog.node.broker.findings import Findings
-from quorumlog.node.broker.groups import GroupsPath
-from quorumlog.node.broker.hand_over import HandOver
-from quorumlog.node.broker.hosting import Hosting
-from quorumlog.node.broker.lag import Lag
-from quorumlog.node.broker.leadership import LeaderBalance
-from quorumlog.node.broker.limits import door_limits
-from quorumlog.node.broker.liveness import Liveness
-from quorumlog.node.broker.members import MembersPath
-from quorumlog.node.broker.mending import Mending
-from quorumlog.node.broker.movements import Movements
-from quorumlog.node.broker.offsets import OffsetsPath
-from quorumlog.node.broker.outbox import Lane, Outbox, Packet
-from quorumlog.node.broker.placing import Placing
-from quorumlog.node.broker.produce import ProduceGate, ProducePath
-from quorumlog.node.broker.quarantine import Quarantine
-from quorumlog.node.broker.reading import PartitionReader
-from quorumlog.node.broker.recovery import Recovery
-from quorumlog.node.broker.rejoining import Rejoining
-from quorumlog.node.broker.retention import Retention
-from quorumlog.node.broker.retrieval import Retrieval
-from quorumlog.node.broker.scrubbing import Scrubbing
-from quorumlog.node.broker.snapshots import Snapshots
-from quorumlog.node.broker.status import StatusPath
-from quorumlog.node.broker.subscribe import SubscribePath
-from quorumlog.node.broker.succession import Succession
-from quorumlog.node.broker.ticker import Ticker
-from quorumlog.node.broker.transfers import Transfers
-from quorumlog.node.broker.witness import Statement, Witness
-from quorumlog.node.budgets import budgets_of
+from quorumlog.node.broker.cleanup.retention import Retention
+from quorumlog.node.broker.controller.node_admission import NodeAdmission
+from quorumlog.node.broker.controller.reassignment import Reassigner
+from quorumlog.node.broker.controller.scheduler import ReassignmentScheduler
+from quorumlog.node.broker.core.cold_reads import ColdReader, TimedReads
+from quorumlog.node.broker.core.gate import ProduceGate
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.loop_lag import LoopLag
+from quorumlog.node.broker.core.metadata_group import MetadataGroup, Outcome
+from quorumlog.node.broker.core.outbox import Lane, Outbox, Packet
+from quorumlog.node.broker.core.replica_manager import ReplicaManager
+from quorumlog.node.broker.core.routing import Router
+from quorumlog.node.broker.core.ticker import Ticker
+from quorumlog.node.broker.handlers.admin import AdminHandler
+from quorumlog.node.broker.handlers.batch_limits import produce_limits
+from quorumlog.node.broker.handlers.fetch import FetchHandler
+from quorumlog.node.broker.handlers.groups import GroupsHandler
+from quorumlog.node.broker.handlers.list_offsets import ListOffsetsHandler
+from quorumlog.node.broker.handlers.nodes import NodesHandler
+from quorumlog.node.broker.handlers.partition_reader import PartitionReader
+from quorumlog.node.broker.handlers.produce import ProduceHandler
+from quorumlog.node.broker.handlers.status import StatusHandler
+from quorumlog.node.broker.handlers.subscribe import SubscribeHandler
+from quorumlog.node.broker.health.findings import Findings
+from quorumlog.node.broker.leadership.balancer import LeaderBalancer
+from quorumlog.node.broker.leadership.catch_up import CatchUpTracker
+from quorumlog.node.broker.leadership.controlled_shutdown import ControlledShutdown
+from quorumlog.node.broker.leadership.failover import Failover
+from quorumlog.node.broker.leadership.startup_election import StartupElection
+from quorumlog.node.broker.leadership.transfers import Transfers
+from quorumlog.node.broker.repair.entry_repair import EntryRepair
+from quorumlog.node.broker.repair.quarantine import Quarantine
+from quorumlog.node.broker.repair.quarantine_restore import QuarantineRestore
+from quorumlog.node.broker.repair.rollback_detection import RollbackDetector, Statement
+from quorumlog.node.broker.repair.scrubber import Scrubber
+from quorumlog.node.broker.repair.snapshot_transfer import SnapshotTransfer
+from quorumlog.node.broker.repair.unsafe_recovery import UnsafeRecovery
 from quorumlog.node.clock import Clock, ClusterClock
-from quorumlog.node.config import NodeConfig
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.metadata import decisions
@@ -59,10 +60,10 @@ from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.multi_raft import MultiRaft, Syncer
 from quorumlog.node.replica.partition import Trimmed
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.entry import EntryHeader
-from quorumlog.node.storage.interface import Family, WriteBatch
-from quorumlog.node.storage.keys import group_range
-from quorumlog.node.storage.opened import Opened
+from quorumlog.node.storage.datadir.opened import Opened
+from quorumlog.node.storage.kv.interface import Family, WriteBatch
+from quorumlog.node.storage.kv.keys import group_range
+from quorumlog.node.storage.log.entry import EntryHeader
 from quorumlog.node.timers import Timers
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.raft import Config, EntryKind, NodeId, Role
@@ -153,12 +154,12 @@ class Broker(ReplicaHooks):
             tails_bytes_max=budgets_of(config).tails_bytes,
         )
         self.liveness = Liveness(self.multi, clock.now())
-        self.rejoining = Rejoining(self.node_id, self.multi, self.catalogue, self.liveness)
-        self.lag = Lag(clock, timers)
+        self.catch_up = CatchUpTracker(self.node_id, self.multi, self.catalogue, self.liveness)
+        self.lag = LoopLag(clock, timers)
         self.ticker = Ticker(self.multi, self.catalogue, self.liveness, self.lag)
-        self.witness = Witness(storage)
+        self.rollback_detector = RollbackDetector(storage)
         self._statement = Statement(storage, opened.lineage, session_id)
-        self.directory = Directory(
+        self.router = Router(
             node_id=self.node_id,
             catalogue=self.catalogue,
             multi=self.multi,
@@ -166,17 +167,17 @@ class Broker(ReplicaHooks):
             coordination=coordination,
             catch_up=lambda done: self.cluster.catch_up(done),  # noqa: PLW0108 # it is made next
         )
-        self.cluster = ClusterGroup(
+        self.cluster = MetadataGroup(
             catalogue=self.catalogue,
             multi=self.multi,
             clock=clock,
             timers=timers,
-            leader_of=self.directory.leader_of,
+            leader_of=self.router.leader_of,
             send_forward=self._send_forward,
             send_result=self._send_result,
             first_correlation_id=rng.getrandbits(48) << 15,
         )
-        self.hosting = Hosting(
+        self.replica_manager = ReplicaManager(
             opened=opened,
             multi=self.multi,
             catalogue=self.catalogue,
@@ -189,8 +190,8 @@ class Broker(ReplicaHooks):
             hooks=self,
             on_removed=self._on_removed,
         )
-        self.admin = AdminPath(
-            directory=self.directory,
+        self.admin = AdminHandler(
+            router=self.router,
             cluster=self.cluster,
             multi=self.multi,
             liveness=self.liveness,
@@ -199,33 +200,33 @@ class Broker(ReplicaHooks):
             rng=rng,
             incarnation=opened.identity.incarnation,
         )
-        self.members = MembersPath(
+        self.members = NodesHandler(
             node_id=self.node_id,
             catalogue=self.catalogue,
             cluster=self.cluster,
             liveness=self.liveness,
             admin=self.admin,
         )
-        self.admitting = Admitting(
+        self.node_admission = NodeAdmission(
             catalogue=self.catalogue,
             cluster=self.cluster,
-            directory=self.directory,
+            router=self.router,
             liveness=self.liveness,
-            witness=self.witness,
+            rollback_detector=self.rollback_detector,
         )
-        self.placing = Placing(
+        self.scheduler = ReassignmentScheduler(
             catalogue=self.catalogue,
             cluster=self.cluster,
             clock=clock,
             timers=timers,
             unfit=self.admin.unfit_to_vote,
             full=self.admin.full,
-            is_led=lambda group_id: self.directory.leader_of(group_id) is not None,
-            may_hand_over=self.admitting.may_hand_over,
+            is_led=lambda group_id: self.router.leader_of(group_id) is not None,
+            may_hand_over=self.node_admission.may_hand_over,
             groups_max=config.moving_groups_max,
         )
         self.transfers = Transfers(
-            directory=self.directory,
+            router=self.router,
             multi=self.multi,
             liveness=self.liveness,
             clock=clock,
@@ -234,37 +235,37 @@ class Broker(ReplicaHooks):
             election_timeout_seconds=config.election_ticks * config.tick_seconds,
         )
         clients_reads = TimedReads(cold_reader, clock)
-        reader = PartitionReader(self.directory, clients_reads)
-        self.fetching = FetchPath(reader, clock, timers)
-        self.subscribing = SubscribePath(reader, clock, timers)
-        self.offsets = OffsetsPath(self.directory, clients_reads)
-        self.hand_over = HandOver(
+        reader = PartitionReader(self.router, clients_reads)
+        self.fetching = FetchHandler(reader, clock, timers)
+        self.subscribing = SubscribeHandler(reader, clock, timers)
+        self.offsets = ListOffsetsHandler(self.router, clients_reads)
+        self.shutdown = ControlledShutdown(
             multi=self.multi,
             liveness=self.liveness,
             clock=clock,
             timers=timers,
             timeout_seconds=config.stop_timeout_seconds,
         )
-        self.producing = ProducePath(
-            directory=self.directory,
+        self.producing = ProduceHandler(
+            router=self.router,
             multi=self.multi,
             liveness=self.liveness,
             clock=clock,
             timers=timers,
             gate=self.gate,
-            hand_over=self.hand_over,
+            shutdown=self.shutdown,
             timeout_seconds=config.produce_timeout_seconds,
-            limits=door_limits(config),
+            limits=produce_limits(config),
         )
-        self.groups = GroupsPath(
-            directory=self.directory,
+        self.groups = GroupsHandler(
+            router=self.router,
             multi=self.multi,
             clock=clock,
             rng=rng,
             settings=group_settings or GroupSettings(retention_seconds=config.group_retention_seconds),
             catch_up=self.cluster.catch_up,
         )
-        self.snapshots = Snapshots(
+        self.snapshots = SnapshotTransfer(
             multi=self.multi,
             outbox=self.outbox,
             liveness=self.liveness,
@@ -280,27 +281,31 @@ class Broker(ReplicaHooks):
             catch_up=self.cluster.catch_up,
             check_seconds=config.retention_check_seconds,
         )
-        self.balance = LeaderBalance(
+        self.balance = LeaderBalancer(
             node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness, lag=self.lag
         )
-        self.mending = Mending(multi=self.multi, storage=opened.storage, outbox=self.outbox, liveness=self.liveness)
-        self.scrubbing = Scrubbing(
+        self.entry_repair = EntryRepair(
+            multi=self.multi, storage=opened.storage, outbox=self.outbox, liveness=self.liveness
+        )
+        self.scrubber = Scrubber(
             multi=self.multi,
             cold=cold_reader,
             clock=clock,
             bytes_per_second=config.scrub_bytes_per_second,
             period_seconds=config.scrub_period_seconds,
         )
-        self.recovery = Recovery(
+        self.recovery = UnsafeRecovery(
             identity=opened.identity,
-            directory=self.directory,
+            router=self.router,
             multi=self.multi,
-            hosting=self.hosting,
-            retrieval=Retrieval(quarantine=quarantine, cold=cold_reader, multi=self.multi, hosting=self.hosting),
+            replica_manager=self.replica_manager,
+            restore=QuarantineRestore(
+                quarantine=quarantine, cold=cold_reader, multi=self.multi, replica_manager=self.replica_manager
+            ),
             gate=self.gate,
             clock=clock,
         )
-        self.movements = Movements(
+        self.reassigner = Reassigner(
             incarnation=opened.identity.incarnation,
             multi=self.multi,
             catalogue=self.catalogue,
@@ -309,10 +314,10 @@ class Broker(ReplicaHooks):
             timers=timers,
             full=self.admin.full,
         )
-        self.claims = StartClaims(
+        self.claims = StartupElection(
             node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness, ticker=self.ticker
         )
-        self.succession = Succession(
+        self.failover = Failover(
             node_id=self.node_id,
             multi=self.multi,
             catalogue=self.catalogue,
@@ -325,7 +330,7 @@ class Broker(ReplicaHooks):
             opened=opened,
             catalogue=self.catalogue,
             multi=self.multi,
-            hosting=self.hosting,
+            replica_manager=self.replica_manager,
             liveness=self.liveness,
             retention=self.retention,
             gate=self.gate,
@@ -333,30 +338,30 @@ class Broker(ReplicaHooks):
             stalled=self.cluster.stalled,
             reads=clients_reads,
             lag=self.lag,
-            mending=self.mending,
+            entry_repair=self.entry_repair,
             clock=clock,
         )
-        self.reporting = StatusPath(
+        self.reporting = StatusHandler(
             opened=opened,
-            directory=self.directory,
+            router=self.router,
             multi=self.multi,
-            hosting=self.hosting,
+            replica_manager=self.replica_manager,
             liveness=self.liveness,
             admin=self.admin,
             gate=self.gate,
             produced=self.producing.produced,
             findings=self.findings,
             snapshots=self.snapshots,
-            scrubbing=self.scrubbing,
-            mending=self.mending,
+            scrubber=self.scrubber,
+            entry_repair=self.entry_repair,
             clock=clock,
         )
 
     def start(self) -> None:
         """Open the replicas and begin to tick."""
-        self.hosting.open_stored()
-        self.rejoining.start()
-        self.hosting.found(self.founding)
+        self.replica_manager.open_stored()
+        self.catch_up.start()
+        self.replica_manager.found(self.founding)
         self._tick_after(self.clock.now())
         self.lag.start()
 
@@ -382,12 +387,12 @@ class Broker(ReplicaHooks):
             lag_ms=packet.lag_ms,
         ):
             return
-        self.witness.hear(sender, session_id, packet.sequence, packet.promised)
+        self.rollback_detector.hear(sender, session_id, packet.sequence, packet.promised)
         if packet.wall_ms:
             self.clock.hear(sender, packet.wall_ms)
         for group_id, message in packet.raft:
             self.multi.step(group_id, message)
-        self.rejoining.on_stepped(packet.raft)
+        self.catch_up.on_stepped(packet.raft)
         for forwarded in packet.forwarded:
             self.cluster.on_forwarded(sender, forwarded)
         for result in packet.forwarded_results:
@@ -397,16 +402,16 @@ class Broker(ReplicaHooks):
         for answer in packet.snapshot_answers:
             self.snapshots.on_answer(sender, answer)
         for question in packet.entries_requests:
-            self.mending.on_request(sender, question)
+            self.entry_repair.on_request(sender, question)
         for entries in packet.entries_answers:
-            self.mending.on_answer(sender, entries)
+            self.entry_repair.on_answer(sender, entries)
         for payload in packet.coordination:
             self._on_coordination(sender, session_id, payload)
 
     def on_disconnected(self, peer: int) -> None:
         """A stream from or to a peer broke."""
         self.liveness.on_disconnected(peer)
-        self.succession.on_lost(peer)
+        self.failover.on_lost(peer)
 
     def pump(self) -> bool:
         """Do what there is to do. Returns whether to call again soon. Raises StorageFailed: the node must exit."""
@@ -473,26 +478,26 @@ class Broker(ReplicaHooks):
             self._pressure_at = now + PRESSURE_SECONDS
             self.gate.pressure = self._storage.pressure().level
         for peer in self.liveness.tick(now):
-            self.succession.on_lost(peer)
+            self.failover.on_lost(peer)
         self.cluster.tick(now)
         self.ticker.tick()
         if self._mute:
             self.multi.drop_messages()
-        self.hosting.renew()
-        self.witness.tick(self.multi.next_batch)
-        self.scrubbing.tick(now)
-        self.mending.tick(now)
+        self.replica_manager.renew()
+        self.rollback_detector.tick(self.multi.next_batch)
+        self.scrubber.tick(now)
+        self.entry_repair.tick(now)
         self.recovery.tick()
         self.findings.tick(now)
         self.snapshots.tick(now)
-        self.movements.tick(now)
-        self.placing.tick(now)
+        self.reassigner.tick(now)
+        self.scheduler.tick(now)
         self.retention.tick(now)
         if not self.gate.stopping:
             self.balance.tick(now)
         others = [node_id for node_id in self.catalogue.nodes or self._founders if node_id != self.node_id]
         self._out_of_touch = self.liveness.out_of_touch(others)
-        self.rejoining.tick(self._out_of_touch, now)
+        self.catch_up.tick(self._out_of_touch, now)
         self.claims.tick(now, others)
         self._found_catalogue()
         self._register(now)
@@ -522,10 +527,10 @@ class Broker(ReplicaHooks):
             self.groups.on_applied(replica)
 
     def _on_catalogue(self, index: int, change: CatalogueChange) -> None:
-        self._on_born(self.hosting.on_applied(index, change.born))
-        self._on_gone(self.hosting.on_removed((*change.removed, *change.moved)))
-        self.movements.on_moved(change.moved)
-        self.placing.on_moved(change.moved)
+        self._on_born(self.replica_manager.on_applied(index, change.born))
+        self._on_gone(self.replica_manager.on_removed((*change.removed, *change.moved)))
+        self.reassigner.on_moved(change.moved)
+        self.scheduler.on_moved(change.moved)
         if change.born or change.removed:
             self.groups.on_catalogue_changed()
         if change.node is not None:
@@ -572,7 +577,7 @@ class Broker(ReplicaHooks):
             self._trimmed[replica.group_id] = replica
         elif replica.group_id == CLUSTER_GROUP_ID:
             index = replica.applied
-            born, gone = self.hosting.on_installed(index)
+            born, gone = self.replica_manager.on_installed(index)
             self._on_born(born)
             self._on_gone(gone)
             self.groups.on_catalogue_changed()
@@ -583,7 +588,7 @@ class Broker(ReplicaHooks):
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
         """Take notice of a replica that remembers everything again."""
-        self.hosting.on_repaired(replica, batch)
+        self.replica_manager.on_repaired(replica, batch)
 
     def on_snapshot_wanted(self, replica: Replica, peer: NodeId) -> None:
         """Send a snapshot to a peer that entries cannot help."""
@@ -646,10 +651,10 @@ class Broker(ReplicaHooks):
         """Hand leadership over, and take no more records after that. A second call does nothing."""
         if not self.gate.stopping:
             self.gate.stopping = True
-            self.hand_over.begin()
+            self.shutdown.begin()
 
-    def fold_all(self) -> None:
+    def snapshot_all(self) -> None:
         """Write a fold of every group into the next batch, so that the next start has little to replay."""
         for replica in self.multi.replicas.values():
             if replica.stopped is None:
-                replica.fold_now(self.multi.next_batch)
+                replica.snapshot_now(self.multi.next_batch)

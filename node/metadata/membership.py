@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from quorumlog.node.metadata import wishes
+from quorumlog.node.metadata import target_assignment
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import ID_BYTES, HostedGroup, Node, Partition, PlacedReplica, hosted_group
@@ -46,7 +46,9 @@ def _without(catalogue: CatalogueState, old: Node) -> tuple[HostedGroup, ...]:
     moved: list[HostedGroup] = []
     for name in sorted(catalogue.topics):
         topic = catalogue.topics[name]
-        partitions = [wishes.without(partition, old, catalogue.nodes) or partition for partition in topic.partitions]
+        partitions = [
+            target_assignment.without(partition, old, catalogue.nodes) or partition for partition in topic.partitions
+        ]
         changed = [new for new, before in zip(partitions, topic.partitions, strict=True) if new is not before]
         if changed:
             topic = replace(topic, partitions=tuple(partitions))
@@ -97,7 +99,7 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
             return moved_on(
                 f"the placement of {name} went from version {wanted.placement_version} to {partition.placement_version}"
             )
-        changed = wishes.changed(partition, wanted.replicas, wanted.replicas_wanted, catalogue.nodes, index)
+        changed = target_assignment.changed(partition, wanted.replicas, wanted.replicas_wanted, catalogue.nodes, index)
         if isinstance(changed, str):
             return inconsistent(f"{name} cannot be placed: {changed}")
         new[wanted.group_id] = changed
@@ -122,7 +124,7 @@ def report_placement(catalogue: CatalogueState, index: int, command: internal_pb
         if found is None or found[1].placement_version != reported.placement_version:
             continue
         if not found[1].settled or reported.era > found[1].settled_era:
-            partition = wishes.reported(found[1], reported.era, catalogue.catalogue_version, index)
+            partition = target_assignment.reported(found[1], reported.era, catalogue.catalogue_version, index)
             moved.append(catalogue.set_partition(reported.group_id, partition))
     return CatalogueChange(moved=tuple(moved))
 
@@ -134,8 +136,10 @@ def inherit_replica(catalogue: CatalogueState, index: int, command: internal_pb2
     found = catalogue.partition_of(command.group_id)
     if found is None:
         return moved_on(f"group {command.group_id} belongs to no partition any more")
-    partition = wishes.inherited(found[1], command.node_id, command.incarnation)
-    partition = wishes.found_on(partition, PlacedReplica(command.node_id, command.incarnation, index), command.era)
+    partition = target_assignment.inherited(found[1], command.node_id, command.incarnation)
+    partition = target_assignment.found_on(
+        partition, PlacedReplica(command.node_id, command.incarnation, index), command.era
+    )
     if partition == found[1]:
         return CatalogueChange()
     group = catalogue.set_partition(command.group_id, partition)
@@ -147,7 +151,9 @@ def inherit_replica(catalogue: CatalogueState, index: int, command: internal_pb2
 def doubt_placements(catalogue: CatalogueState) -> None:
     """`__cluster` was recovered: no node gives up a replica, or leaves, before the group has said where it is."""
     for topic in list(catalogue.topics.values()):
-        partitions = tuple(wishes.doubted(partition, catalogue.catalogue_version) for partition in topic.partitions)
+        partitions = tuple(
+            target_assignment.doubted(partition, catalogue.catalogue_version) for partition in topic.partitions
+        )
         catalogue.set_topic(replace(topic, partitions=partitions))
 
 

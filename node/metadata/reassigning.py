@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from quorumlog.node.metadata import wishes
+from quorumlog.node.metadata import target_assignment
 from quorumlog.node.metadata.decisions import INTERNAL_REPLICAS_MAX, REPLICAS_MAX
 from quorumlog.node.metadata.layout import Layout
 from quorumlog.node.metadata.placement import PlacementNode
@@ -137,7 +137,7 @@ def _refuse_nodes(
                 f"{name} is placed on node {node_id}, which is down, in repair or has a full or hanging disk",
                 hint="choose another node; quorumlog doctor says what is wrong with this one",
             )
-    if (why := wishes.refusal(partition, replicas, catalogue.nodes)) is not None:
+    if (why := target_assignment.refusal(partition, replicas, catalogue.nodes)) is not None:
         return make_error(pb.NOT_YET_AVAILABLE, f"{name} cannot be moved to {list(replicas)} now: {why}")
     return None
 

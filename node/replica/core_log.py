@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorumlog.node.errors import EntryDamaged
-from quorumlog.node.storage.group_log import GroupLog
+from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.raft import Entry, LogIndex
 
 ALLOWANCE_BYTES: Final = 2 << 20
@@ -38,7 +38,7 @@ class CoreLog:
 
     __slots__ = ("_log", "allowance", "first_index", "last_index", "term")
 
-    def __init__(self, log: GroupLog) -> None:
+    def __init__(self, log: StoredRaftLog) -> None:
         self._log = log
         self.allowance: Allowance | None = None
         """Set while the core makes messages; whatever else it reads cannot wait."""

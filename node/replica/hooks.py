@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from quorumlog.node.storage.entry import EntryHeader
-from quorumlog.node.storage.interface import WriteBatch
+from quorumlog.node.storage.kv.interface import WriteBatch
+from quorumlog.node.storage.log.entry import EntryHeader
 from quorumlog.raft import NodeId
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from quorumlog.node.state_machine import AnyStateMachine
-from quorumlog.node.storage.entry import EntryHeader, payload_of
+from quorumlog.node.storage.log.entry import EntryHeader, payload_of
 from quorumlog.raft.types import EntryKind
 
 

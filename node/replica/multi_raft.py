@@ -15,9 +15,9 @@ from typing import Final, Protocol
 from quorumlog.node.errors import StorageBusy
 from quorumlog.node.replica.core_log import Allowance
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.interface import Storage, WriteBatch
-from quorumlog.node.storage.tail_budget import TailBudget
-from quorumlog.node.storage.votes import VoteRecord, VotesFile
+from quorumlog.node.storage.datadir.votes import VoteRecord, VotesFile
+from quorumlog.node.storage.kv.interface import Storage, WriteBatch
+from quorumlog.node.storage.log.tail_budget import TailBudget
 from quorumlog.raft import Message, Persisted, Ready, StepError
 
 ROUNDS_PER_PUMP_MAX: Final = 8

@@ -11,10 +11,10 @@ from quorumlog.node.replica.producers import (
     ProducedBatch,
     Producer,
     Producers,
-    fold,
+    after_batch,
     judge,
 )
-from quorumlog.node.storage.entry import HEADER_BYTES, EntryHeader, payload_of
+from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, payload_of
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import BatchHeader, read_stored_header
 from quorumlog.raft.types import EntryKind
@@ -63,7 +63,7 @@ class PartitionMachine:
             batch = read_stored_header(data, HEADER_BYTES)
             if batch.producer_id:
                 known = self._producers.get(batch.producer_id)
-                self._producers[batch.producer_id] = fold(
+                self._producers[batch.producer_id] = after_batch(
                     known, batch.producer_epoch, _produced(header, batch, 0), self.producer_time_ms
                 )
                 ahead = self._overlay.get(batch.producer_id)
@@ -93,11 +93,11 @@ class PartitionMachine:
         producer = self._overlay.get(batch.producer_id) or self._producers.get(batch.producer_id)
         return judge(producer, batch.producer_epoch, batch.base_sequence, batch.count)
 
-    def fold_tail(self, header: EntryHeader, batch: BatchHeader) -> None:
+    def snapshot_tail(self, header: EntryHeader, batch: BatchHeader) -> None:
         """Remember a batch that stands in the leader's log but is not applied yet."""
         if batch.producer_id:
             known = self._overlay.get(batch.producer_id) or self._producers.get(batch.producer_id)
-            self._overlay[batch.producer_id] = fold(
+            self._overlay[batch.producer_id] = after_batch(
                 known, batch.producer_epoch, _produced(header, batch, header.index), self.producer_time_ms
             )
 

@@ -114,7 +114,7 @@ def judge(producer: Producer | None, epoch: int, base_sequence: int, count: int)
     return Judgement(Verdict.FORGOTTEN_DUPLICATE, expected_sequence=expected)
 
 
-def fold(producer: Producer | None, epoch: int, batch: ProducedBatch, now_ms: int) -> Producer:
+def after_batch(producer: Producer | None, epoch: int, batch: ProducedBatch, now_ms: int) -> Producer:
     """Remember `batch`, which the leader has accepted, as of the partition's time `now_ms`."""
     if producer is None or epoch != producer.epoch:
         return Producer(epoch, (batch,), now_ms)

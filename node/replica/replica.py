@@ -20,19 +20,19 @@ from typing import Final
 
 from quorumlog.node.errors import EntryDamaged, LogLost, ReplicaStopped, StorageCorrupt
 from quorumlog.node.replica.core_log import Allowance, CoreLog
-from quorumlog.node.replica.folds import Folds
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import Machine
 from quorumlog.node.replica.partition import PartitionMachine, Trimmed
+from quorumlog.node.replica.snapshots import SnapshotStore
 from quorumlog.node.replica.tail import LeaderTail
 from quorumlog.node.state_machine import UnknownCommand
-from quorumlog.node.storage import configurations
-from quorumlog.node.storage.entry import HEADER_BYTES, EntryHeader, decode_header, payload_of, why_unknown
-from quorumlog.node.storage.group_log import GroupLog
-from quorumlog.node.storage.interface import Family, Storage, WriteBatch
-from quorumlog.node.storage.keys import MetaRow, meta_key
-from quorumlog.node.storage.repair import mark_whole
-from quorumlog.node.storage.votes import VoteRecord, put_hard_state
+from quorumlog.node.storage.datadir.repair_flags import mark_whole
+from quorumlog.node.storage.datadir.votes import VoteRecord, put_hard_state
+from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
+from quorumlog.node.storage.kv.keys import MetaRow, meta_key
+from quorumlog.node.storage.log import configurations
+from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, decode_header, payload_of, why_unknown
+from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import read_stored_header
 from quorumlog.raft import (
@@ -108,7 +108,7 @@ class Replica:
         *,
         node_id: NodeId,
         storage: Storage,
-        log: GroupLog,
+        log: StoredRaftLog,
         machine: Machine,
         hard_state: HardState,
         config: Config,
@@ -136,11 +136,11 @@ class Replica:
         self._next_context = 1
         self._leads_term = Term(0)
         self._hint_stored = 0
-        self._unkept_fold: internal_pb2.GroupSnapshot | None = None
+        self._unkept_snapshot: internal_pb2.GroupSnapshot | None = None
         self._incoming: internal_pb2.GroupSnapshot | None = None
         self._installed = False
 
-        self.folds = Folds(storage, self.group_id, log.first_index(), log.last_index())
+        self.snapshots = SnapshotStore(storage, self.group_id, log.first_index(), log.last_index())
         self.applied = self._restore()
         """The index that the machine's state is of. To the core a snapshot is applied as soon as it is stepped; the
         machine has it a turn later, or many where the database pushes back."""
@@ -209,9 +209,9 @@ class Replica:
 
     def _restore(self) -> LogIndex:
         """Restore the newest fold that the log still stands behind; the rest is replayed. Returns its index."""
-        newest = self.folds.newest()
+        newest = self.snapshots.newest()
         if newest is None and self.log.first_index() > 1:
-            newest = self._unkept_fold = self._fold_before_log()
+            newest = self._unkept_snapshot = self._snapshot_before_log()
         if newest is None:
             return LogIndex(0)
         try:
@@ -227,18 +227,18 @@ class Replica:
         return {*now.voters, *now.outgoing} == {self.node_id}
 
     @property
-    def _lacks_first_fold(self) -> bool:
+    def _lacks_first_snapshot(self) -> bool:
         """Whether the state that a partition's log begins with is lost, though a later one is there."""
         first = self.log.first_index()
-        return self.partition is not None and first > 1 and first <= min(self.folds.indexes, default=0)
+        return self.partition is not None and first > 1 and first <= min(self.snapshots.indexes, default=0)
 
-    def _fold_before_log(self) -> internal_pb2.GroupSnapshot:
+    def _snapshot_before_log(self) -> internal_pb2.GroupSnapshot:
         """What can be told of the state before the first entry when no fold is left: all but the producers that have
         written nothing since. Raises LogLost where another voter has the whole state, and for a state machine.
         """
         index, rows = self.log.first_index() - 1, self._stored_configurations()
         if self.partition is None or not self._votes_alone:
-            why = f": {self.folds.unreadable}" if self.folds.unreadable else ""
+            why = f": {self.snapshots.unreadable}" if self.snapshots.unreadable else ""
             raise LogLost(self.group_id, f"no fold of what came before index {index + 1} is left{why}")
         snapshot = self.log.snapshot_at(LogIndex(index))
         before = [row.configuration for row in rows if row.index <= index]
@@ -250,10 +250,10 @@ class Replica:
         ).SerializeToString(deterministic=True)
         return snapshot
 
-    def fold(self, batch: WriteBatch) -> None:
+    def take_snapshot(self, batch: WriteBatch) -> None:
         """Write the present state down, so that the log before it is not needed for it."""
         applied = self.raft.applied
-        if applied <= self.folds.newest_index or self._incoming is not None:
+        if applied <= self.snapshots.newest_index or self._incoming is not None:
             return  # a snapshot that is to be installed is applied for the core, and not here yet
         try:
             snapshot = self.log.snapshot_at(applied)
@@ -261,11 +261,11 @@ class Replica:
             return  # once it is mended
         snapshot.configuration.CopyFrom(configurations.to_stored(self.raft.configuration_at(applied)))
         snapshot.state = self.machine.snapshot()
-        self.folds.put(batch, snapshot)
+        self.snapshots.put(batch, snapshot)
 
-    def fold_now(self, batch: WriteBatch) -> None:
+    def snapshot_now(self, batch: WriteBatch) -> None:
         """Write a fold at the applied index, so that the next start has nothing to replay."""
-        self.fold(batch)
+        self.take_snapshot(batch)
         # Not the core's commit index: between turns that may speak of entries in whose place the log has others yet.
         self._store_hint(batch, self.applied)
 
@@ -276,15 +276,15 @@ class Replica:
         Of a partition the oldest: its log behind that is what the peer shall have. Of a state machine the newest, for
         its log is only the way to its state.
         """
-        if not self.folds.indexes:
+        if not self.snapshots.indexes:
             return None
-        if self._lacks_first_fold:
+        if self._lacks_first_snapshot:
             if not self._votes_alone:
                 raise StorageCorrupt(f"the state before the first entry of group {self.group_id} is lost")
-            self._unkept_fold = self._fold_before_log()
+            self._unkept_snapshot = self._snapshot_before_log()
             return None
-        index = self.folds.indexes[0] if self.partition is not None else self.folds.indexes[-1]
-        stored = self.folds.read(index)
+        index = self.snapshots.indexes[0] if self.partition is not None else self.snapshots.indexes[-1]
+        stored = self.snapshots.read(index)
         return (LogIndex(index), stored) if stored is not None else None
 
     def install(self, snapshot: internal_pb2.GroupSnapshot, leader: NodeId, term: Term) -> None:
@@ -318,7 +318,7 @@ class Replica:
             return False
         self.applied = index
         self.log.install(batch, snapshot)
-        self.folds.replace_all(batch, snapshot)
+        self.snapshots.replace_all(batch, snapshot)
         self._installed = True
         return True
 
@@ -333,7 +333,7 @@ class Replica:
                 first_readable = LogIndex(damage.index)  # it may be that one; those before it are not
             if first_readable is not None:
                 upto = min(upto, first_readable - 1)
-        cut = self.folds.last_at_or_below(upto)
+        cut = self.snapshots.last_at_or_below(upto)
         if cut is None or cut < self.log.first_index():
             return
         try:
@@ -341,7 +341,7 @@ class Replica:
         except EntryDamaged:
             return  # the next trim cuts it
         self.raft.compact(cut)
-        self.folds.drop_before(batch, cut)
+        self.snapshots.drop_before(batch, cut)
 
     # ----------------------------------------------------------------------------------------------------- inputs
 
@@ -386,7 +386,7 @@ class Replica:
         header, data = self.tail.make(kind, index, term, payload, count=count, crc=batch_crc, wall_ms=wall_ms)
         self.raft.propose((Entry(index, term, kind, data),))
         if self.partition is not None and kind is EntryKind.RECORDS:
-            self.partition.fold_tail(header, read_stored_header(data, HEADER_BYTES))
+            self.partition.snapshot_tail(header, read_stored_header(data, HEADER_BYTES))
         self.tail.appended(header)
         self._waiting[index] = [reply]
         return header
@@ -440,11 +440,11 @@ class Replica:
 
     def collect(self, batch: WriteBatch, votes: list[VoteRecord], allowance: Allowance) -> Ready | None:
         """Put what is to be written into `batch` and `votes`. None when there is nothing to do, nor to apply."""
-        if self._unkept_fold is not None:
-            self.folds.begin_with(batch, self._unkept_fold)  # a new replica is to be given the whole log
-            self._unkept_fold = None
-        if self.folds.due and self.stopped is None:
-            self.fold(batch)
+        if self._unkept_snapshot is not None:
+            self.snapshots.begin_with(batch, self._unkept_snapshot)  # a new replica is to be given the whole log
+            self._unkept_snapshot = None
+        if self.snapshots.due and self.stopped is None:
+            self.take_snapshot(batch)
         backlog = self.raft.applied < self.raft.commit_index
         if self.stopped is not None or not (self.raft.has_ready() or backlog or self._installed):
             return None
@@ -532,7 +532,7 @@ class Replica:
         if last == self.raft.applied:  # it may be damaged as well, but the state says where it ended
             next_offset = self.high_watermark if self.partition is not None else 0
         self.log.truncate(batch, LogIndex(last + 1), next_offset)
-        self.folds.drop_behind(batch, last)
+        self.snapshots.drop_behind(batch, last)
 
     def recovered_term(self, wall_ms: int) -> Term:
         """The term in which the group goes on from this replica alone: far above that of an election, and above that of
@@ -549,16 +549,16 @@ class Replica:
         self.log.append(batch, (Entry(index, term, kind, data),))
         return index
 
-    def mend(self, batch: WriteBatch, entries: Sequence[Entry]) -> int:
+    def repair_entries(self, batch: WriteBatch, entries: Sequence[Entry]) -> int:
         """Put entries of another replica in the place of damaged ones. Returns how many were mended."""
-        mended = self.log.mend(batch, entries)
+        repaired = self.log.repair_entries(batch, entries)
         for entry in entries:
-            if entry.kind is EntryKind.CONFIGURATION and entry.index in mended:
+            if entry.kind is EntryKind.CONFIGURATION and entry.index in repaired:
                 self.raft.learn_configuration(entry.index, entry.term, self.tail.read_configuration(entry))
-        if mended:
+        if repaired:
             self.raft.on_entries_loaded()
             self._withhold()
-        return len(mended)
+        return len(repaired)
 
     def begin_behind(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> int:
         """Let the log begin behind a snapshot that another one's begins with, where what it stands for is damaged and
@@ -591,7 +591,7 @@ class Replica:
             index, Term(snapshot.term), configurations.to_configuration(snapshot.configuration)
         )
         self.raft.compact(index)
-        self.folds.begin_with(batch, snapshot)
+        self.snapshots.begin_with(batch, snapshot)
         self._withhold()
         return before - len(self.log.damaged)
 
@@ -641,7 +641,7 @@ class Replica:
                 self.stop(f"group {self.group_id} stopped at index {entry.index}: {error}")
                 return
             self._applied_to(entry.index)
-            self.folds.note_applied(len(entry.data))
+            self.snapshots.note_applied(len(entry.data))
             if header.kind is EntryKind.CONTROL:
                 trim = value if isinstance(value, Trimmed) else _trim_of(entry.data) or trim
             self._hooks.on_applied(self, header, value)
@@ -688,7 +688,7 @@ class Replica:
         for entry in tail:
             header = decode_header(entry.data)
             if header.kind is EntryKind.RECORDS:
-                self.partition.fold_tail(header, read_stored_header(entry.data, HEADER_BYTES))
+                self.partition.snapshot_tail(header, read_stored_header(entry.data, HEADER_BYTES))
         return True
 
     def _end_leadership(self) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from quorumlog.node.storage.configurations import to_configuration, to_stored
-from quorumlog.node.storage.entry import EntryHeader, decode_header, encode_entry, payload_of
-from quorumlog.node.storage.group_log import GroupLog
+from quorumlog.node.storage.log.configurations import to_configuration, to_stored
+from quorumlog.node.storage.log.entry import EntryHeader, decode_header, encode_entry, payload_of
+from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft import Configuration, Entry, EntryKind, LogIndex, Term
@@ -19,7 +19,7 @@ class LeaderTail:
         last_entry: the entry at an index, if the core has it at hand.
     """
 
-    def __init__(self, log: GroupLog, last_entry: Callable[[LogIndex], Sequence[Entry] | None]) -> None:
+    def __init__(self, log: StoredRaftLog, last_entry: Callable[[LogIndex], Sequence[Entry] | None]) -> None:
         self._log = log
         self._last_entry = last_entry
         self.offset = 0

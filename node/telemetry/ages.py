@@ -8,12 +8,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from quorumlog.node.broker.cold_reads import ColdReader
+from quorumlog.node.broker.core.cold_reads import ColdReader
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.entry import decode_header
-from quorumlog.node.storage.group_read import ReadPlan, read_records
-from quorumlog.node.storage.interface import Storage
+from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.storage.log.entry import decode_header
+from quorumlog.node.storage.log.reads import ReadPlan, read_records
 from quorumlog.raft import Entry
 
 READS_MAX: Final = 32

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from quorumlog.node.listeners.grpc.health import why_not_serving
+from quorumlog.node.listeners.grpc.service import ClientHost
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
-from quorumlog.node.rpc.health import why_not_serving
-from quorumlog.node.rpc.service import ClientHost
 
 
 def why_not_ready(host: ClientHost) -> str | None:
@@ -19,6 +19,6 @@ def why_not_ready(host: ClientHost) -> str | None:
     leader_id = broker.multi.replicas[CLUSTER_GROUP_ID].raft.leader_id
     if not broker.catalogue.cluster_id or not (leader_id == host.node_id or broker.liveness.is_alive(leader_id)):
         return "it hears no leader of __cluster: start the nodes that are down, or see `quorumlog doctor`"
-    if (missing := broker.rejoining.waits_for) is not None:
+    if (missing := broker.catch_up.waits_for) is not None:
         return f"it is catching up, and waits for {missing}: see `quorumlog doctor` if it stays so"
     return None

@@ -8,9 +8,9 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.cold_reads import ColdReader
-from quorumlog.node.rpc.service import ClientHost
-from quorumlog.node.storage.interface import Storage
+from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.listeners.grpc.service import ClientHost
+from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.groups import survey_groups
 from quorumlog.node.telemetry.metrics import Metric, Sample

@@ -8,8 +8,8 @@ from pathlib import Path
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.interface import Pressure
-from quorumlog.node.storage.rocks_options import PENDING_COMPACTION_SLOWDOWN_BYTES
+from quorumlog.node.storage.kv.interface import Pressure
+from quorumlog.node.storage.kv.rocks_options import PENDING_COMPACTION_SLOWDOWN_BYTES
 from quorumlog.node.telemetry.metrics import Metric, Names, Sample
 from quorumlog.node.telemetry.pacing import paced
 from quorumlog.raft import LogIndex
@@ -62,7 +62,7 @@ def survey_database(pressure: Pressure, sample: Sample) -> None:
 
 def survey_plane(broker: Broker, sample: Sample) -> None:
     """The coordination plane, where there is one."""
-    plane = broker.directory.coordination
+    plane = broker.router.coordination
     if isinstance(plane, CoordinationPlane):
         sample.add(Metric.PLANE_NODES, len(plane.figures()))
         sample.add(Metric.PLANE_LED, plane.plane_leader is not None)

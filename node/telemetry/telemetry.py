@@ -14,17 +14,17 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.cold_reads import ColdReader
+from quorumlog.node.broker.core.cold_reads import ColdReader
 from quorumlog.node.clock import Clock
+from quorumlog.node.listeners.grpc.observing import Observer
+from quorumlog.node.listeners.grpc.service import ClientHost
+from quorumlog.node.listeners.http.server import HttpServer, Page
 from quorumlog.node.replica.multi_raft import Syncer
-from quorumlog.node.rpc.observing import Observer
-from quorumlog.node.rpc.service import ClientHost
-from quorumlog.node.storage.interface import Storage
+from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.readiness import why_not_ready
 from quorumlog.node.telemetry.sampling import Sampler
 from quorumlog.node.telemetry.threads import in_own_thread
 from quorumlog.node.telemetry.traffic import TimedSyncer, Traffic
-from quorumlog.node.telemetry.web import Page, WebServer
 from quorumlog.proto.telemetry import SIGNALS, Signal, is_disabled, is_exportable, is_exported
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class Telemetry:
         self._push: MetricsPush | None = None
         self._pushing: asyncio.Task[None] | None = None
         self._shutdowns: list[Callable[[], object]] = []
-        self.web = WebServer({"/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics})
+        self.web = HttpServer({"/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics})
         self.observer: Observer | None = None
         """None while nothing is measured."""
 

@@ -23,10 +23,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 from quorumlog import aio
-from quorumlog.bench.measure import Settings
-from quorumlog.bench.produce import produce
+from quorumlog.cli.bench.measure import Settings
+from quorumlog.cli.bench.produce import produce
 from quorumlog.cli.output import Progress
-from quorumlog.node.config import FIELDS
+from quorumlog.node.config.settings import FIELDS
 from tests.integration.cluster import FAST, LocalCluster, free_ports
 from tests.integration.collector import Collector, get
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.chaos.faults.preload import compile_library
+from quorumlog.chaos.cluster.preload import compile_library
 
 
 @pytest.fixture(scope="session")

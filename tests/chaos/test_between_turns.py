@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.stage import WatchedNode
-from quorumlog.chaos.sim.watching import Watcher
-from quorumlog.node.storage.interface import Storage
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.stage import WatchedNode
+from quorumlog.chaos.sim.cluster.watching import Watcher
+from quorumlog.node.storage.kv.interface import Storage
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
 
 
@@ -44,7 +44,7 @@ def test_the_node_goes_on_between_a_cold_read_and_the_news_of_it() -> None:
         happened.append("read")
         world.after(0.0, lambda: node.enter(lambda: happened.append("something else")))
 
-    node.broker.scrubbing._cold.submit(read, lambda _: happened.append("told"))
+    node.broker.scrubber._cold.submit(read, lambda _: happened.append("told"))
     world.run(0.1)
     assert happened == ["read", "something else", "told"]
 

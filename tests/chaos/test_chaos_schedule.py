@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from quorumlog.chaos import schedule
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Layout
+from quorumlog.chaos.run import schedule
 
 KINDS = tuple(FAULTS)
 SEEDS = range(50)

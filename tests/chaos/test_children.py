@@ -8,7 +8,7 @@ from pathlib import Path
 
 RUN = """
 import pathlib, signal, sys, time
-from quorumlog.chaos.children import spawn
+from quorumlog.chaos.cluster.processes import spawn
 log = pathlib.Path(sys.argv[1])
 child = spawn([sys.executable, "-c", "import time; print('up', flush=True); time.sleep(60)"], log)
 while sys.argv[2] == "up" and not log.read_text():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorumlog.chaos.sim.clocks import NodeClock
+from quorumlog.chaos.sim.cluster.clocks import NodeClock
 from quorumlog.node.clock import ManualClock
 
 

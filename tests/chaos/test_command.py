@@ -9,11 +9,11 @@ from itertools import islice
 
 import pytest
 
-from quorumlog.chaos.sim import schedule
 from quorumlog.chaos.sim.__main__ import STORIES_MAX, main
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.cluster.failures import Verdict
+from quorumlog.chaos.sim.cluster.swarm import Swarm
+from quorumlog.chaos.sim.faults import schedule
 from quorumlog.chaos.sim.seeds import Job, perform, perform_all
-from quorumlog.chaos.sim.swarm import Swarm
 from quorumlog.chaos.sim.tally import ALWAYS, Outcome
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica

@@ -11,33 +11,33 @@ from typing import Any
 
 import pytest
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.copies import Copies
-from quorumlog.chaos.sim.failures import Verdict, Violation
-from quorumlog.chaos.sim.invariants import Invariants
-from quorumlog.chaos.sim.losses import Losses
-from quorumlog.chaos.sim.node import SimNode
+from quorumlog.chaos.sim.checks.invariants import Invariants
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.failures import Verdict, Violation
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.swarm import BRIEF
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.disaster.copies import Copies
+from quorumlog.chaos.sim.disaster.losses import Losses
 from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.sim.seeds import Job, perform
-from quorumlog.chaos.sim.swarm import BRIEF
 from quorumlog.chaos.sim.tally import Outcome
-from quorumlog.chaos.sim.world import World
+from quorumlog.core.producer.batch import PendingBatch
+from quorumlog.core.producer.core import ProducerCore
+from quorumlog.core.producer.partition_sender import Attempt
 from quorumlog.errors import QuorumlogError
-from quorumlog.node.broker.directory import Found
-from quorumlog.node.broker.ledger import Tab
-from quorumlog.node.broker.offsets import Done, OffsetsPath
-from quorumlog.node.broker.scrubbing import Scrubbing
-from quorumlog.node.broker.subscribe import Subscription
+from quorumlog.node.broker.core.request_memory import Reservation
+from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.handlers.list_offsets import Done, ListOffsetsHandler
+from quorumlog.node.broker.handlers.subscribe import Subscription
+from quorumlog.node.broker.repair.scrubber import Scrubber
 from quorumlog.node.metadata import membership
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
-from quorumlog.node.replica.producers import ProducedBatch, Producer, fold
+from quorumlog.node.replica.producers import ProducedBatch, Producer, after_batch
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.interface import Family
-from quorumlog.node.storage.keys import log_key
-from quorumlog.partition_sender import Attempt
-from quorumlog.pending import PendingBatch
-from quorumlog.producer_core import ProducerCore
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.raft import LogIndex, Ready
@@ -169,7 +169,7 @@ def test_a_scrubber_that_keeps_to_itself_what_it_finds(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(Run, "heal", heal_and_flip)
     assert perform(Job(1, 3, 5.0, ())).verdict is Verdict.GREEN
-    monkeypatch.setattr(Scrubbing, "_note", lambda self, replica, damaged: None)
+    monkeypatch.setattr(Scrubber, "_note", lambda self, replica, damaged: None)
     outcome = perform(Job(1, 3, 5.0, ()))
     assert outcome.verdict is Verdict.CORRECTNESS
     assert "and nobody knows" in outcome.message
@@ -229,14 +229,16 @@ def test_a_subscription_that_leaves_a_record_out(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_follower_that_tells_where_the_log_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    def anybody(self: OffsetsPath, found: Found, wanted: pb.ListOffsetsPartition, tab: Tab, done: Done) -> None:
+    def anybody(
+        self: ListOffsetsHandler, found: Found, wanted: pb.ListOffsetsPartition, reservation: Reservation, done: Done
+    ) -> None:
         if wanted.latest and found.replica is not None:
             done(pb.ListedOffset(offset=found.replica.high_watermark))
         else:
-            list_at(self, found, wanted, tab, done)
+            list_at(self, found, wanted, reservation, done)
 
-    list_at = OffsetsPath._list_at
-    monkeypatch.setattr(OffsetsPath, "_list_at", anybody)
+    list_at = ListOffsetsHandler._list_at
+    monkeypatch.setattr(ListOffsetsHandler, "_list_at", anybody)
     assert "is said to end at" in first_failure().message
 
 
@@ -253,9 +255,9 @@ def test_a_wrong_offset_of_a_record_that_retention_has_dropped_since(monkeypatch
 
 def test_a_fold_that_is_wrong_for_a_while_on_all_replicas_alike(monkeypatch: pytest.MonkeyPatch) -> None:
     def misplaced(known: Producer | None, epoch: int, batch: ProducedBatch, now_ms: int) -> Producer:
-        return fold(known, epoch, replace(batch, base_offset=batch.base_offset or 1), now_ms)
+        return after_batch(known, epoch, replace(batch, base_offset=batch.base_offset or 1), now_ms)
 
-    monkeypatch.setattr("quorumlog.node.replica.partition.fold", misplaced)
+    monkeypatch.setattr("quorumlog.node.replica.partition.after_batch", misplaced)
     assert "is not what a replay of the log gives" in perform(TRIMMING).message
 
 

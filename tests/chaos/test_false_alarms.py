@@ -8,26 +8,26 @@ from itertools import combinations
 
 import pytest
 
-from quorumlog.chaos.sim import operators
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.atlas import Atlas
-from quorumlog.chaos.sim.channel import CLIENTS, Channel
-from quorumlog.chaos.sim.failures import Violation
-from quorumlog.chaos.sim.invariants import Invariants
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.producers import Metadata
-from quorumlog.chaos.sim.readers import CATCH_UP_SECONDS
+from quorumlog.chaos.sim.checks.invariants import Invariants
+from quorumlog.chaos.sim.clients.producers import Metadata
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.channel import CLIENTS, Channel
+from quorumlog.chaos.sim.cluster.failures import Violation
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.swarm import Swarm
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.disaster.readers import CATCH_UP_SECONDS
+from quorumlog.chaos.sim.faults import operators
+from quorumlog.chaos.sim.faults.atlas import Atlas
 from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.sim.stories import Story
-from quorumlog.chaos.sim.swarm import Swarm
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.members import MembersPath
+from quorumlog.node.broker.handlers.nodes import NodesHandler
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
-from quorumlog.node.storage.interface import Family
-from quorumlog.node.storage.keys import log_key
-from quorumlog.node.storage.opened import NodeState
-from quorumlog.node.storage.watermark import WATERMARK_NAME
+from quorumlog.node.storage.datadir.opened import NodeState
+from quorumlog.node.storage.datadir.watermark import WATERMARK_NAME
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.raft import LogIndex, NodeId
@@ -272,16 +272,16 @@ def test_a_node_that_was_to_stay_is_switched_off_where_its_removal_was_decided_f
     run.prepare()
     assert any(operators.remove_node(run.field, random.Random(draw)) for draw in range(10))
     (node_id,) = run.field.leaving
-    remove_node, drain_node = MembersPath.remove_node, MembersPath.drain_node
+    remove_node, drain_node = NodesHandler.remove_node, NodesHandler.drain_node
 
     def remove_first(
-        members: MembersPath, request: pb.DrainNodeRequest, reply: Callable[[pb.DrainNodeResponse], None]
+        members: NodesHandler, request: pb.DrainNodeRequest, reply: Callable[[pb.DrainNodeResponse], None]
     ) -> None:
         remove_node(members, pb.RemoveNodeRequest(node_id=node_id), lambda _: None)
         drain_node(members, request, reply)
 
-    monkeypatch.setattr(MembersPath, "remove_node", lambda *_: None)
-    monkeypatch.setattr(MembersPath, "drain_node", remove_first)
+    monkeypatch.setattr(NodesHandler, "remove_node", lambda *_: None)
+    monkeypatch.setattr(NodesHandler, "drain_node", remove_first)
     run.world.run(operators.GOING_SECONDS + 15.0)
     assert run.world.counts["nodes_removed"] == 1
     assert run.world.nodes[node_id].dead

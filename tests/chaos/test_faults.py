@@ -15,15 +15,15 @@ from typing import Any, Self
 
 import pytest
 
-from quorumlog.chaos.clients import ClientProgram
+from quorumlog.chaos.cluster.clients import ClientProgram
+from quorumlog.chaos.cluster.observer import ClusterObserver
+from quorumlog.chaos.cluster.preload import NO_ORDERS, Preload
+from quorumlog.chaos.cluster.supervisor import Node, Supervisor, place_of
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Fault, Layout, Scene, wait
 from quorumlog.chaos.faults.limits import Limit
-from quorumlog.chaos.faults.preload import NO_ORDERS, Preload
 from quorumlog.chaos.faults.processes import process_state
 from quorumlog.chaos.faults.proxy import CLIENTS, Proxy
-from quorumlog.chaos.nodes import Node, Supervisor, place_of
-from quorumlog.chaos.sight import Sight
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 
@@ -60,7 +60,7 @@ while time.time():
 FILES = {"db/000007.sst": 5000, "db/000009.log": 300, "db/CURRENT": 16, "votes": 64, "quarantine/1/000001.sst": 100}
 
 
-class Dim(Sight):
+class Dim(ClusterObserver):
     """Sees that its nodes are members and have heard of each other, and nothing else."""
 
     incarnation = b"first"
@@ -327,7 +327,7 @@ def test_a_rolling_restart_has_bitten_when_it_has_come_to_every_node(
 ) -> None:
     serving = [3]
 
-    async def status(_: Sight, number: int) -> Any:
+    async def status(_: ClusterObserver, number: int) -> Any:
         return SimpleNamespace(state="member") if number in serving else None
 
     monkeypatch.setattr(Dim, "status", status)

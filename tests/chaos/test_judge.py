@@ -13,10 +13,10 @@ import pytest
 
 from quorumlog.chaos.checkers.all import CHECKERS
 from quorumlog.chaos.checkers.evidence import Evidence
-from quorumlog.chaos.gates import Gate, gates
+from quorumlog.chaos.checkers.validity import Gate, gates
+from quorumlog.chaos.checkers.verdict import Finding
 from quorumlog.chaos.history.reading import gather
 from quorumlog.chaos.judge import judge, judge_history
-from quorumlog.chaos.verdict import Finding
 from quorumlog.cli.main import main
 from tests.chaos.model import MS, World
 from tests.chaos.model_groups import lawful

@@ -12,7 +12,7 @@ import pytest
 from quorumlog.chaos import long
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.long import Job, Outcome, jobs, main
-from quorumlog.chaos.schedule import check_kinds
+from quorumlog.chaos.run.schedule import check_kinds
 from quorumlog.chaos.workloads.catalogue import check_workloads
 
 PAIRS = len(FAULTS) * (len(FAULTS) - 1) // 2

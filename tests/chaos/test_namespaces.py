@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.chaos import schedule
 from quorumlog.chaos.faults import namespaces
 from quorumlog.chaos.faults.namespaces import Namespaces
-from quorumlog.chaos.runner import Orders, Run
+from quorumlog.chaos.run import schedule
+from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.errors import InvalidRequest
 
 PORT = 7070

@@ -11,15 +11,15 @@ from typing import Any, ClassVar
 
 import pytest
 
+from quorumlog.chaos.cluster.observer import ClusterObserver
+from quorumlog.chaos.cluster.supervisor import Node, Supervisor
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Fault, Layout, Scene
 from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.chaos.history.writer import Recorder
-from quorumlog.chaos.nemesis import SERVED_MIN, Nemesis
-from quorumlog.chaos.nodes import Node, Supervisor
-from quorumlog.chaos.schedule import Planned
-from quorumlog.chaos.sight import Sight
-from quorumlog.clock import monotonic
+from quorumlog.chaos.run.nemesis import SERVED_MIN, Nemesis
+from quorumlog.chaos.run.schedule import Planned
+from quorumlog.util.clock import monotonic
 
 
 class Shy(Fault):
@@ -61,7 +61,7 @@ class Play:
             for number in (1, 2, 3)
         ]
         proxy = Proxy(lambda own, remote: None, random.Random(1))
-        scene = Scene(Supervisor(nodes), proxy, Sight(nodes), random.Random(1))
+        scene = Scene(Supervisor(nodes), proxy, ClusterObserver(nodes), random.Random(1))
         self.nemesis = Nemesis(scene, folder, 1, lambda line: None, rate=200.0)
         self.clients = Recorder(folder, "clients")
         self.events = Shy.events = []

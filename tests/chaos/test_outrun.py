@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from quorumlog.chaos.sim.cluster.swarm import Swarm
+from quorumlog.chaos.sim.faults.schedule import Stroke
 from quorumlog.chaos.sim.run import Run
-from quorumlog.chaos.sim.schedule import Stroke
-from quorumlog.chaos.sim.swarm import Swarm
 from quorumlog.raft import LogIndex, Term
 from quorumlog.raft.log import RaftLog
 

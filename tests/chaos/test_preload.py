@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 
 import pytest
 
-from quorumlog.chaos.faults import preload as preloading
+from quorumlog.chaos.cluster import preload as preloading
+from quorumlog.chaos.cluster.preload import CompilerMissing, Preload, compile_library
 from quorumlog.chaos.faults.power import lose_unsynced
-from quorumlog.chaos.faults.preload import CompilerMissing, Preload, compile_library
-from quorumlog.chaos.site import SETTINGS
+from quorumlog.chaos.run.setup import SETTINGS
 
 T = TypeVar("T")
 DIES = "\nimport os, signal; os.kill(os.getpid(), signal.SIGKILL)"

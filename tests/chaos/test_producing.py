@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from quorumlog.chaos.final_reads import read_replica
 from quorumlog.chaos.history.reading import read
 from quorumlog.chaos.history.writer import Recorder
 from quorumlog.chaos.judge import judge_history
+from quorumlog.chaos.run.final_reads import read_replica
 from quorumlog.chaos.workloads import producing
 from quorumlog.chaos.workloads.producing import Producer
 from quorumlog.chaos.workloads.program import Orders, Stage
-from quorumlog.node.replica.producers import ProducedBatch, Verdict, fold, judge
+from quorumlog.node.replica.producers import ProducedBatch, Verdict, after_batch, judge
 from quorumlog.node.replica.producers import Producer as Known
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -64,7 +64,7 @@ class Log:
             self.refused += 1
             return pb.ProduceResponse(results=[pb.ProduceResult(error=make_error(pb.PRODUCER_FENCED, "too old"))])
         produced = ProducedBatch(batch.base_sequence, batch.count, self.end, 0, 1, 0)
-        self.known[batch.producer_id] = fold(known, epoch, produced, 0)
+        self.known[batch.producer_id] = after_batch(known, epoch, produced, 0)
         batch.base_offset, batch.leader_epoch = self.end, 1
         self.batches.append(batch)
         self.end += batch.count

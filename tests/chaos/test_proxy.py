@@ -14,7 +14,7 @@ import pytest
 
 from quorumlog.chaos.faults.diallers import Diallers, read_connections
 from quorumlog.chaos.faults.proxy import Proxy
-from quorumlog.clock import monotonic
+from quorumlog.util.clock import monotonic
 
 WAIT_SECONDS = 10.0
 DIALLER, TARGET = 1, 2

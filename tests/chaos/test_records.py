@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog.chaos.record import COUNTED, RECORD_OF_RUNS, RECORD_OF_SEEDS, code_hash, commit_of
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.record import Record
 from quorumlog.chaos.sim.tally import Outcome, Tally
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from quorumlog.chaos import cli
-from quorumlog.chaos.clients import ClientFailed, ClientProgram
+from quorumlog.chaos.checkers.verdict import Finding
+from quorumlog.chaos.cluster.clients import ClientFailed, ClientProgram
+from quorumlog.chaos.cluster.preload import CompilerMissing
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
-from quorumlog.chaos.faults.preload import CompilerMissing
 from quorumlog.chaos.judge import judge
-from quorumlog.chaos.runner import Orders, Run
-from quorumlog.chaos.verdict import Finding
+from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.errors import InvalidRequest
 

@@ -3,7 +3,7 @@
 import pytest
 
 from quorumlog.chaos.sim import search
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.search import Bounds, Goal, Search, Start, Violation
 from quorumlog.raft import following
 from quorumlog.raft.core import Core

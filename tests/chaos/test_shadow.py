@@ -2,14 +2,14 @@
 
 import random
 
-from quorumlog.chaos.sim.shadow import GroupShadow
-from quorumlog.chaos.sim.storage import SimStorage
-from quorumlog.node.storage.entry import decode_header, encode_entry
-from quorumlog.node.storage.group_log import GroupLog, delete_group
-from quorumlog.node.storage.interface import Family
-from quorumlog.node.storage.keys import group_range
-from quorumlog.node.storage.log_ends import read_prefix
-from quorumlog.node.storage.votes import get_hard_state, put_hard_state
+from quorumlog.chaos.sim.cluster.shadow import GroupShadow
+from quorumlog.chaos.sim.cluster.storage import SimStorage
+from quorumlog.node.storage.datadir.votes import get_hard_state, put_hard_state
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import group_range
+from quorumlog.node.storage.log.bounds import read_prefix
+from quorumlog.node.storage.log.entry import decode_header, encode_entry
+from quorumlog.node.storage.log.raft_log import StoredRaftLog, delete_group
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft import Entry, EntryKind, HardState, LogIndex, NodeId, Term
 
@@ -33,7 +33,7 @@ def shown(storage: SimStorage) -> dict[int, int]:
 def test_it_goes_with_a_log_through_everything_that_happens_to_one() -> None:
     rng = random.Random(5)
     storage = SimStorage(bytes(16), lambda steps: None)
-    log, term = GroupLog(storage, GROUP), 1
+    log, term = StoredRaftLog(storage, GROUP), 1
     for _ in range(STEPS):
         batch = storage.new_batch()
         what = rng.choice(["append", "append", "append", "truncate", "compact", "vote", "sync", "crash"])
@@ -53,7 +53,7 @@ def test_it_goes_with_a_log_through_everything_that_happens_to_one() -> None:
             storage.sync()
         elif what == "crash":
             storage.crash(rng.randint(0, storage.unsynced_batches()))
-            log = GroupLog(storage, GROUP)
+            log = StoredRaftLog(storage, GROUP)
         elif not batch.is_empty():
             storage.write(batch)
         visible = storage.shadow.visible.get(GROUP, GroupShadow())
@@ -70,7 +70,7 @@ def test_it_goes_with_a_log_through_everything_that_happens_to_one() -> None:
 def test_it_remembers_what_was_durable_of_a_group_that_is_deleted() -> None:
     storage = SimStorage(bytes(16), lambda steps: None)
     batch = storage.new_batch()
-    GroupLog(storage, GROUP).append(batch, [entry(1, 1)])
+    StoredRaftLog(storage, GROUP).append(batch, [entry(1, 1)])
     storage.write(batch)
     batch = storage.new_batch()
     delete_group(batch, GROUP)

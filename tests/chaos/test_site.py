@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.chaos import site
-from quorumlog.chaos.nodes import NodeFailed
+from quorumlog.chaos.cluster.supervisor import NodeFailed
+from quorumlog.chaos.run import setup
 
 
 def test_nodes_that_end_at_once_are_named_with_their_last_words(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(site.SETTINGS, "no_such_setting", 1)
+    monkeypatch.setitem(setup.SETTINGS, "no_such_setting", 1)
 
     async def up() -> None:
-        async with site.serving_cluster(tmp_path, 1, random.Random(1)):
+        async with setup.serving_cluster(tmp_path, 1, random.Random(1)):
             raise AssertionError("it serves")
 
     with pytest.raises(NodeFailed, match=r"node 1 ended 3 times \(2\): .*unknown setting 'no_such_setting'"):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from quorumlog.chaos.checkers.evidence import Evidence
-from quorumlog.chaos.gates import Gate, gates
+from quorumlog.chaos.checkers.validity import Gate, gates
 from quorumlog.chaos.history.reading import gather
 from quorumlog.chaos.history.values import value_of
 

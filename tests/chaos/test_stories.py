@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.failures import Verdict
-from quorumlog.chaos.sim.rescue import Rescue
+from quorumlog.chaos.sim.cluster.failures import Verdict
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.disaster.rescue import Rescue
 from quorumlog.chaos.sim.stories import Story, main, play
-from quorumlog.chaos.sim.topics import create_topic
 from tests.simulation.test_moving import decider, drain, group_of, settled
 
 
@@ -39,7 +39,7 @@ def test_the_operator_ends_the_drain_of_the_only_node_that_can_take_a_lost_parti
 
 
 def test_a_reader_that_is_not_told_where_the_logs_part_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog.node.broker.reading._divergence", lambda *_, **__: None)
+    monkeypatch.setattr("quorumlog.node.broker.handlers.partition_reader._divergence", lambda *_, **__: None)
     seeds = range(25, 46)  # the first one finds it, until a change deals the cards anew
     assert any("passed over" in str(play(seed)[1]) for seed in seeds)
 
@@ -47,7 +47,7 @@ def test_a_reader_that_is_not_told_where_the_logs_part_is_found_out(monkeypatch:
 def test_what_a_cluster_does_not_get_out_of_is_told_and_made_shorter(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("quorumlog.chaos.sim.rescue.HEALING_SECONDS", 1.0)
+    monkeypatch.setattr("quorumlog.chaos.sim.disaster.rescue.HEALING_SECONDS", 1.0)
     monkeypatch.setattr(Rescue, "_wrong", lambda self: "nothing is well")
     assert main(["--seed", "36", "--shrink"]) == Verdict.LIVENESS
     lines = capsys.readouterr().out.splitlines()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.chaos.nodes import Node, NodeFailed, Supervisor
+from quorumlog.chaos.cluster.supervisor import Node, NodeFailed, Supervisor
 
 WAIT_SECONDS = 20.0
 SERVES = "import signal; signal.pause()"

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from quorumlog.chaos.sim.__main__ import main
-from quorumlog.chaos.sim.failures import Verdict
-from quorumlog.chaos.sim.kinds import KINDS
+from quorumlog.chaos.sim.cluster.failures import Verdict
+from quorumlog.chaos.sim.faults.catalogue import KINDS
 from quorumlog.chaos.sim.tally import ALWAYS, ENOUGH_SEEDS, MUST_HAPPEN, Outcome, Tally
 
 

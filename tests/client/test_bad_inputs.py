@@ -10,13 +10,13 @@ import pytest
 import quorumlog
 from quorumlog.aio.channels import Connection, Pool
 from quorumlog.aio.produce_stream import ProduceStream, Request
-from quorumlog.clock import monotonic
+from quorumlog.core.producer.batch import Headers
+from quorumlog.core.producer.core import ProducerCore, ProducerSettings
+from quorumlog.core.producer.partition_sender import Attempt
 from quorumlog.errors import QuorumlogError, TimedOut
-from quorumlog.partition_sender import Attempt
-from quorumlog.pending import Headers
-from quorumlog.producer_core import ProducerCore, ProducerSettings
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset
+from quorumlog.util.clock import monotonic
 from quorumlog.waiting import Wait
 from tests.client.fake_cluster import FakeCluster
 from tests.client.test_consuming import fill

@@ -9,11 +9,19 @@ from typing import Any
 import pytest
 
 import quorumlog
-from quorumlog.bench.healing import Healed
-from quorumlog.bench.measure import Figures, Result, Settings, cycle_lists, payload_lists, percentile, syncs_per_second
-from quorumlog.bench.produce import produce
-from quorumlog.bench.stalls import Ack, Failovers, compare, longest_gaps, stall
-from quorumlog.bench.watching import Wholeness, leader_if_whole
+from quorumlog.cli.bench.healing import Healed
+from quorumlog.cli.bench.measure import (
+    Figures,
+    Result,
+    Settings,
+    cycle_lists,
+    payload_lists,
+    percentile,
+    syncs_per_second,
+)
+from quorumlog.cli.bench.produce import produce
+from quorumlog.cli.bench.stalls import Ack, Failovers, compare, longest_gaps, stall
+from quorumlog.cli.bench.watching import Wholeness, leader_if_whole
 from quorumlog.cli.output import Progress
 from quorumlog.descriptions import (
     ClusterStatus,

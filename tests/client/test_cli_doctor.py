@@ -2,8 +2,8 @@
 
 import json
 
-from quorumlog.cli.doctor import report, report_json
-from quorumlog.cli.examine import Examination, judge
+from quorumlog.cli.doctor.command import report, report_json
+from quorumlog.cli.doctor.examine import Examination, judge
 from quorumlog.errors import ConnectionFailed
 from quorumlog.proto import client_pb2 as pb
 

@@ -16,10 +16,10 @@ from quorumlog.cli import cluster as cluster_verbs
 from quorumlog.cli import members, topic
 from quorumlog.cli.main import main
 from quorumlog.cli.waiting import Waiting
-from quorumlog.clock import monotonic
 from quorumlog.descriptions import MovingPartition, PartitionDescription, PlacementChange, TopicDescription
 from quorumlog.errors import ConnectionFailed, NoLeader
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.clock import monotonic
 from quorumlog.waiting import Wait
 
 ELECTION = "an election is under way"

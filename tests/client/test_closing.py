@@ -17,9 +17,9 @@ import quorumlog
 import quorumlog.aio
 from quorumlog.aio.cluster import Cluster
 from quorumlog.errors import Outcome
-from quorumlog.process import PROCESS
 from quorumlog.records import TopicPartition
-from quorumlog.sync import leave_all
+from quorumlog.sync.client import leave_all
+from quorumlog.util.process import PROCESS
 from tests.client.fake_cluster import FakeCluster
 from tests.client.test_consuming import fill, until
 
@@ -409,8 +409,8 @@ def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: Fake
     cluster.create("orders", 1)
     cluster.hold_acks = asyncio.Event()
     ended = run(f"""
-        import quorumlog, quorumlog.sync
-        quorumlog.sync.EXIT_SECONDS = 0.1
+        import quorumlog, quorumlog.sync.client
+        quorumlog.sync.client.EXIT_SECONDS = 0.1
         client = quorumlog.connect({cluster.bootstrap!r})
         client.producer().send("orders", b"v")
     """)
@@ -420,8 +420,8 @@ def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: Fake
 def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
     ended = run(f"""
-        import threading, quorumlog, quorumlog.sync
-        quorumlog.sync.EXIT_SECONDS = 0.1
+        import threading, quorumlog, quorumlog.sync.client
+        quorumlog.sync.client.EXIT_SECONDS = 0.1
         held = threading.Event()
         client = quorumlog.connect({cluster.bootstrap!r})
         producer = client.producer()

@@ -14,9 +14,9 @@ import pytest
 import quorumlog
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consumer import Commit
-from quorumlog.cursor import Cursor
+from quorumlog.core.consumer.cursor import Cursor
+from quorumlog.core.consumer.group_member import Member
 from quorumlog.errors import Fatal, QuorumlogError
-from quorumlog.member import Member
 from quorumlog.proto.batch import RecordColumns, open_batch
 from quorumlog.records import Offset, Record, TopicPartition
 from quorumlog.waiting import Wait
@@ -146,7 +146,7 @@ def test_a_seek_by_another_thread_while_a_batch_is_opened_skips_nothing(
                 other.join()
             return open_batch(*args)
 
-        monkeypatch.setattr("quorumlog.cursor.open_batch", open_slowly)
+        monkeypatch.setattr("quorumlog.core.consumer.cursor.open_batch", open_slowly)
         assert [len(part) for part in lists] == [7, 10, 10], "from 3 on"
 
 
@@ -191,7 +191,7 @@ def test_records_come_over_a_link_that_is_too_slow_for_the_first_answer(
 ) -> None:
     fill(cluster, "orders", 1, 1)
     cluster.fetch_seconds = 0.2
-    monkeypatch.setattr("quorumlog.fetching.ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr("quorumlog.core.consumer.fetcher.ANSWER_SECONDS", 0.05)
     told = []
     with (
         quorumlog.connect(cluster.bootstrap, on_waiting=lambda wait: told.append(wait.cause.message)) as client,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from quorumlog.encoding import encode
-from quorumlog.pending import PendingBatch
+from quorumlog.core.producer.batch import PendingBatch
+from quorumlog.core.producer.encoding import encode
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchLimits, check_batch
 from quorumlog.proto.compression import INFLATED_RATIO_MAX

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorumlog.cursor import Chunk, Cursor
+from quorumlog.core.consumer.cursor import Chunk, Cursor
+from quorumlog.core.consumer.fetcher import RESPONSE_BYTES, Fetch, FetchCore, FetchSettings, Reset
+from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import BatchCorrupt, ConnectionFailed, Diverged, OffsetOutOfRange, TimedOut, UnknownTopic
-from quorumlog.fetching import RESPONSE_BYTES, Fetch, FetchCore, FetchSettings, Reset
-from quorumlog.metadata import MetadataCache
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import encode_columns, header_for, seal
 from quorumlog.proto.errors import make_error
@@ -203,7 +203,7 @@ def test_a_batch_whose_opening_was_interrupted_is_not_skipped(
     chunk = consumer.take()
     assert chunk is not None
     with monkeypatch.context() as interrupted:
-        interrupted.setattr("quorumlog.cursor.open_batch", Mock(side_effect=interruption))
+        interrupted.setattr("quorumlog.core.consumer.cursor.open_batch", Mock(side_effect=interruption))
         with pytest.raises(interruption):
             read(chunk)
     assert len(read(chunk)) == 3
@@ -218,7 +218,7 @@ def test_batches_whose_taking_was_interrupted_are_not_skipped(
     start(consumer, 0)
     answer(consumer, only(consumer.fetches(0.0)), batch(0, 3))
     with monkeypatch.context() as interrupted:
-        interrupted.setattr("quorumlog.fetching.Chunk", Mock(side_effect=interruption))
+        interrupted.setattr("quorumlog.core.consumer.fetcher.Chunk", Mock(side_effect=interruption))
         with pytest.raises(interruption):
             consumer.take()
     chunk = consumer.take()

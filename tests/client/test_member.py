@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorumlog.member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
+from quorumlog.core.consumer.group_member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.records import Offset, TopicPartition

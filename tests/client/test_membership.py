@@ -12,11 +12,11 @@ from grpc import aio
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.membership import Membership
-from quorumlog.cursor import Cursor, Mark
+from quorumlog.core.consumer.cursor import Cursor, Mark
+from quorumlog.core.consumer.fetcher import FetchCore, FetchSettings
+from quorumlog.core.consumer.group_member import Member
+from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import Closed, Fatal, Fenced, Outcome, TimedOut
-from quorumlog.fetching import FetchCore, FetchSettings
-from quorumlog.member import Member
-from quorumlog.metadata import MetadataCache
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.records import Offset, TopicPartition

@@ -5,10 +5,10 @@ import random
 
 import pytest
 
+from quorumlog.core.producer.batch import PendingBatch
+from quorumlog.core.producer.partition_sender import SILENCE_SECONDS_MAX, Attempt, PartitionSender
 from quorumlog.errors import ConnectionFailed, DeliveryFailed, Outcome, QuorumlogError, RecordTooLarge, from_wire
 from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
-from quorumlog.partition_sender import SILENCE_SECONDS_MAX, Attempt, PartitionSender
-from quorumlog.pending import PendingBatch
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.records import AppendedRange

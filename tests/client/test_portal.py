@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from quorumlog.errors import Closed, InvalidRequest, Outcome
-from quorumlog.portal import Portal
+from quorumlog.sync.portal import Portal
 from tests.client.signals import signal_at
 
 

@@ -9,12 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorumlog.encoding import encode
+from quorumlog.core.producer.batch import PendingBatch
+from quorumlog.core.producer.core import FAILED_BATCH_BYTES, WINDOW_BYTES_MIN, ProducerCore, ProducerSettings
+from quorumlog.core.producer.encoding import encode
+from quorumlog.core.producer.partition_sender import Attempt
 from quorumlog.errors import ConnectionFailed, DeliveryFailed, Fenced, NoLeader, TimedOut, UnknownTopic, from_wire
 from quorumlog.futures import SendFuture
-from quorumlog.partition_sender import Attempt
-from quorumlog.pending import PendingBatch
-from quorumlog.producer_core import FAILED_BATCH_BYTES, WINDOW_BYTES_MIN, ProducerCore, ProducerSettings
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from tests.client.model_log import REMEMBERED_BATCHES, ModelPartition
@@ -155,7 +155,7 @@ def test_what_others_took_from_a_flush_that_was_broken_off_is_told_to_the_next_o
 
 def test_failures_that_nobody_asks_for_are_counted_and_not_piled_up(monkeypatch: pytest.MonkeyPatch) -> None:
     core = make()
-    monkeypatch.setattr("quorumlog.producer_core.FAILED_BYTES", 8 * FAILED_BATCH_BYTES)
+    monkeypatch.setattr("quorumlog.core.producer.core.FAILED_BYTES", 8 * FAILED_BATCH_BYTES)
     for number in range(100):
         core.append("t", bytes(16), number % 2, b"value", None, (), 0, now=100.0)
         core.expire(200.0)

@@ -13,12 +13,12 @@ from collections.abc import Callable
 
 import pytest
 
-from quorumlog import producer_core
-from quorumlog.encoding import encode
+from quorumlog.core.producer import core as producer_core
+from quorumlog.core.producer.core import ProducerCore, ProducerSettings
+from quorumlog.core.producer.encoding import encode
+from quorumlog.core.producer.partition_sender import Attempt, PartitionSender
 from quorumlog.errors import DeliveryFailed, Outcome, Retriable, from_wire
 from quorumlog.futures import SendFuture
-from quorumlog.partition_sender import Attempt, PartitionSender
-from quorumlog.producer_core import ProducerCore, ProducerSettings
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from tests.client.model_log import ModelPartition

@@ -18,11 +18,11 @@ import pytest
 import quorumlog
 from quorumlog import aio
 from quorumlog.aio.dispatch import Dispatcher
-from quorumlog.pending import PendingBatch
-from quorumlog.portal import Portal
-from quorumlog.producer_core import ProducerCore
+from quorumlog.core.producer.batch import PendingBatch
+from quorumlog.core.producer.core import ProducerCore
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.sync.portal import Portal
 from tests.client.fake_cluster import FakeCluster
 from tests.client.signals import signal_at
 

@@ -4,13 +4,13 @@ import random
 
 import pytest
 
+from quorumlog.core.consumer.fetcher import Fetch, FetchCore, FetchSettings
+from quorumlog.core.consumer.replica_selector import QUIET_SECONDS
+from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import TimedOut
-from quorumlog.fetching import Fetch, FetchCore, FetchSettings
-from quorumlog.metadata import MetadataCache
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.records import Offset, TopicPartition
-from quorumlog.replica_choice import QUIET_SECONDS
 
 TP = TopicPartition("orders", 0)
 ID = b"i" * 16

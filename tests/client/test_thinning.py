@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from quorumlog.telemetry.thinning import Thinning
+from quorumlog.aio.telemetry.thinning import Thinning
 
 
 def test_of_many_events_about_the_wanted_number_are_picked_from_every_place_in_their_bursts() -> None:

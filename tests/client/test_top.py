@@ -5,14 +5,14 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorumlog.cli.backlogs import diagnoses_of
-from quorumlog.cli.examine import Examination
-from quorumlog.cli.sample import Sample, sample_of
+from quorumlog.cli.doctor.backlogs import diagnoses_of
+from quorumlog.cli.doctor.examine import Examination
+from quorumlog.cli.doctor.sample import Sample, sample_of
+from quorumlog.cli.top.screen import lines_of
+from quorumlog.cli.top.traffic import Traffic
+from quorumlog.cli.top.view import View, view_of
 from quorumlog.errors import ConnectionFailed
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.top.screen import lines_of
-from quorumlog.top.traffic import Traffic
-from quorumlog.top.view import View, view_of
 
 NODES = (1, 2, 3)
 

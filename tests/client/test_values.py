@@ -7,16 +7,16 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from quorumlog import errors
-from quorumlog.backoff import full_jitter, until_elected
-from quorumlog.durations import limit, seconds, timestamp_ms
+from quorumlog.core.metadata import MetadataCache
+from quorumlog.core.producer.partitioner import StickyPartitioner
+from quorumlog.core.producer.send_plan import plan_chunks
 from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
-from quorumlog.metadata import MetadataCache
-from quorumlog.partitioner import StickyPartitioner
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import ERRORS, make_error
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.records import Record
-from quorumlog.send_plan import plan_chunks
+from quorumlog.util.backoff import full_jitter, until_elected
+from quorumlog.util.durations import limit, seconds, timestamp_ms
 
 
 @pytest.mark.parametrize("code", sorted(set(ERRORS) - {pb.OK}))

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorumlog.node.storage.interface import Family, Storage, WriteBatch
-from quorumlog.node.storage.memory import MemoryStorage
-from quorumlog.node.storage.rocks import RocksStorage
+from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
+from quorumlog.node.storage.kv.memory import MemoryStorage
+from quorumlog.node.storage.kv.rocks import RocksStorage
 
 
 class Home(Protocol):

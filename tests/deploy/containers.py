@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from quorumlog.chaos.children import spawn
+from quorumlog.chaos.cluster.processes import spawn
 from tests.deploy import image
 from tests.deploy.tools import ROOT, run, tool
 from tests.integration.cluster import eventually

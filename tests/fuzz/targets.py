@@ -13,16 +13,17 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.node.config import ConfigError
-from quorumlog.node.config_sources import load_config
+from quorumlog.node.config.settings import ConfigError
+from quorumlog.node.config.sources import load_config
 from quorumlog.node.coordination import commands, wire
 from quorumlog.node.errors import EntryCorrupt, StorageCorrupt
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.peer.codec import frame_of, packet_of
 from quorumlog.node.replica.partition import PartitionMachine
-from quorumlog.node.rpc.convert import frame_of, packet_of
 from quorumlog.node.state_machine import UnknownCommand
-from quorumlog.node.storage import entry, identity, votes, watermark
+from quorumlog.node.storage.datadir import identity, votes, watermark
+from quorumlog.node.storage.log import entry
 from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, unpack_stored
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, inflate

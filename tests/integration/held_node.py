@@ -8,10 +8,10 @@ import sys
 import time
 from pathlib import Path
 
-from quorumlog.node.config_sources import load_config
+from quorumlog.node.config.sources import load_config
 from quorumlog.node.server import NodeServer
-from quorumlog.node.storage.interface import RecoveryMode
-from quorumlog.node.storage.rocks import RocksStorage
+from quorumlog.node.storage.kv.interface import RecoveryMode
+from quorumlog.node.storage.kv.rocks import RocksStorage
 
 LOOK_SECONDS = 0.005
 

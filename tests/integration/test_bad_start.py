@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.node.config import ConfigError
-from quorumlog.node.config_sources import load_config
-from quorumlog.node.pidfile import serving_pid
+from quorumlog.node.config.settings import ConfigError
+from quorumlog.node.config.sources import load_config
+from quorumlog.node.runtime.pidfile import serving_pid
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.crc32c import crc32c
 from tests.integration.cluster import LocalCluster, NodeProcess, eventually, free_ports

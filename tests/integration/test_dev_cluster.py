@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import quorumlog
-from quorumlog.dev_cluster import DevCluster, DevClusterFailed
+from quorumlog.testing.cluster import DevCluster, DevClusterFailed
 from tests.integration.cluster import eventually
 
 SECONDS = 60.0
@@ -53,7 +53,7 @@ def test_a_node_is_killed_and_gone_where_python_has_no_pidfd(tmp_path: Path, mon
 def test_a_kill_of_which_dev_does_not_tell_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with DevCluster(1, random.Random()) as cluster, monkeypatch.context() as deaf:
         deaf.setattr(cluster, "_hear", lambda line: None)
-        deaf.setattr("quorumlog.dev_cluster.STOP_SECONDS", 0.0)
+        deaf.setattr("quorumlog.testing.cluster.STOP_SECONDS", 0.0)
         with pytest.raises(DevClusterFailed, match=r"quorumlog dev has not told .* that node 1 has ended"):
             cluster.kill(1)
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.node.config import DISK_FREE_BYTES_MIN
+from quorumlog.node.config.settings import DISK_FREE_BYTES_MIN
 from quorumlog.node.errors import StorageBusy
-from quorumlog.node.storage.interface import Family, WriteBatch
-from quorumlog.node.storage.keys import log_key
-from quorumlog.node.storage.rocks import RocksStorage
+from quorumlog.node.storage.kv.interface import Family, WriteBatch
+from quorumlog.node.storage.kv.keys import log_key
+from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.proto import client_pb2 as pb
 from tests.integration.cluster import LocalCluster, NodeProcess, eventually
 from tests.integration.conftest import MakeCluster

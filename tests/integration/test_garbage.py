@@ -11,7 +11,7 @@ from typing import TypeAlias
 import grpc
 import pytest
 
-from quorumlog.node.rpc.peer_service import PROTOCOL_VERSION
+from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 import quorumlog
-from quorumlog.node.memory_limit import memory_bytes_here
+from quorumlog.node.config.memory_limit import memory_bytes_here
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.batch import encode_columns

@@ -19,8 +19,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import quorumlog
 from quorumlog import aio
-from quorumlog.telemetry import otel_producer
-from quorumlog.telemetry.otel_consumer import TracedConsumer
+from quorumlog.aio.telemetry import otel_producer
+from quorumlog.aio.telemetry.otel_consumer import TracedConsumer
 from tests.integration.cluster import LocalCluster
 from tests.integration.collector import Collector, attributes
 

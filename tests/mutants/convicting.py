@@ -21,8 +21,8 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any, Final
 
-from quorumlog.chaos import schedule
-from quorumlog.chaos.schedule import Planned
+from quorumlog.chaos.run import schedule
+from quorumlog.chaos.run.schedule import Planned
 from tests.mutants.catalogue import PATCHES, read_mutant
 from tests.mutants.detecting import copy_tree, environment_of
 from tests.mutants.patch import apply

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.chaos import schedule
+from quorumlog.chaos.run import schedule
 from tests.mutants.catalogue import CLUSTERS, GENERAL, OTHERS, SIMULATED, Mutant, all_mutants
 from tests.mutants.convicting import CHARGES
 from tests.mutants.detecting import ROOT

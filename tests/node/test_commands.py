@@ -33,7 +33,7 @@ SALVAGES = """
 import argparse, asyncio, signal, sys
 from pathlib import Path
 from quorumlog.node import commands, server
-from quorumlog.node.interrupting import Interrupted
+from quorumlog.node.storage.startup.interrupt import Interrupted
 
 class Server:
     def __init__(self, config):

@@ -17,22 +17,22 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from quorumlog import aio
-from quorumlog.cli.examine import examine, judge
+from quorumlog.cli.doctor.examine import examine, judge
 from quorumlog.errors import NotYetAvailable
-from quorumlog.node.broker.admin import AdminPath
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.retrieval import Errand
-from quorumlog.node.config import NodeConfig
-from quorumlog.node.errors import OlderCopy, StorageBusy, StorageFailed
-from quorumlog.node.interrupting import Interrupted
-from quorumlog.node.rpc.servers import PortTaken, Servers
+from quorumlog.node.broker.handlers.admin import AdminHandler
+from quorumlog.node.broker.repair.quarantine_restore import RestoreJob
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import OlderCopy, PortTaken, StorageBusy, StorageFailed
+from quorumlog.node.listeners.grpc.servers import Servers
 from quorumlog.node.server import NodeServer
-from quorumlog.node.storage.attempts import ATTEMPTS_MAX, COPYING_NAME
-from quorumlog.node.storage.database import COPY_NAME
-from quorumlog.node.storage.interface import Family, RecoveryMode, Storage
-from quorumlog.node.storage.opened import Opened
-from quorumlog.node.storage.rocks import RocksStorage
-from quorumlog.node.twins import TWINS_NAME
+from quorumlog.node.storage.datadir.database import COPY_NAME
+from quorumlog.node.storage.datadir.opened import Opened
+from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage
+from quorumlog.node.storage.kv.rocks import RocksStorage
+from quorumlog.node.storage.startup.attempts import ATTEMPTS_MAX, COPYING_NAME
+from quorumlog.node.storage.startup.interrupt import Interrupted
+from quorumlog.node.storage.startup.quarantine import SCRATCH_COPIES_NAME
 from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
 
@@ -228,7 +228,7 @@ def test_a_node_that_stops_breaks_off_what_it_takes_from_quarantine(tmp_path: Pa
         broker = await deciding(node)
         group = broker.catalogue.group(max(broker.multi.replicas))
         assert group is not None
-        broker.recovery._retrieval.begin(Errand(group, "", lambda: None, lambda *_: None, None, lambda _: None))
+        broker.recovery._restore.begin(RestoreJob(group, "", lambda: None, lambda *_: None, None, lambda _: None))
         await asyncio.to_thread(copying.wait)
         stopping = asyncio.create_task(node.stop())
         assert node._driver is not None
@@ -237,7 +237,7 @@ def test_a_node_that_stops_breaks_off_what_it_takes_from_quarantine(tmp_path: Pa
         go_on.set()
         await stopping
         assert not node.failed.done()
-        assert not (config.data / TWINS_NAME).exists()
+        assert not (config.data / SCRATCH_COPIES_NAME).exists()
 
     asyncio.run(main())
 
@@ -292,7 +292,7 @@ def test_a_node_that_is_long_at_its_database_says_so_and_is_not_given_up(
             while other.broker.catalogue.topic("orders") is None:  # noqa: ASYNC110 - nothing else tells it
                 await asyncio.sleep(0.01)
             await slow.stop()
-            monkeypatch.setattr(AdminPath, "gone", lambda _: {1})  # as after ten seconds of silence
+            monkeypatch.setattr(AdminHandler, "gone", lambda _: {1})  # as after ten seconds of silence
             async with starting(at_its_address(slow)) as (_, go_on):
                 (diagnosis,) = judge(await examine(bootstrap))
                 assert diagnosis.message.startswith("node 1 is still opening its database")

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
+from quorumlog.node.bootstrap.init import ClusterBootstrap
 from quorumlog.node.clock import ManualClock
-from quorumlog.node.config import NodeConfig
-from quorumlog.node.founding import FoundingDesk
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.metadata import decisions
-from quorumlog.node.report import waiting_status
-from quorumlog.node.rpc.transport import Transport
-from quorumlog.node.storage.database import MemoryDatabase
-from quorumlog.node.storage.identity import IDENTITY_NAME, load_identity
-from quorumlog.node.storage.memory_files import MemoryFileSystem
-from quorumlog.node.storage.opened import Opened
-from quorumlog.node.storage.opening import open_node
+from quorumlog.node.net.transport import Transport
+from quorumlog.node.runtime.status import waiting_status
+from quorumlog.node.storage.datadir.database import MemoryDatabase
+from quorumlog.node.storage.datadir.identity import IDENTITY_NAME, load_identity
+from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
+from quorumlog.node.storage.datadir.opened import Opened
+from quorumlog.node.storage.startup.open import open_node
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.raft import NodeId
@@ -66,7 +66,7 @@ class Waiting:
         self.began: list[internal_pb2.Founding] = []
         self.descriptor = descriptor(1, self.opened.identity.incarnation)
         config = NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0")
-        self.desk = FoundingDesk(
+        self.bootstrap = ClusterBootstrap(
             self.opened, self.descriptor, ManualClock(0.0), Transport(None), config, self._begin, lambda: False
         )
 
@@ -74,11 +74,11 @@ class Waiting:
         self.began.append(founding)
 
     def take(self, record: internal_pb2.Founding) -> peer_pb2.FoundResponse:
-        return asyncio.run(self.desk.take(record))
+        return asyncio.run(self.bootstrap.take(record))
 
     def finding(self) -> pb.Finding:
         """The last finding, which is about its waiting."""
-        status = waiting_status(self.opened, self.desk)
+        status = waiting_status(self.opened, self.bootstrap)
         assert status.state == "waiting"
         return status.findings[-1]
 
@@ -91,7 +91,7 @@ def test_a_node_that_nobody_knows_proposes_to_found_a_cluster() -> None:
 
 def test_a_node_that_members_greet_is_told_to_be_patient_instead() -> None:
     node = Waiting()
-    node.desk.greeted_by[2] = peer_pb2.Hello(node_id=2, cluster_id=CLUSTER)
+    node.bootstrap.greeted_by[2] = peer_pb2.Hello(node_id=2, cluster_id=CLUSTER)
     finding = node.finding()
     assert finding.severity == pb.INFO
     assert f"node 2 of cluster {CLUSTER.hex()} takes it for one of its own" in finding.message
@@ -144,7 +144,7 @@ def test_an_older_copy_that_waits_is_told_one_way_back_and_that_its_disk_may_be_
     first.opened.storage.close()
     files.close()
     node = Waiting(files, database)
-    opening, waiting = waiting_status(node.opened, node.desk).findings
+    opening, waiting = waiting_status(node.opened, node.bootstrap).findings
     assert "everything was moved to" in opening.message
     assert "restored from a backup" in opening.message
     assert opening.fix == "keep quarantine/ until every partition has all its replicas"
@@ -159,13 +159,13 @@ def test_a_founding_whose_caller_hangs_up_is_carried_to_its_end_before_the_next_
 
     async def run() -> peer_pb2.FoundResponse:
         files.slow = True
-        caller = asyncio.create_task(node.desk.take(one))
+        caller = asyncio.create_task(node.bootstrap.take(one))
         await asyncio.to_thread(files.writing.wait)
         caller.cancel()
         await asyncio.wait((caller,))
         assert caller.cancelled()
         asyncio.get_running_loop().call_soon(files.go_on.set)
-        return await node.desk.take(other)
+        return await node.bootstrap.take(other)
 
     try:
         answer = asyncio.run(run())
@@ -175,4 +175,4 @@ def test_a_founding_whose_caller_hangs_up_is_carried_to_its_end_before_the_next_
     assert node.began == [one]
     on_disk = load_identity(files)
     assert on_disk is not None
-    assert on_disk.cluster_id == node.desk.cluster_id == one.cluster_id
+    assert on_disk.cluster_id == node.bootstrap.cluster_id == one.cluster_id

@@ -13,7 +13,7 @@ from quorumlog.chaos.outages.machine import Machine
 from quorumlog.chaos.outages.operators import Operator
 from quorumlog.chaos.outages.outage import Outage
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.leadership import BALANCE_SECONDS
+from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 from quorumlog.proto import client_pb2 as pb
 
 SOON_SECONDS = 6.0

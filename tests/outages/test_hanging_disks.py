@@ -9,9 +9,9 @@ from unittest.mock import Mock
 import pytest
 
 from quorumlog.chaos.outages.process import Blocks
-from quorumlog.node.broker.cold_reads import HANGING_SECONDS
+from quorumlog.node.broker.core.cold_reads import HANGING_SECONDS
 from quorumlog.node.server import LAST_SYNC_SECONDS
-from quorumlog.node.storage.opened import Opened
+from quorumlog.node.storage.datadir.opened import Opened
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
 
@@ -54,7 +54,7 @@ def test_the_doctor_names_a_node_whose_reads_hang_until_they_return() -> None:
         assert not await reader.poll(timeout=HANGING_SECONDS + 1.0)
         (told,) = await scene.operator.diagnoses()
         assert told.startswith(f"node {machine.config.node_id}: a read of old records")
-        machine.disk.mend()
+        machine.disk.heal()
         assert await reader.poll(timeout=SOON_SECONDS)
         assert not await scene.operator.diagnoses()
 

@@ -15,7 +15,7 @@ async def until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.01)
 
 
-def is_wished_anew(partition: Partition) -> bool:
+def has_new_target(partition: Partition) -> bool:
     return partition.placement_version > 1 and len(partition.replicas) == 3
 
 
@@ -32,9 +32,9 @@ def test_groups_that_are_soon_moved_do_not_make_the_next_ones_wait_for_a_round()
         await asyncio.sleep(1.0)
         wiped.lose_disk()
         wiped.start()
-        await until(lambda: any(map(is_wished_anew, catalogue.topics["wide"].partitions)))
+        await until(lambda: any(map(has_new_target, catalogue.topics["wide"].partitions)))
         async with asyncio.timeout(3.0):
-            await until(lambda: all(map(is_wished_anew, catalogue.topics["wide"].partitions)))
+            await until(lambda: all(map(has_new_target, catalogue.topics["wide"].partitions)))
             await until(lambda: not any(reassigning.moving(catalogue)))
 
     play(act)

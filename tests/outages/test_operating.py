@@ -9,7 +9,7 @@ import pytest
 from quorumlog.aio import Client
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.errors import Fatal, InvalidRequest
-from quorumlog.node.rpc.links import RECONNECT_SECONDS_MAX
+from quorumlog.node.peer.links import RECONNECT_SECONDS_MAX
 from quorumlog.records import TopicPartition
 from tests.outages.scenes import Scene, broker_of, play
 

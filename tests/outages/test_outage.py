@@ -10,7 +10,7 @@ import pytest
 
 from quorumlog.aio.produce_stream import ProduceStream
 from quorumlog.chaos.outages.outcomes import play
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.proto import client_pb2 as pb
 
 
@@ -46,14 +46,14 @@ def test_a_record_that_is_not_where_its_ack_says_is_found(monkeypatch: pytest.Mo
 def test_an_answer_that_does_not_wait_for_the_disk_is_found_although_no_power_goes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("quorumlog.node.storage.memory.MemoryStorage.sync", lambda _: None)
+    monkeypatch.setattr("quorumlog.node.storage.kv.memory.MemoryStorage.sync", lambda _: None)
     outcome = play("wrong_clock", 1)
     assert outcome.verdict is Verdict.CORRECTNESS
     assert "is not on its disk" in outcome.story[-1]
 
 
 def test_what_a_node_only_logs_of_a_bug_is_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("quorumlog.node.broker.admin.AdminPath.create_topic")
+    monkeypatch.delattr("quorumlog.node.broker.handlers.admin.AdminPath.create_topic")
     outcome = play("dead", 3)
     assert outcome.verdict is Verdict.CRASH
     assert "create_topic" in outcome.story[-1]

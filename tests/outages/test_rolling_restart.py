@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from quorumlog.aio.channels import no_answer
-from quorumlog.bench.stalls import longest_gaps
 from quorumlog.chaos.outages.machine import Machine
-from quorumlog.clock import monotonic
-from quorumlog.fetching import IDLE_POLLS_MAX
+from quorumlog.cli.bench.stalls import longest_gaps
+from quorumlog.core.consumer.fetcher import IDLE_POLLS_MAX
+from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, Scene, broker_of, play
 
 STALL_SECONDS_MAX = 0.2
@@ -19,7 +19,7 @@ async def restart(machine: Machine) -> None:
     machine.terminate()
     while True:
         await asyncio.sleep(0.01)
-        if (broker := machine.broker) is not None and broker is not before and broker.rejoining.waits_for is None:
+        if (broker := machine.broker) is not None and broker is not before and broker.catch_up.waits_for is None:
             return
 
 

@@ -147,7 +147,7 @@ def test_a_leader_that_only_takes_its_time_is_asked_once_whatever_a_node_that_is
         scene.site.network.delays[CLIENTS, leader.host] = lambda: 2.0
         with (
             patch.object(admin, "create_topic", wraps=admin.create_topic) as asked,
-            patch.object(broker_of(behind).directory, "leader_of", return_value=wrong),
+            patch.object(broker_of(behind).router, "leader_of", return_value=wrong),
         ):
             await scene.client.topics.create("new", validate_only=True)
         assert asked.call_count == 1

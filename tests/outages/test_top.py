@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 import pytest
 
-from quorumlog.top.command import watch
+from quorumlog.cli.top.command import watch
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
 INTERVAL_SECONDS = 2.0

@@ -9,10 +9,10 @@ from unittest.mock import patch
 
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.chaos.outages.process import this_process
-from quorumlog.cli.backlogs import BACKLOG_SECONDS
-from quorumlog.cli.causes import Diagnosis
-from quorumlog.cli.doctor import consult
-from quorumlog.clock import monotonic
+from quorumlog.cli.doctor.backlogs import BACKLOG_SECONDS
+from quorumlog.cli.doctor.causes import Diagnosis
+from quorumlog.cli.doctor.command import consult
+from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, play
 
 
@@ -81,7 +81,7 @@ def test_a_full_disk() -> None:
         def disk_usage(_: object) -> SimpleNamespace:
             return SimpleNamespace(free=4096 if this_process().host == third.host else 1 << 40)
 
-        with patch("quorumlog.node.disk.shutil.disk_usage", disk_usage):
+        with patch("quorumlog.node.runtime.disk_monitor.shutil.disk_usage", disk_usage):
             await asyncio.sleep(2.0)
             await the_trouble(first, "PROBLEM", "node 3", says="has 4096 bytes free", fix="free disk space")
 
@@ -106,7 +106,7 @@ def test_a_replica_that_falls_behind_until_it_has_caught_up() -> None:
         slow.disk.hanging = {"sync"}
         await scene.send()
         await the_trouble(leader, "WARNING", f"node {slow.node_id}", says="have it: t partition 0", fix="its disk")
-        slow.disk.mend()
+        slow.disk.heal()
         await asyncio.sleep(SOON_SECONDS)
         assert not await troubles(leader)
 

@@ -10,16 +10,16 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from quorumlog.chaos.sim.watching import Watcher
-from quorumlog.chaos.sim.world import Pace, World
+from quorumlog.chaos.sim.cluster.watching import Watcher
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, ID_BYTES
 from quorumlog.node.replica.replica import Committed, Replica
-from quorumlog.node.storage.entry import EntryHeader
-from quorumlog.node.storage.interface import Family
-from quorumlog.node.storage.keys import MetaRow, group_range, index_of_log_key, meta_key
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import MetaRow, group_range, index_of_log_key, meta_key
+from quorumlog.node.storage.log.entry import EntryHeader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import EntryKind, Message, Role
@@ -130,7 +130,7 @@ class NodeScript(Interpreter):
         """Writes the states of all groups down, as a clean stop does. No time passes, so nothing is synced."""
         node = self.world.nodes[node_id]
         before = node.storage.unsynced_batches()
-        node.enter(self._broker(node_id).fold_all)
+        node.enter(self._broker(node_id).snapshot_all)
         self.print(f"unsynced writes: {node.storage.unsynced_batches() - before} more")
 
     def do_sync(self, node_id: int) -> None:
@@ -201,8 +201,8 @@ class NodeScript(Interpreter):
                 continue
             self.print(f"{node_id} holds entries {_listed([index_of_log_key(key) for key in rows[Family.LOG]])}")
             for stored in rows[Family.STATE].values():
-                fold = internal_pb2.GroupSnapshot.FromString(stored)
-                self.print(f"  fold at {fold.index}: {_describe_state(int(group), fold.state)}")
+                snapshot = internal_pb2.GroupSnapshot.FromString(stored)
+                self.print(f"  fold at {snapshot.index}: {_describe_state(int(group), snapshot.state)}")
 
     def do_records(self, *node_ids: int, topic: str) -> None:
         """What the nodes named, or all that run, serve to a reader."""

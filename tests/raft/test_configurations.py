@@ -111,15 +111,17 @@ class Group:
         return leader
 
 
-WISHES = st.tuples(st.sets(st.integers(1, 5), max_size=5), st.sets(st.integers(1, 5), max_size=5))
+TARGET_ASSIGNMENTS = st.tuples(st.sets(st.integers(1, 5), max_size=5), st.sets(st.integers(1, 5), max_size=5))
 
 
 @settings(max_examples=60)
-@given(st.lists(WISHES, max_size=8))
-def test_a_sequence_of_changes_ends_in_the_last_one_that_was_allowed(wishes: list[tuple[set[int], set[int]]]) -> None:
+@given(st.lists(TARGET_ASSIGNMENTS, max_size=8))
+def test_a_sequence_of_changes_ends_in_the_last_one_that_was_allowed(
+    target_assignments: list[tuple[set[int], set[int]]],
+) -> None:
     group = Group()
     expected = configuration(1)
-    for voters, learning in wishes:
+    for voters, learning in target_assignments:
         learners = learning - voters
         # The second implementation: a change is allowed if somebody votes and nobody votes who was not here before.
         allowed = bool(voters) and voters <= {*expected.voters, *expected.learners}

@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from quorumlog.chaos.sim.failures import Verdict
+from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import Tally
 

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 
 import pytest
 
-from quorumlog.chaos.sim.members import Delivery, SimMember
-from quorumlog.chaos.sim.producers import SimProducer
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.clients.members import Delivery, SimMember
+from quorumlog.chaos.sim.clients.producers import SimProducer
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.coordination.view import CoordinationView, LeaderHint, NoCoordination, NodeFigures
 from quorumlog.raft import NodeId, Term
 from tests.simulation.scenes import founded, leader, values_on

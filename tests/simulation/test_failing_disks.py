@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.device import Call
-from quorumlog.chaos.sim.invariants import Invariants
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.settled import laggard
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.storage.interface import Family, RecoveryMode
-from quorumlog.node.storage.keys import MetaRow, meta_key
-from quorumlog.node.storage.opened import NodeState
-from quorumlog.node.storage.votes import get_hard_state, put_hard_state
+from quorumlog.chaos.sim.checks.invariants import Invariants
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.device import Call
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.settled import laggard
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.storage.datadir.opened import NodeState
+from quorumlog.node.storage.datadir.votes import get_hard_state, put_hard_state
+from quorumlog.node.storage.kv.interface import Family, RecoveryMode
+from quorumlog.node.storage.kv.keys import MetaRow, meta_key
 from quorumlog.raft import NO_NODE, HardState, Term
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, values_on
 

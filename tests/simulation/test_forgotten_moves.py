@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
-from quorumlog.node.storage.interface import Family
-from quorumlog.node.storage.keys import MetaRow, meta_key
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import MetaRow, meta_key
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, others, produce, replica_of, values_on

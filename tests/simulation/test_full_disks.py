@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.leadership import BALANCE_SECONDS
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import NodeId
 from tests.simulation.scenes import (

@@ -7,13 +7,13 @@ from itertools import pairwise
 
 import pytest
 
-from quorumlog.chaos.sim.logs import committed_offsets
-from quorumlog.chaos.sim.members import Delivery, SimMember
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.producers import SimProducer
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import Pace, World
-from quorumlog.fetching import FetchSettings
+from quorumlog.chaos.sim.clients.members import Delivery, SimMember
+from quorumlog.chaos.sim.clients.producers import SimProducer
+from quorumlog.chaos.sim.cluster.logs import committed_offsets
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import Pace, World
+from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from tests.simulation.scenes import FAST, founded, leader, leaders
 from tests.simulation.test_topics import delete_topic
@@ -270,7 +270,7 @@ def test_a_coordinator_that_is_deposed_while_its_database_pushes_back_lets_its_m
     node = coordinator(world)
     node.storage.refusing = True
     assert node.broker is not None
-    node.broker.fold_all()  # something to write
+    node.broker.snapshot_all()  # something to write
     world.run(2.0)
     second = SimMember(world, 1, GROUP, ["t"], deliveries)
     world.run_until(lambda: bool(second.member.owned), 20.0, "the new member gets nothing")

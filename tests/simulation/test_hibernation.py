@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from quorumlog.chaos.sim.world import Pace, World
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from tests.simulation.scenes import founded
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.node.storage.watermark import WATERMARK_NAME
+from quorumlog.node.storage.datadir.watermark import WATERMARK_NAME
 from tests.simulation.scenes import acked, batch, leader, others, produce, values_on, with_topic
 
 

@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.leadership import BALANCE_SECONDS, UNANSWERED_SECONDS
-from quorumlog.node.broker.outbox import Lane, Packet
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS, UNANSWERED_SECONDS
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, values_on

@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import Pace, World
-from quorumlog.node.broker import ticker
-from quorumlog.node.broker.outbox import Lane, Packet
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import Pace, World
+from quorumlog.node.broker.core import ticker
+from quorumlog.node.broker.core.outbox import Lane, Packet
 from tests.simulation.scenes import founded, leaders, replica_of
 
 PARTITIONS = 100

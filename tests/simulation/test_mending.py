@@ -6,23 +6,23 @@ from collections import Counter
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker import mending
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.broker.repair import entry_repair
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
-from quorumlog.node.replica import folds
+from quorumlog.node.replica import snapshots
 from quorumlog.node.replica.multi_raft import ROUNDS_PER_PUMP_MAX
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage import group_log, log_opening
-from quorumlog.node.storage.identity import FormatTooNew
-from quorumlog.node.storage.interface import Family, RecoveryMode, Storage
-from quorumlog.node.storage.keys import MetaRow, group_of_key, group_range, log_key, meta_key
-from quorumlog.node.storage.repair import replicas_by_wholeness
+from quorumlog.node.storage.datadir.identity import FormatTooNew
+from quorumlog.node.storage.datadir.repair_flags import replicas_by_wholeness
+from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage
+from quorumlog.node.storage.kv.keys import MetaRow, group_of_key, group_range, log_key, meta_key
+from quorumlog.node.storage.log import load, raft_log
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
-from tests.node.storage.test_log_damage import of_later_release
+from tests.node.storage.log.test_log_damage import of_later_release
 from tests.simulation.scenes import (
     acked,
     batch,
@@ -81,7 +81,7 @@ def test_nothing_is_mended_while_the_database_pushes_back() -> None:
     world.run(0.01)
     replica_of(one).note_damage(3)
     assert one.broker is not None
-    one.broker.mending._next_round = 0.0
+    one.broker.entry_repair._next_round = 0.0
     world.run(0.1)
     assert damaged(replica_of(one)) == [3]
     one.storage.refusing = False
@@ -199,7 +199,7 @@ def test_the_only_voter_that_has_met_damage_serves_again_after_a_power_cut(seed:
 
 def short_log_of_one(monkeypatch: pytest.MonkeyPatch, records: int) -> tuple[World, SimNode]:
     """A partition with one replica that keeps 1,000 bytes, and so many written to it."""
-    fold_often(monkeypatch)
+    snapshot_often(monkeypatch)
     world = founded()
     create_topic(world, "t", 1, {"retention.bytes": "1000", "max.message.bytes": "900"}, replicas=1)
     node = leader(world)
@@ -256,9 +256,9 @@ def test_a_replica_whose_log_lost_its_ends_begins_anew_and_is_whole_again(group:
 def test_a_replica_whose_folds_cannot_be_read_begins_anew_while_its_node_serves(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(folds, "FOLD_SIZE_BYTES_MIN", 500)
-    monkeypatch.setattr(folds, "FOLD_AMPLIFICATION_MIN", 0)
-    monkeypatch.setattr(group_log, "ENTRIES_PER_ROW", 4)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
     world, _ = with_topic(configs={"retention.bytes": "1000", "max.message.bytes": "900"})
     node = leader(world)
     for number in range(40):
@@ -268,7 +268,7 @@ def test_a_replica_whose_folds_cannot_be_read_begins_anew_while_its_node_serves(
     assert replica_of(one).raft.first_index > 20, "what came before is in the folds alone"
     group_id = replica_of(one).group_id
     one.stop()
-    damage_folds(monkeypatch, group_id)
+    damage_snapshots(monkeypatch, group_id)
     one.start()
     assert one.broker is not None
     assert group_id not in one.broker.multi.replicas
@@ -282,9 +282,9 @@ def downgrade(node: SimNode, group_id: int) -> None:
     """Stop it, and let the newest fold of a group be one of a later release."""
     node.stop()
     key = max(key for key in node.storage.keys(Family.STATE) if group_of_key(key) == group_id)
-    fold = internal_pb2.GroupSnapshot.FromString(node.storage.peek(Family.STATE, key) or b"")
-    fold.state += b"\xfa\x7f\x01x"  # a field that this release does not know
-    node.storage.damage(Family.STATE, key, fold.SerializeToString())
+    snapshot = internal_pb2.GroupSnapshot.FromString(node.storage.peek(Family.STATE, key) or b"")
+    snapshot.state += b"\xfa\x7f\x01x"  # a field that this release does not know
+    node.storage.damage(Family.STATE, key, snapshot.SerializeToString())
 
 
 def test_a_fold_of_a_later_release_stops_its_replica_while_the_node_serves() -> None:
@@ -313,8 +313,8 @@ def test_a_node_that_cannot_read_which_topics_it_holds_leaves_them_to_the_others
 def test_an_entry_of_a_later_release_stops_its_replica_while_the_node_serves(
     place: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group_log, "ENTRIES_PER_ROW", 4)
-    monkeypatch.setattr(log_opening, "ENTRIES_PER_ROW", 4)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
+    monkeypatch.setattr(load, "ENTRIES_PER_ROW", 4)
     world, node = filled()
     one = others(world, node)[0]
     group_id, last = replica_of(one).group_id, replica_of(one).log.last_index()
@@ -378,7 +378,7 @@ def test_folds_that_cannot_be_read_cost_nothing_where_the_log_is_whole(monkeypat
         acked(world, produce(node, batch([value])))
     group_id = replica_of(node).group_id
     node.stop()
-    damage_folds(monkeypatch, group_id)
+    damage_snapshots(monkeypatch, group_id)
     node.start()
     assert replica_of(node).counting, "nobody else has its records: it must not begin anew"
     world.run(2.0)
@@ -398,7 +398,7 @@ def test_the_only_replica_of_a_trimmed_log_keeps_it_when_its_folds_cannot_be_rea
     values = values_on(world, node, start=start)
     node.stop()
     with monkeypatch.context() as patch:
-        damage_folds(patch, group_id)
+        damage_snapshots(patch, group_id)
         node.start()
         world.run(2.0)
     assert values_on(world, node, start=start) == values
@@ -410,7 +410,7 @@ def test_the_only_replica_of_a_trimmed_log_keeps_it_when_its_folds_cannot_be_rea
     world.run_until(lambda: leader(world) is not node, 10.0, "it does not move")
 
 
-def lose_folds(node: SimNode, group_id: int) -> None:
+def lose_snapshots(node: SimNode, group_id: int) -> None:
     """Delete the folds of a group from a node that is stopped."""
     storage = node.database.storage
     assert storage is not None
@@ -429,7 +429,7 @@ def test_the_only_replica_of_a_trimmed_log_keeps_it_when_its_database_is_copied_
     assert start > 20
     values = values_on(world, node, start=start)
     node.crash()
-    lose_folds(node, replica.group_id)
+    lose_snapshots(node, replica.group_id)
     node.database.damaged = "Corruption: block checksum mismatch"
     node.start()
     world.run(2.0)
@@ -442,7 +442,7 @@ def cut_everywhere_else() -> tuple[World, SimNode, SimNode]:
     world, _ = with_topic(configs={"retention.bytes": "1000", "max.message.bytes": "900"})
     node = leader(world)
     one = others(world, node)[0]
-    replica_of(one).folds.put = lambda batch, snapshot: None  # type: ignore[method-assign]  # it cuts only at folds
+    replica_of(one).snapshots.put = lambda batch, snapshot: None  # type: ignore[method-assign]  # it cuts only at folds
     for number in range(40):
         acked(world, produce(node, batch([b"%03d" % number * 20])))
     world.run(2.0)
@@ -452,17 +452,17 @@ def cut_everywhere_else() -> tuple[World, SimNode, SimNode]:
     return world, node, one
 
 
-def fold_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folds, "FOLD_SIZE_BYTES_MIN", 500)
-    monkeypatch.setattr(folds, "FOLD_AMPLIFICATION_MIN", 0)
-    monkeypatch.setattr(group_log, "ENTRIES_PER_ROW", 4)
+def snapshot_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
 
 
 @pytest.mark.parametrize("group", ["partition", "__cluster"])
 def test_entries_of_a_replica_that_is_forgotten_otherwise_keep_no_node_from_starting(
     group: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fold_often(monkeypatch)
+    snapshot_often(monkeypatch)
     world, _ = with_topic(configs={"retention.bytes": "1000", "max.message.bytes": "900"})
     node = leader(world)
     for number in range(40):
@@ -485,7 +485,7 @@ def test_entries_of_a_replica_that_is_forgotten_otherwise_keep_no_node_from_star
 
 
 def test_damage_of_what_nobody_has_any_more_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    fold_often(monkeypatch)
+    snapshot_often(monkeypatch)
     world, node, one = cut_everywhere_else()
     flip(one, replica_of(node).group_id, 7)
     one.start()
@@ -502,7 +502,7 @@ def test_damage_of_what_nobody_has_any_more_is_cut_off(monkeypatch: pytest.Monke
 
 
 def test_no_record_goes_that_may_still_be_read_here(monkeypatch: pytest.MonkeyPatch) -> None:
-    fold_often(monkeypatch)
+    snapshot_often(monkeypatch)
     world, node, one = cut_everywhere_else()
     one.start()
     world.run(1.0)
@@ -531,7 +531,7 @@ def damaged_before_the_logs_of_the_others() -> tuple[World, SimNode, int]:
     flip(one, CLUSTER_GROUP_ID, applied - 1)
     for other in others(world, one):
         assert other.broker is not None
-        other.enter(other.broker.fold_all)
+        other.enter(other.broker.snapshot_all)
     world.run(2.0)
     one.start()
     return world, one, applied
@@ -541,7 +541,7 @@ def damaged_before_the_logs_of_the_others() -> tuple[World, SimNode, int]:
 def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_others_kept(
     monkeypatch: pytest.MonkeyPatch, piece_bytes: int
 ) -> None:
-    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", piece_bytes)
+    monkeypatch.setattr("quorumlog.chaos.sim.cluster.node.PIECE_SIZE_BYTES", piece_bytes)
     world, one, applied = damaged_before_the_logs_of_the_others()
     node = world.nodes[1]
     assert one.broker is not None
@@ -561,29 +561,29 @@ def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_oth
 
 
 def test_the_pieces_of_that_state_are_let_go_when_the_replica_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", 100)
+    monkeypatch.setattr("quorumlog.chaos.sim.cluster.node.PIECE_SIZE_BYTES", 100)
     world, one, _ = damaged_before_the_logs_of_the_others()
     broker = one.broker
     assert broker is not None
-    world.run_until(lambda: bool(broker.mending._incoming), 10.0, "no piece comes")
+    world.run_until(lambda: bool(broker.entry_repair._incoming), 10.0, "no piece comes")
     broker.multi.replicas[CLUSTER_GROUP_ID].stop("an entry cannot be read")
-    world.run(2 * mending.ASK_SECONDS)
-    assert not broker.mending._incoming
+    world.run(2 * entry_repair.ASK_SECONDS)
+    assert not broker.entry_repair._incoming
 
 
-def damage_folds(monkeypatch: pytest.MonkeyPatch, group_id: int) -> None:
+def damage_snapshots(monkeypatch: pytest.MonkeyPatch, group_id: int) -> None:
     """Let the next start find a group's folds unreadable."""
-    make = folds.Folds.__init__
+    make = snapshots.SnapshotStore.__init__
     unreadable = [group_id]
 
-    def fail(self: folds.Folds, storage: Storage, group: int, *ends: int) -> None:
+    def fail(self: snapshots.SnapshotStore, storage: Storage, group: int, *ends: int) -> None:
         damaged = group in unreadable
         if damaged:
             unreadable.remove(group)
         make(self, Unreadable() if damaged else storage, group, *ends)  # type: ignore[arg-type]
         self._storage = storage
 
-    monkeypatch.setattr(folds.Folds, "__init__", fail)
+    monkeypatch.setattr(snapshots.SnapshotStore, "__init__", fail)
 
 
 def test_a_replica_that_begins_anew_while_its_node_runs_is_whole_again() -> None:
@@ -639,7 +639,7 @@ def test_a_reader_is_not_told_that_a_record_is_lost_by_a_replica_that_does_not_k
     node = world.nodes[new]
     last = replica_of(node).log.last_index()
     assert node.broker is not None
-    node.enter(node.broker.fold_all)
+    node.enter(node.broker.snapshot_all)
     node.storage.sync()
     node.crash()
     for index in range(last_record, last + 1):  # with the entries that say who votes
@@ -652,7 +652,7 @@ def test_a_reader_is_not_told_that_a_record_is_lost_by_a_replica_that_does_not_k
 
 
 def test_what_many_groups_lack_is_read_for_them_by_and_by(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mending, "TICK_COST_BYTES_MAX", 4 * mending.ENTRY_COST_BYTES)
+    monkeypatch.setattr(entry_repair, "TICK_COST_BYTES_MAX", 4 * entry_repair.ENTRY_COST_BYTES)
     world, _ = with_topic(partitions=6)
     for partition in range(6):
         for value in RECORDS:
@@ -695,7 +695,7 @@ def test_an_entry_that_the_other_replica_lacks_too_holds_up_none_behind_it() -> 
 
 
 def test_more_holes_in_common_than_a_question_names_hold_up_none_behind_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mending, "RANGES_AT_ONCE_MAX", 2)
+    monkeypatch.setattr(entry_repair, "RANGES_AT_ONCE_MAX", 2)
     world, node = filled()
     one, _ = others(world, node)
     group_id = replica_of(node).group_id

@@ -7,19 +7,19 @@ from typing import Any
 
 import pytest
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.movements import MOVE_SECONDS, Movements
-from quorumlog.node.broker.outbox import Lane, Packet
-from quorumlog.node.broker.placing import LEADERLESS_SECONDS
+from quorumlog.node.broker.controller.reassignment import MOVE_SECONDS, Reassigner
+from quorumlog.node.broker.controller.scheduler import LEADERLESS_SECONDS
+from quorumlog.node.broker.core.outbox import Lane, Packet
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, HostedGroup
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.group_log import GroupLog
-from quorumlog.node.storage.interface import Family
-from quorumlog.node.storage.keys import group_of_key
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import group_of_key
+from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import Message, MessageType, NodeId
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, leaders, others, produce, replica_of, values_on
@@ -249,7 +249,7 @@ def test_a_replica_that_left_and_came_back_while_its_node_was_down_begins_anew()
     assert values_on(world, away) == values
     replica, storage = replica_of(away), away.database.storage
     assert storage is not None
-    stored = GroupLog(storage, replica.group_id)
+    stored = StoredRaftLog(storage, replica.group_id)
     assert (stored.first_index(), stored.last_index()) == (replica.log.first_index(), replica.log.last_index())
     assert stored.damaged == frozenset(), "what is in memory is on the disk"
     assert replica.counting
@@ -274,7 +274,9 @@ def test_a_node_is_not_emptied_onto_one_that_is_down() -> None:
 def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_whoever_leads_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("quorumlog.node.broker.movements.FIRST_LOOK_SECONDS", MOVE_SECONDS)  # rounds alone
+    monkeypatch.setattr(
+        "quorumlog.node.broker.controller.reassignment.FIRST_LOOK_SECONDS", MOVE_SECONDS
+    )  # rounds alone
     world = world_of(5)
     settled(world)
     deciding = decider(world)
@@ -285,19 +287,19 @@ def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_who
     leading, late = world.nodes[first], world.nodes[second]
     assert leading.broker is not None
     group_id = group_of(world).group_id
-    leading.broker.movements.tick(leading.broker.clock.now() + 1.0)  # its next look is more than a second away
+    leading.broker.reassigner.tick(leading.broker.clock.now() + 1.0)  # its next look is more than a second away
     reassign(world, [first, second, spare])
-    wish = group_of(world).placement_version
+    target_assignment = group_of(world).placement_version
 
     def heard() -> bool:
         groups = [world.brokers()[node_id].catalogue.group(group_id) for node_id in (second, spare)]
-        return all(group is not None and group.placement_version == wish for group in groups)
+        return all(group is not None and group.placement_version == target_assignment for group in groups)
 
     world.run_until(heard, 1.0, "nobody hears of the first wish")
     for node_id in (second, spare):
         world.cut |= {(deciding.node_id, node_id), (node_id, deciding.node_id)}
     reassign(world, [first, second, third])
-    assert replica_of(leading).configuration.version < wish, "nothing has moved"
+    assert replica_of(leading).configuration.version < target_assignment, "nothing has moved"
     settled(world)
     replica_of(leading).raft.transfer_leadership(NodeId(second))
     leading.broker.multi.touch(replica_of(leading))
@@ -344,7 +346,7 @@ def test_moves_that_are_led_keep_their_places_however_long_they_take(monkeypatch
     drained = next(node_id for node_id in world.nodes if node_id != broker.node_id)
     reassign(world, *[[broker.node_id, drained]] * (GROUPS_MAX + 1))
     world.run_until(lambda: all(one.settled for one in broker.catalogue.topics["t"].partitions), 20.0, "unsettled")
-    monkeypatch.setattr(Movements, "_report", lambda *_: None)
+    monkeypatch.setattr(Reassigner, "_report", lambda *_: None)
     drain(world, drained)
     world.run(2 * LEADERLESS_SECONDS)
     assert broker.catalogue.topics["t"].partitions[-1].settled
@@ -378,8 +380,8 @@ def test_a_node_that_dies_before_it_votes_on_the_metadata_can_be_removed() -> No
 def test_a_node_is_removed_only_once_the_metadata_group_goes_on_without_its_vote(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def move(movements: Movements, replica: Replica, *wish: Any) -> bool:
-        return replica.group_id != CLUSTER_GROUP_ID and move_at_once(movements, replica, *wish)
+    def move(reassigner: Reassigner, replica: Replica, *target_assignment: Any) -> bool:
+        return replica.group_id != CLUSTER_GROUP_ID and move_at_once(reassigner, replica, *target_assignment)
 
     def remove() -> pb.RemoveNodeResponse:
         answers: list[pb.RemoveNodeResponse] = []
@@ -395,9 +397,9 @@ def test_a_node_is_removed_only_once_the_metadata_group_goes_on_without_its_vote
     assert first.broker is not None
     broker = first.broker
     leaving = next(voter for voter in broker.catalogue.voters if voter != first.node_id)
-    move_at_once = Movements._move
+    move_at_once = Reassigner._move
     with monkeypatch.context() as slow:
-        slow.setattr(Movements, "_move", move)
+        slow.setattr(Reassigner, "_move", move)
         drain(world, leaving)
         world.run_until(lambda: not broker.catalogue.held_by(leaving), 20.0, "it is not emptied")
         assert leaving not in broker.catalogue.voters
@@ -627,7 +629,7 @@ def test_moves_to_a_node_whose_syncs_hang_do_not_keep_others_from_moving(decidin
     hanging, sound = (first.node_id, last) if deciding else (last, first.node_id)
     reassign(world, *[[second, third]] * GROUPS_MAX, [second, third, drained])
     world.run_until(lambda: all(one.settled for one in topics["t"].partitions), 20.0, "they do not settle")
-    first.broker.placing._is_led = lambda _: True  # as a coordination plane would tell it
+    first.broker.scheduler._is_led = lambda _: True  # as a coordination plane would tell it
     world.nodes[hanging].hold_syncs()
     reassign(world, *[[second, third, hanging]] * GROUPS_MAX)
     drain(world, drained)

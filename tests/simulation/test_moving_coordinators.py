@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from quorumlog.chaos.sim.logs import committed_offsets
-from quorumlog.chaos.sim.members import Delivery, SimMember
-from quorumlog.chaos.sim.producers import SimProducer
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.clients.members import Delivery, SimMember
+from quorumlog.chaos.sim.clients.producers import SimProducer
+from quorumlog.chaos.sim.cluster.logs import committed_offsets
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, answer, leader

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.storage.opened import NodeState
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.storage.datadir.opened import NodeState
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, values_on, with_topic
 
 

@@ -7,12 +7,12 @@ import random
 
 import pytest
 
-from quorumlog.chaos.sim.producers import SimProducer
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.clients.producers import SimProducer
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.core.producer.batch import PendingBatch
+from quorumlog.core.producer.partition_sender import SILENCE_SECONDS_MAX, PartitionSender
 from quorumlog.errors import Fatal, Outcome, Retriable
 from quorumlog.node.replica.producers import PRODUCER_TTL_MS, PRODUCER_TTL_MS_MIN, TIME_STEP_MS_MAX
-from quorumlog.partition_sender import SILENCE_SECONDS_MAX, PartitionSender
-from quorumlog.pending import PendingBatch
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import (
     acked,

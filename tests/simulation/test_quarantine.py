@@ -6,19 +6,19 @@ import re
 
 import pytest
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker import quarantine
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.broker.repair import quarantine
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
-from quorumlog.node.storage.identity import IDENTITY_NAME
-from quorumlog.node.storage.interface import Family, RecoveryMode
-from quorumlog.node.storage.judging import OWNER_KEY
-from quorumlog.node.storage.keys import MetaRow, group_of_key, log_key, meta_key
-from quorumlog.node.storage.memory import MemoryStorage
-from quorumlog.node.storage.watermark import WATERMARK_NAME
+from quorumlog.node.storage.datadir.identity import IDENTITY_NAME
+from quorumlog.node.storage.datadir.watermark import WATERMARK_NAME
+from quorumlog.node.storage.kv.interface import Family, RecoveryMode
+from quorumlog.node.storage.kv.keys import MetaRow, group_of_key, log_key, meta_key
+from quorumlog.node.storage.kv.memory import MemoryStorage
+from quorumlog.node.storage.startup.verify import OWNER_KEY
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, restart, values_on
 from tests.simulation.test_moving import decider, drain, group_of, hosts, reassign, settled, written
@@ -116,7 +116,7 @@ def last_of_two(*, trimmed: bool) -> tuple[World, SimNode, int, list[bytes]]:
     configs = {"retention.bytes": "1000", "max.message.bytes": "900"} if trimmed else None
     world, node, values = scene(replicas=2, nodes=5, configs=configs)
     assert node.broker is not None
-    node.enter(node.broker.fold_all)
+    node.enter(node.broker.snapshot_all)
     values += written(world, len(values), 40)
     world.run(2.0)
     assert (replica_of(node).log.first_index() > 1) == trimmed
@@ -140,7 +140,7 @@ def test_a_group_whose_other_replicas_are_gone_gets_all_its_replicas_again(trimm
         assert values_on(world, world.nodes[node_id], start=start) == values[start:]
 
 
-def recovered_where_no_wish_names_it() -> tuple[World, SimNode, int, list[bytes]]:
+def recovered_where_no_target_assignment_names_it() -> tuple[World, SimNode, int, list[bytes]]:
     """A node that leads from a copy of before the group moved to one that is down; a node without any; the records."""
     world, node, values = scene(replicas=3, nodes=5)
     gone, other = (one for one in world.nodes if one not in hosts(world))
@@ -155,7 +155,7 @@ def recovered_where_no_wish_names_it() -> tuple[World, SimNode, int, list[bytes]
 
 
 def test_a_copy_from_before_the_group_has_moved_on_is_kept_until_the_group_is_somewhere_else() -> None:
-    world, node, other, values = recovered_where_no_wish_names_it()
+    world, node, other, values = recovered_where_no_target_assignment_names_it()
     restart(world, node)
     world.run(3.0)
     reassign(world, [other])
@@ -165,7 +165,7 @@ def test_a_copy_from_before_the_group_has_moved_on_is_kept_until_the_group_is_so
 
 
 def test_a_node_with_such_a_copy_is_neither_empty_nor_removed_until_the_group_is_somewhere_else() -> None:
-    world, node, other, values = recovered_where_no_wish_names_it()
+    world, node, other, values = recovered_where_no_target_assignment_names_it()
     drain(world, node.node_id)
     world.run(3.0)
     broker = decider(world).broker
@@ -183,7 +183,7 @@ def test_a_node_with_such_a_copy_is_neither_empty_nor_removed_until_the_group_is
 
 
 def test_such_a_node_and_a_former_leader_that_it_does_not_reach_do_not_contradict_each_other_for_ever() -> None:
-    world, node, other, _ = recovered_where_no_wish_names_it()
+    world, node, other, _ = recovered_where_no_target_assignment_names_it()
     drain(world, node.node_id)
     (former,) = group_of(world).replicas
     world.run(5.0)

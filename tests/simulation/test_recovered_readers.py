@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.members import Delivery, SimMember
-from quorumlog.fetching import FetchSettings
+from quorumlog.chaos.sim.clients.members import Delivery, SimMember
+from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.node.replica.replica import RECOVERED_TERMS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition

@@ -7,20 +7,20 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.producers import SimProducer
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.liveness import GONE_SECONDS
-from quorumlog.node.broker.movements import Movements
-from quorumlog.node.broker.recovery import IDS_SKIPPED_MIN
+from quorumlog.chaos.sim.clients.producers import SimProducer
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.broker.controller.reassignment import Reassigner
+from quorumlog.node.broker.core.liveness import GONE_SECONDS
+from quorumlog.node.broker.repair.unsafe_recovery import IDS_SKIPPED_MIN
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import RECOVERED_TERMS
-from quorumlog.node.storage.entry import payload_of
-from quorumlog.node.storage.interface import Family, RecoveryMode
-from quorumlog.node.storage.keys import MetaRow, group_range, index_of_log_key, meta_key, state_key
-from quorumlog.node.storage.votes import VOTES_NAME
+from quorumlog.node.storage.datadir.votes import VOTES_NAME
+from quorumlog.node.storage.kv.interface import Family, RecoveryMode
+from quorumlog.node.storage.kv.keys import MetaRow, group_range, index_of_log_key, meta_key, state_key
+from quorumlog.node.storage.log.entry import payload_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import EntryKind, LogIndex
@@ -41,7 +41,7 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_mending import flip, lose_folds, short_log_of_one
+from tests.simulation.test_mending import flip, lose_snapshots, short_log_of_one
 from tests.simulation.test_moving import ask_to_reassign, decider, group_of, hosts, reassign, settled, world_of
 from tests.simulation.test_repair import lose_database
 
@@ -298,7 +298,7 @@ def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
         node.start()
     world.run(20.0)
     one.crash()
-    lose_folds(one, group_id)
+    lose_snapshots(one, group_id)
     for key, value in old.items():
         one.storage.damage(Family.STATE, key, value)
     one.database.refusing = frozenset(RecoveryMode)
@@ -553,7 +553,7 @@ def test_the_only_replica_of_a_trimmed_log_is_recovered_from_what_was_salvaged_w
     start = replica.partition.log_start_offset
     values = values_on(world, node, start=start)
     node.crash()
-    lose_folds(node, replica.group_id)
+    lose_snapshots(node, replica.group_id)
     node.database.refusing = frozenset(RecoveryMode)
     node.start()
     world.run(3.0)
@@ -726,7 +726,7 @@ def test_a_replica_that_was_recovered_outlives_a_restart_wherever_the_recovered_
 def test_a_learner_goes_on_with_the_group_though_its_leader_died_without_a_word(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Movements, "_promote_one", lambda *_: None)  # its leader dies before that
+    monkeypatch.setattr(Reassigner, "_promote_one", lambda *_: None)  # its leader dies before that
     world, survivor = left_alone()
     recovered(world, survivor, "__cluster")
     recovered(world, survivor, "t")
@@ -1015,7 +1015,7 @@ def test_a_recovered_state_is_copied_although_an_entry_on_the_way_to_it_goes_bad
     recovered(world, survivor, "__groups")
     replica = replica_of(survivor, topic="__groups")
     replica.log._tail.trim(0)
-    flip(survivor, replica.group_id, replica.folds.newest_index + 1)
+    flip(survivor, replica.group_id, replica.snapshots.newest_index + 1)
     world.start_all()
     world.run_until(lambda: len(replica.voters) == 3, 30.0, "it stays the only copy")
 
@@ -1157,7 +1157,7 @@ def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_c
     world = founded()
     Admission(world)
     with monkeypatch.context() as patched:
-        patched.setattr(Movements, "_report", lambda *_: None)
+        patched.setattr(Reassigner, "_report", lambda *_: None)
         create_topic(world, "t", 1, replicas=1)
         node = leader(world)
         node.crash()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.world import World
 from tests.simulation.scenes import acked, batch, leader, others, produce, values_on
 from tests.simulation.test_moving import group_of, hosts, reassign, settled, world_of
 from tests.simulation.test_recovering import recover, recovered

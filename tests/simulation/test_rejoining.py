@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from quorumlog.chaos.sim.admission import Admission
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import Pace, World
-from quorumlog.node.broker.liveness import GONE_SECONDS
+from quorumlog.chaos.sim.cluster.admission import Admission
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import Pace, World
+from quorumlog.node.broker.core.liveness import GONE_SECONDS
 from quorumlog.raft import NodeId, Role
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
 
 
 def waits_for(node: SimNode) -> str | None:
     assert node.broker is not None
-    return node.broker.rejoining.waits_for
+    return node.broker.catch_up.waits_for
 
 
 def until_caught_up(world: World, node: SimNode, seconds: float = 5.0) -> None:

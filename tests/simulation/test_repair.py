@@ -7,17 +7,18 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker.leadership import BALANCE_SECONDS
-from quorumlog.node.broker.movements import Movements
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.broker.controller.reassignment import Reassigner
+from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
-from quorumlog.node.storage import group_log, salvage
-from quorumlog.node.storage.interface import Family, RecoveryMode
-from quorumlog.node.storage.keys import MetaRow, group_range, meta_key
-from quorumlog.node.storage.opened import NodeState
-from quorumlog.node.storage.votes import VOTES_NAME
+from quorumlog.node.storage.datadir.opened import NodeState
+from quorumlog.node.storage.datadir.votes import VOTES_NAME
+from quorumlog.node.storage.kv.interface import Family, RecoveryMode
+from quorumlog.node.storage.kv.keys import MetaRow, group_range, meta_key
+from quorumlog.node.storage.log import raft_log
+from quorumlog.node.storage.startup import salvage
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import following
 from tests.simulation.scenes import (
@@ -37,7 +38,7 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_mending import RECORDS, damaged, flip, fold_often
+from tests.simulation.test_mending import RECORDS, damaged, flip, snapshot_often
 from tests.simulation.test_moving import (
     GROUPS_MAX,
     decider,
@@ -107,7 +108,7 @@ def test_a_repair_that_is_over_is_not_told_again_for_a_new_replica_that_waits(
     world.run_until(lambda: bool(told_of_repair(lossy)), 5.0, "no repair begins")
     world.run(5.0)
     assert in_repair(lossy) == []
-    monkeypatch.setattr(Movements, "_move", lambda *_: False)
+    monkeypatch.setattr(Reassigner, "_move", lambda *_: False)
     reassign(world, [*holders[:2], lossy.node_id])
     world.run(1.0)
     if restarted:
@@ -270,14 +271,12 @@ def test_leadership_is_not_offered_to_it(monkeypatch: pytest.MonkeyPatch) -> Non
 
     node.broker.begin_stop()
     node.pump()
-    world.run_until(
-        lambda: not (node.broker and node.broker.hand_over.unfinished), 1.0, "leadership is not handed over"
-    )
+    world.run_until(lambda: not (node.broker and node.broker.shutdown.unfinished), 1.0, "leadership is not handed over")
     assert leader(world) not in (node, preferred)
 
 
 def test_a_repair_does_not_end_while_entries_are_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_log, "ENTRIES_PER_ROW", 4)  # so that the opening does not read the whole log
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)  # so that the opening does not read the whole log
     monkeypatch.setattr(salvage, "ENTRIES_PER_ROW", 4)
     world, _ = with_topic(pace=replace(FAST, scrub_bytes_per_second=0.0))  # long logs: a pass takes hours
     node = leader(world)
@@ -312,7 +311,7 @@ def test_a_salvaged_replica_votes_as_its_group_does_though_what_says_so_is_of_an
     gone: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A database that lost one table is put together again from those of before and after it."""
-    fold_often(monkeypatch)
+    snapshot_often(monkeypatch)
     world = founded()
     create_topic(world, "t", 1, replicas=1, configs={"retention.bytes": "1000", "max.message.bytes": "900"})
     node = leader(world)
@@ -326,7 +325,7 @@ def test_a_salvaged_replica_votes_as_its_group_does_though_what_says_so_is_of_an
     assert len(replica_of(node).voters) == 3
     changes = [row.index for row in replica_of(node)._stored_configurations() if row.index]
     if gone == "row, and entries everywhere":
-        replica_of(node).folds.put = lambda batch, snapshot: None  # type: ignore[method-assign]  # it cuts only at folds
+        replica_of(node).snapshots.put = lambda batch, snapshot: None  # type: ignore[method-assign]  # it cuts only at folds
     for number in range(40 if "," in gone else 0):
         acked(world, produce(leader(world), batch([b"%03d" % number * 20])))
     world.run(2.0)
@@ -345,7 +344,7 @@ def test_a_salvaged_replica_votes_as_its_group_does_though_what_says_so_is_of_an
 
 
 def test_a_salvaged_replica_knows_who_votes_when_its_log_was_cut_since(monkeypatch: pytest.MonkeyPatch) -> None:
-    fold_often(monkeypatch)
+    snapshot_often(monkeypatch)
     world = founded()
     create_topic(world, "t", 1, replicas=1, configs={"retention.bytes": "3000", "max.message.bytes": "900"})
     node = leader(world)

@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker import retention
-from quorumlog.node.replica import folds as folds_module
-from quorumlog.node.storage import group_log
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.broker.cleanup import retention
+from quorumlog.node.replica import snapshots as snapshots_module
+from quorumlog.node.storage.log import raft_log
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import NodeId
 from tests.simulation.scenes import (
@@ -39,9 +39,9 @@ CONFIGS = {"retention.bytes": "4000", "max.message.bytes": "3000"}
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Folds and milestones every few entries, so that a short log has places at which it may be cut."""
-    monkeypatch.setattr(folds_module, "FOLD_SIZE_BYTES_MIN", 500)
-    monkeypatch.setattr(folds_module, "FOLD_AMPLIFICATION_MIN", 0)
-    monkeypatch.setattr(group_log, "ENTRIES_PER_ROW", 4)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_SIZE_BYTES_MIN", 500)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
 
 
 def fill(world: World, node: SimNode, count: int, first: int = 0) -> None:
@@ -273,13 +273,13 @@ def test_many_groups_are_looked_through_a_few_in_a_tick(monkeypatch: pytest.Monk
     world = founded(make=partial(World, nodes=1))
     create_topic(world, "t", 12, {"retention.ms": "1000"}, replicas=1)
     looked: Counter[float] = Counter()
-    upto_for_time = group_log.GroupLog.upto_for_time
+    upto_for_time = raft_log.StoredRaftLog.upto_for_time
 
-    def look(log: group_log.GroupLog, append_time_ms: int) -> int:
+    def look(log: raft_log.StoredRaftLog, append_time_ms: int) -> int:
         looked[world.clock.now()] += 1
         return upto_for_time(log, append_time_ms)
 
-    monkeypatch.setattr(group_log.GroupLog, "upto_for_time", look)
+    monkeypatch.setattr(raft_log.StoredRaftLog, "upto_for_time", look)
     (node,) = world.nodes.values()
     for partition in range(12):
         acked(world, produce(leader(world, partition), batch([b"old"]), partition=partition))

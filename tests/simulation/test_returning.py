@@ -4,8 +4,8 @@ moves it nowhere.
 
 from __future__ import annotations
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.raft import NodeId
 from tests.simulation.scenes import acked, batch, leader, produce, replica_of
 from tests.simulation.test_moving import decider, group_of, reassign, settled, world_of

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.stage import WatchedNode
-from quorumlog.chaos.sim.watching import Watcher
-from quorumlog.chaos.sim.world import Pace, World
-from quorumlog.node.broker.scrubbing import BURST_SECONDS, ENTRY_COST_BYTES, GROUP_COST_BYTES
-from quorumlog.node.storage import group_read
-from quorumlog.node.storage.interface import Family, WriteBatch
-from quorumlog.node.storage.keys import log_key
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.stage import WatchedNode
+from quorumlog.chaos.sim.cluster.watching import Watcher
+from quorumlog.chaos.sim.cluster.world import Pace, World
+from quorumlog.node.broker.repair.scrubber import BURST_SECONDS, ENTRY_COST_BYTES, GROUP_COST_BYTES
+from quorumlog.node.storage.kv.interface import Family, WriteBatch
+from quorumlog.node.storage.kv.keys import log_key
+from quorumlog.node.storage.log import reads as group_read
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, with_topic
 from tests.simulation.test_mending import RECORDS, flip
@@ -112,8 +112,8 @@ def test_the_rate_is_honoured() -> None:
     cost_bytes = len(logs) * GROUP_COST_BYTES + sum(
         log.size_bytes + (log.last_index() - log.first_index() + 1) * ENTRY_COST_BYTES for log in logs
     )
-    world.run_until(lambda: broker.scrubbing.last_pass is not None, 60.0, "it comes to no end")
-    done = broker.scrubbing.last_pass
+    world.run_until(lambda: broker.scrubber.last_pass is not None, 60.0, "it comes to no end")
+    done = broker.scrubber.last_pass
     assert done is not None
     wanted = cost_bytes / rate
     largest = (group_read._FIRST_SLICE_ENTRIES * 80_000) / rate

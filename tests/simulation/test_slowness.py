@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.stage import WatchedNode
-from quorumlog.chaos.sim.watching import Watcher
-from quorumlog.chaos.sim.world import Pace, World
+from quorumlog.chaos.sim.cluster.stage import WatchedNode
+from quorumlog.chaos.sim.cluster.watching import Watcher
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import LogIndex, Message, MessageType
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, with_topic

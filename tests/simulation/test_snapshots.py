@@ -6,17 +6,18 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
-from quorumlog.node.broker import retention, snapshots
-from quorumlog.node.broker.outbox import Lane, Packet
-from quorumlog.node.broker.retention import Retention
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.broker.cleanup import retention
+from quorumlog.node.broker.cleanup.retention import Retention
+from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.repair import snapshot_transfer
 from quorumlog.node.errors import StorageCorrupt
-from quorumlog.node.replica import folds
-from quorumlog.node.storage import group_log
-from quorumlog.node.storage.interface import Family
-from quorumlog.node.storage.keys import state_key
+from quorumlog.node.replica import snapshots
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import state_key
+from quorumlog.node.storage.log import raft_log
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from tests.simulation.scenes import (
@@ -41,10 +42,10 @@ PIECE = 16
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Folds after a few records, and snapshots in many pieces."""
-    monkeypatch.setattr(folds, "FOLD_SIZE_BYTES_MIN", 500)
-    monkeypatch.setattr(folds, "FOLD_AMPLIFICATION_MIN", 0)
-    monkeypatch.setattr(group_log, "ENTRIES_PER_ROW", 4)
-    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", PIECE)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
+    monkeypatch.setattr("quorumlog.chaos.sim.cluster.node.PIECE_SIZE_BYTES", PIECE)
 
 
 def behind(partitions: int = 1) -> tuple[World, SimNode, SimNode]:
@@ -158,17 +159,17 @@ def test_the_pieces_of_one_that_entries_have_overtaken_are_let_go(small: None) -
     world, node, dead = behind()
     (follower,) = (one for one in world.nodes.values() if one not in (node, dead))
     assert follower.broker is not None
-    snapshots, replica = follower.broker.snapshots, replica_of(follower)
+    snapshot_transfer, replica = follower.broker.snapshots, replica_of(follower)
     # As from a leader that had trimmed its log, and is followed by one that has not.
     piece = peer_pb2.SnapshotChunk(
         group_id=replica.group_id, term=replica.raft.term, index=replica.raft.last_index + 1, size_bytes=99, data=b"x"
     )
-    snapshots.on_chunk(node.node_id, piece)
+    snapshot_transfer.on_chunk(node.node_id, piece)
     world.run(1.0)
-    assert snapshots._receiving, "the rest may come yet"
+    assert snapshot_transfer._receiving, "the rest may come yet"
     acked(world, produce(node, batch([b"beyond it"])))
     world.run(1.0)
-    assert not snapshots._receiving
+    assert not snapshot_transfer._receiving
 
 
 def test_the_pieces_for_a_replica_that_has_stopped_are_let_go(small: None) -> None:
@@ -185,7 +186,7 @@ def test_the_pieces_for_a_replica_that_has_stopped_are_let_go(small: None) -> No
 
 def test_the_pieces_for_a_learner_that_was_dropped_are_let_go(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 3228: its replica stays until the group has arrived, and that may wait for a dead node."""
-    monkeypatch.setattr(snapshots, "LEADERLESS_SECONDS", 5.0)
+    monkeypatch.setattr(snapshot_transfer, "LEADERLESS_SECONDS", 5.0)
     world = founded(make=partial(World, nodes=5))
     create_topic(world, "t", 1, CONFIGS, replicas=3)
     node = leader(world)
@@ -236,7 +237,7 @@ def test_its_pace_is_that_of_the_throttle_and_not_a_piece_in_a_tick(small: None)
 
 
 def test_a_receiver_that_is_gone_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshots, "SENT_AT_ONCE_MAX", 1)
+    monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
     world, node, gone, waiting = two_behind()
     sent = pieces_sent(node)
     gone.start()
@@ -251,7 +252,7 @@ def test_a_receiver_that_is_gone_holds_up_no_other(small: None, monkeypatch: pyt
 
 
 def test_a_receiver_whose_disk_hangs_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshots, "SENT_AT_ONCE_MAX", 1)
+    monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
     world, node, hanging, waiting = two_behind()
     sent = pieces_sent(node)
     hanging.start()
@@ -312,7 +313,7 @@ def test_a_crash_after_a_snapshot_of_the_catalogue_leaves_no_replica_of_a_delete
     assert broker is not None
     assert group_id in broker.multi.replicas
     # The power goes between the write of the snapshot and the next one, with which the replica would go.
-    broker.hosting.on_installed = lambda index: ([], [])  # type: ignore[method-assign]
+    broker.replica_manager.on_installed = lambda index: ([], [])  # type: ignore[method-assign]
     world.run_until(lambda: broker.snapshots.installed > 0, 10.0, "no snapshot comes")
     world.run(0.3)
     gone.crash()
@@ -339,7 +340,7 @@ def unreadable(monkeypatch: pytest.MonkeyPatch, node: SimNode, partition: int = 
     def fail(index: int) -> bytes:
         raise StorageCorrupt(f"the block with the fold at {index} does not fit its checksum")
 
-    monkeypatch.setattr(replica_of(node, partition).folds, "read", fail)
+    monkeypatch.setattr(replica_of(node, partition).snapshots, "read", fail)
 
 
 @pytest.mark.parametrize("gone", [False, True])
@@ -347,7 +348,7 @@ def test_a_leader_that_cannot_read_what_its_log_begins_with_lets_another_one_sen
     small: None, monkeypatch: pytest.MonkeyPatch, gone: bool
 ) -> None:
     world, node, dead = behind()
-    kept = replica_of(node).folds
+    kept = replica_of(node).snapshots
     if gone:
         assert len(kept.indexes) > 1, "a later one is no substitute: the records between would be missing"
         del kept.indexes[0]
@@ -389,8 +390,8 @@ def test_leadership_comes_to_the_only_one_that_can_read_what_the_log_begins_with
 
 
 def test_a_snapshot_that_cannot_be_read_holds_up_no_other(small: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshots, "SENT_AT_ONCE_MAX", 1)
-    monkeypatch.setattr(snapshots.Snapshots, "_hand_over", lambda *_: None)  # nobody else may lead
+    monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
+    monkeypatch.setattr(snapshot_transfer.SnapshotTransfer, "_hand_over", lambda *_: None)  # nobody else may lead
     world, _, dead = behind(partitions=3)
     led_by = [leader(world, partition) for partition in range(3)]
     node = max(led_by, key=led_by.count)  # by two nodes, so one leads two at least
@@ -420,7 +421,7 @@ def test_the_only_replica_is_copied_whole_though_the_fold_that_its_log_begins_wi
     values = values_on(world, node, start=start)
     node.crash()
     assert node.database.storage is not None
-    node.database.storage.damage(Family.STATE, state_key(replica.group_id, replica.folds.indexes[0]), None)
+    node.database.storage.damage(Family.STATE, state_key(replica.group_id, replica.snapshots.indexes[0]), None)
     node.start()
     world.run(3.0)
     reassign(world, [node.node_id])  # where it was not the only one before
@@ -453,7 +454,7 @@ def test_a_piece_that_waits_longer_than_its_sender_is_not_sent_again() -> None:
     world, node, dead = behind()
     sent = pieces_sent(node)
     dead.start()
-    keep_full(world, dead, 1.5 * snapshots.RESEND_SECONDS)
+    keep_full(world, dead, 1.5 * snapshot_transfer.RESEND_SECONDS)
     world.run_until(lambda: has_caught_up(dead), 60.0, "no snapshot comes")
     assert len(sent) == len({one.position for one in sent}) > 5
 
@@ -462,11 +463,11 @@ def test_a_piece_that_waits_longer_than_its_sender_is_not_sent_again() -> None:
 def test_more_snapshots_than_are_sent_at_once_come_over_a_link_that_is_never_empty(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(snapshots, "SENT_AT_ONCE_MAX", 1)
-    monkeypatch.setattr("quorumlog.chaos.sim.node.PIECE_SIZE_BYTES", 1000)
+    monkeypatch.setattr(snapshot_transfer, "SENT_AT_ONCE_MAX", 1)
+    monkeypatch.setattr("quorumlog.chaos.sim.cluster.node.PIECE_SIZE_BYTES", 1000)
     world, _, dead = behind(6)
     dead.start()
-    keep_full(world, dead, 1.5 * snapshots.RESEND_SECONDS)
+    keep_full(world, dead, 1.5 * snapshot_transfer.RESEND_SECONDS)
     world.run_until(lambda: has_caught_up(dead, 6), 40.0, "not all snapshots come")
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.world import Pace, World
-from quorumlog.node.broker.liveness import SILENT_SECONDS
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.world import Pace, World
+from quorumlog.node.broker.core.liveness import SILENT_SECONDS
 from quorumlog.raft import Role
 from tests.simulation.scenes import acked, batch, find_replica, leader, leaders, others, produce, replica_of, with_topic
 
@@ -81,11 +81,11 @@ def test_a_leader_whose_node_is_lost_is_not_named(world: World) -> None:
     node = leader(world)
     group_id = replica_of(node).group_id
     left = [other.broker for other in others(world, node) if other.broker is not None]
-    assert all(broker.directory.leader_of(group_id) is not None for broker in left)
+    assert all(broker.router.leader_of(group_id) is not None for broker in left)
     node.crash()
-    assert [broker.directory.leader_of(group_id) for broker in left] == [None, None]
+    assert [broker.router.leader_of(group_id) for broker in left] == [None, None]
     world.run(0.1)
-    named = [broker.directory.leader_of(group_id) for broker in left]
+    named = [broker.router.leader_of(group_id) for broker in left]
     assert {found.node_id for found in named if found is not None} == {leader(world).node_id}
 
 

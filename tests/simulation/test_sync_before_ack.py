@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
 from tests.simulation.scenes import FAST, acked, answer, batch, founded, leader, others, produce, values_on, with_topic
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.chaos.sim.node import SimNode
-from quorumlog.chaos.sim.topics import create_topic
-from quorumlog.chaos.sim.world import World
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID as CLUSTER
-from quorumlog.node.storage.sparse_index import ENTRIES_PER_ROW
+from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import (
     FAST,

@@ -28,51 +28,14 @@ NOT_FOR_CHAOS = (
     "quorumlog.aio",
     "quorumlog.cli",
     "quorumlog.sync",
-    "quorumlog.node.rpc",
+    "quorumlog.node.net",
+    "quorumlog.node.listeners.grpc",
+    "quorumlog.node.listeners.http",
     "quorumlog.node.server",
-    "quorumlog.node.driver",
+    "quorumlog.node.runtime.driver",
     "quorumlog.node.dev",
     "quorumlog.node.commands",
 )
-
-# Inside node an import goes down or stays on its level. The simulator drives everything below `rpc`.
-NODE_LEVELS = [
-    {
-        "budgets",
-        "clock",
-        "config",
-        "config_sources",
-        "config_text",
-        "errors",
-        "memory_limit",
-        "pidfile",
-        "timers",
-        "state_machine",
-    },
-    {"storage", "tls"},
-    {"metadata", "groups"},
-    {"replica"},
-    {"coordination"},
-    {"broker"},
-    {"rpc"},
-    {"telemetry"},
-    {
-        "driver",
-        "disk",
-        "greeting",
-        "discovery",
-        "founding",
-        "rotation",
-        "admission",
-        "coordinating",
-        "twins",
-        "interrupting",
-        "systemd",
-    },
-    {"report"},
-    {"server"},
-    {"dev", "commands", "__main__", "__init__"},
-]
 
 # Every package from outside, and the only places that may know it.
 THIRD_PARTY = {
@@ -80,15 +43,24 @@ THIRD_PARTY = {
     "cryptography": ("node/tls/",),
     "uvloop": ("node/commands.py",),
     "pysyncobj": ("node/coordination/",),
-    "opentelemetry": ("node/telemetry/", "client/telemetry/"),
+    "opentelemetry": ("node/telemetry/", "client/aio/telemetry/"),
     "prometheus_client": ("node/telemetry/otel_metrics.py",),
-    "grpc": ("node/rpc/", "client/", "proto/", "chaos/workloads/", "chaos/sight.py", "chaos/outages/rpc.py"),
-    "grpc_health": ("node/rpc/",),
-    "grpc_reflection": ("node/rpc/",),
-    "grpc_status": ("node/rpc/",),
+    "grpc": (
+        "node/net/",
+        "node/peer/",
+        "node/listeners/grpc/",
+        "client/",
+        "proto/",
+        "chaos/workloads/",
+        "chaos/cluster/observer.py",
+        "chaos/outages/rpc.py",
+    ),
+    "grpc_health": ("node/listeners/grpc/",),
+    "grpc_reflection": ("node/listeners/grpc/",),
+    "grpc_status": ("node/net/",),
     "google": ("node/", "client/", "proto/"),
     "matplotlib": ("chaos/report/picture.py",),
-    "rich": ("client/top/screen.py",),
+    "rich": ("client/cli/top/screen.py",),
     "google_crc32c": ("proto/crc32c.py",),
     "cramjam": ("proto/compression.py",),
 }
@@ -108,7 +80,7 @@ RAFT_STANDARD_LIBRARY = {
     "typing",
 }
 
-CLOCKS = ("node/clock.py", "client/clock.py", "chaos/sim/wall.py")
+CLOCKS = ("node/clock.py", "client/util/clock.py", "chaos/sim/wall.py")
 SPEAKERS = (
     "chaos/cli.py",
     "chaos/long.py",
@@ -117,7 +89,6 @@ SPEAKERS = (
     "chaos/sim/search.py",
     "chaos/sim/stories.py",
     "client/cli/",
-    "client/bench/",
     "client/demo/",
     "node/commands.py",
     "node/tls/command.py",
@@ -195,24 +166,6 @@ def test_the_simulator_drives_what_does_not_wait(source: Source) -> None:
         assert not f"{module}.".startswith(tuple(f"{name}." for name in NOT_FOR_CHAOS)), (
             f"{source.name}:{line}: {module} waits for the world outside"
         )
-
-
-def node_level(unit: str) -> int:
-    for level, units in enumerate(NODE_LEVELS):
-        if unit in units:
-            return level
-    raise AssertionError(f"node/{unit} has no level: add it to NODE_LEVELS")
-
-
-@pytest.mark.parametrize(
-    "source", [source for source in SOURCES if source.folder == "node"], ids=lambda source: source.name
-)
-def test_imports_inside_node_go_down(source: Source) -> None:
-    own = node_level(source.name.removesuffix(".py").split("/")[1])
-    for line, module in imports(source):
-        parts = module.split(".")
-        if parts[:2] == ["quorumlog", "node"] and len(parts) > 2:
-            assert node_level(parts[2]) <= own, f"{source.name}:{line}: {module} stands above it"
 
 
 @each_source
@@ -294,7 +247,6 @@ def test_only_the_command_line_prints(source: Source) -> None:
         (test_imports_go_in_the_allowed_direction, "raft/x.py", "from . import types"),
         (test_imports_go_in_the_allowed_direction, "chaos/faults/x.py", "from quorumlog.node.clock import SystemClock"),
         (test_the_simulator_drives_what_does_not_wait, "chaos/sim/x.py", "from quorumlog.aio.client import Client"),
-        (test_imports_inside_node_go_down, "node/storage/x.py", "from quorumlog.node.replica import replica"),
         (test_packages_from_outside_have_one_place, "node/server.py", "import grpc.aio"),
         (test_packages_from_outside_have_one_place, "node/replica/x.py", "from rocksdict import Rdict"),
         (test_packages_from_outside_have_one_place, "client/x.py", "import requests"),

@@ -7,17 +7,17 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorumlog.chaos.sim.storage import SimQuarantine
+from quorumlog.chaos.sim.cluster.storage import SimQuarantine
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.clock import ManualClock
-from quorumlog.node.config import NodeConfig
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.metadata import decisions
-from quorumlog.node.storage.database import MemoryDatabase
-from quorumlog.node.storage.identity import Founder, Founding, save_identity
-from quorumlog.node.storage.interface import Family, Storage
-from quorumlog.node.storage.memory_files import MemoryFileSystem
-from quorumlog.node.storage.opening import open_node
+from quorumlog.node.storage.datadir.database import MemoryDatabase
+from quorumlog.node.storage.datadir.identity import Founder, Founding, save_identity
+from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
+from quorumlog.node.storage.kv.interface import Family, Storage
+from quorumlog.node.storage.startup.open import open_node
 from quorumlog.node.timers import Timers
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2

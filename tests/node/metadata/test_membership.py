@@ -215,14 +215,14 @@ class TestWishes:
     def test_a_group_stays_where_it_was_created_until_it_has_committed(self) -> None:
         cluster = Cluster(nodes=4)
         before = placed(cluster, [1, 2, 3], settled=False)
-        error = refused(cluster, change_placement=wish(before, [1, 2, 4]))
+        error = refused(cluster, change_placement=target_assignment(before, [1, 2, 4]))
         assert "committed" in error.message
 
     def test_a_decision_on_an_earlier_wish_may_be_made_again(self) -> None:
         cluster = Cluster(nodes=5)
         before = placed(cluster, [1, 2, 3])
         good(cluster.move(before, [1, 2, 4]))
-        error = refused(cluster, change_placement=wish(before, [1, 2, 5]))
+        error = refused(cluster, change_placement=target_assignment(before, [1, 2, 5]))
         assert (error.code, error.retriable) == (pb.NOT_YET_AVAILABLE, True)
 
     def test_of_several_wishes_all_are_taken_or_none(self) -> None:
@@ -230,7 +230,9 @@ class TestWishes:
         cluster.create("orders", partitions=2, replicas=1)
         settle(cluster, "orders")
         first, second = cluster.catalogue.topics["orders"].partitions
-        both = internal_pb2.ChangePlacement(groups=[wish(first, [4]).groups[0], wish(second, [9]).groups[0]])
+        both = internal_pb2.ChangePlacement(
+            groups=[target_assignment(first, [4]).groups[0], target_assignment(second, [9]).groups[0]]
+        )
         assert "[9]" in refused(cluster, change_placement=both).message
         both.groups[1].replicas[:] = [3]
         change = good(cluster.apply(change_placement=both))
@@ -239,22 +241,24 @@ class TestWishes:
     @pytest.mark.parametrize("replicas", [[], [1, 1], [1, 9]], ids=["nowhere", "twice", "unknown node"])
     def test_a_wish_that_cannot_be_is_refused(self, replicas: list[int]) -> None:
         cluster = Cluster(nodes=3)
-        refused(cluster, change_placement=wish(placed(cluster, [1, 2, 3]), replicas))
+        refused(cluster, change_placement=target_assignment(placed(cluster, [1, 2, 3]), replicas))
 
     def test_a_group_that_is_gone_or_named_twice_or_none_at_all_is_refused(self) -> None:
         cluster = Cluster(nodes=3)
         before = placed(cluster, [1, 2, 3])
-        twice = internal_pb2.ChangePlacement(groups=[*wish(before, [1, 2]).groups, *wish(before, [1, 3]).groups])
+        twice = internal_pb2.ChangePlacement(
+            groups=[*target_assignment(before, [1, 2]).groups, *target_assignment(before, [1, 3]).groups]
+        )
         assert "twice" in refused(cluster, change_placement=twice).message
         refused(cluster, change_placement=internal_pb2.ChangePlacement())
         cluster.delete("orders")
-        assert refused(cluster, change_placement=wish(before, [1, 2])).retriable
+        assert refused(cluster, change_placement=target_assignment(before, [1, 2])).retriable
 
     def test_how_many_replicas_are_wanted_is_kept_or_set(self) -> None:
         cluster = Cluster(nodes=4)
         good(cluster.move(placed(cluster, [1, 2, 3]), [1, 2]))
         assert partition(cluster).replicas_wanted == 3
-        command = wish(partition(cluster), [1, 2])
+        command = target_assignment(partition(cluster), [1, 2])
         command.groups[0].replicas_wanted = 2
         good(cluster.apply(change_placement=command))
         assert partition(cluster).replicas_wanted == 2
@@ -265,7 +269,7 @@ class TestWishes:
         cluster = Cluster(nodes=3)
         placed(cluster, [1, 2, 3])
         good(cluster.wipe(3, ANEW))
-        error = refused(cluster, change_placement=wish(partition(cluster), [1, 2, 3]))
+        error = refused(cluster, change_placement=target_assignment(partition(cluster), [1, 2, 3]))
         assert incarnation(3).hex() in error.message
         cluster.report(partition(cluster))
         good(cluster.move(partition(cluster), [1, 2, 3]))
@@ -276,7 +280,7 @@ class TestWishes:
         before = placed(cluster, [1, 2, 3], settled=False)
         good(cluster.wipe(3, ANEW))
         cluster.report(before)
-        refused(cluster, change_placement=wish(partition(cluster), [2, 1, 3]))
+        refused(cluster, change_placement=target_assignment(partition(cluster), [2, 1, 3]))
         good(cluster.move(partition(cluster), [1, 2]))
         assert partition(cluster).leaving == before.placed[2:]
 
@@ -415,7 +419,7 @@ def may_hold(group: HostedGroup, node_id: int, incarnation: bytes) -> bool:
     return any((one.node_id, one.incarnation) == (node_id, incarnation) for one in (*group.placed, *group.leaving))
 
 
-def wish(partition: Partition, replicas: list[int]) -> internal_pb2.ChangePlacement:
+def target_assignment(partition: Partition, replicas: list[int]) -> internal_pb2.ChangePlacement:
     return internal_pb2.ChangePlacement(
         groups=[
             internal_pb2.GroupPlacement(

@@ -548,22 +548,22 @@ def short_of_one_and_drained(unfit: bool) -> tuple[Cluster, int, int]:
     return cluster, drained, third
 
 
-def wishes_for_orders(cluster: Cluster, *unfit: int) -> list[set[int]]:
+def target_assignments_for_orders(cluster: Cluster, *unfit: int) -> list[set[int]]:
     """One after the other, until there is nothing to do; the first is decided before anything has settled."""
-    wishes = []
+    target_assignments = []
     for _ in range(4):
         plan = reassigning.heal(cluster.catalogue, unfit)
-        wishes += [set(change.after) for change in plan.changes if change.topic == "orders"]
+        target_assignments += [set(change.after) for change in plan.changes if change.topic == "orders"]
         if plan.groups:
             carry_out(cluster, plan)
         settle(cluster)
-    return wishes
+    return target_assignments
 
 
 def test_a_partition_that_lacks_a_replica_gets_it_before_it_gives_up_one_on_a_drained_node() -> None:
     """Else it has two voters for longer than it must, and one is on a disk that has yet to prove itself."""
     cluster, drained, third = short_of_one_and_drained(unfit=False)
-    first, second = wishes_for_orders(cluster)
+    first, second = target_assignments_for_orders(cluster)
     assert len(first) == len(second) == 3
     assert first > {drained, third}
     assert drained not in second
@@ -571,6 +571,6 @@ def test_a_partition_that_lacks_a_replica_gets_it_before_it_gives_up_one_on_a_dr
 
 def test_but_not_where_that_node_is_gone_for_the_group_would_not_settle() -> None:
     cluster, drained, _ = short_of_one_and_drained(unfit=True)
-    wishes = wishes_for_orders(cluster, drained)
-    assert drained not in wishes[0]
-    assert len(wishes[-1]) == 3
+    target_assignments = target_assignments_for_orders(cluster, drained)
+    assert drained not in target_assignments[0]
+    assert len(target_assignments[-1]) == 3

@@ -10,14 +10,14 @@ from quorumlog.node.replica.machine import Machine
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.storage.database import MemoryDatabase
-from quorumlog.node.storage.entry import EntryHeader
-from quorumlog.node.storage.group_log import GroupLog
-from quorumlog.node.storage.interface import WriteBatch
-from quorumlog.node.storage.memory import MemoryStorage, SyncToken
-from quorumlog.node.storage.memory_files import MemoryFileSystem
-from quorumlog.node.storage.opening import open_node
-from quorumlog.node.storage.votes import VOTES_NAME, get_hard_state, merge_hard_states
+from quorumlog.node.storage.datadir.database import MemoryDatabase
+from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
+from quorumlog.node.storage.datadir.votes import VOTES_NAME, get_hard_state, merge_hard_states
+from quorumlog.node.storage.kv.interface import WriteBatch
+from quorumlog.node.storage.kv.memory import MemoryStorage, SyncToken
+from quorumlog.node.storage.log.entry import EntryHeader
+from quorumlog.node.storage.log.raft_log import StoredRaftLog
+from quorumlog.node.storage.startup.open import open_node
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import encode_columns, header_for, pack_stored
 from quorumlog.raft import NO_NODE, Config, EntryKind, HardState, LogIndex, Message, MessageType, NodeId, Term
@@ -82,7 +82,7 @@ class Rig:
             internal_pb2.ReplicaDescriptor(group_id=group_id, topic="t", voters=voters),
             node_id=NodeId(1),
             storage=self.storage,
-            log=GroupLog(self.storage, group_id),
+            log=StoredRaftLog(self.storage, group_id),
             machine=machine or PartitionMachine(),
             hard_state=stored or HardState(Term(0), NO_NODE),
             config=Config(node_id=NodeId(1)),

@@ -126,7 +126,7 @@ def test_a_log_that_is_changed_while_a_write_is_refused_keeps_what_is_not_writte
         append(rig, replica, Answers())
     rig.pump()
     assert rig.multi.stalled
-    replica.mend(rig.multi.next_batch, ())
+    replica.repair_entries(rig.multi.next_batch, ())
     assert len(replica.log.entries(LogIndex(written + 1), LogIndex(written + 3), 1 << 20)) == 3
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from quorumlog.node.replica import producers
 from quorumlog.node.replica.partition import PartitionMachine, Trimmed
 from quorumlog.node.replica.producers import PRODUCER_TTL_MS, PRODUCER_TTL_MS_MIN, TIME_STEP_MS_MAX, Verdict
-from quorumlog.node.storage.entry import EntryHeader, decode_header, encode_entry
+from quorumlog.node.storage.log.entry import EntryHeader, decode_header, encode_entry
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import BatchHeader, encode_columns, header_for, pack_stored
 from quorumlog.proto.crc32c import crc32c
@@ -132,7 +132,7 @@ def test_what_a_leader_has_seen_beyond_the_applied_entries_leaves_no_trace(
     data = encode_entry(
         EntryKind.RECORDS, 7, len(entries) + 1, 2, machine.next_offset, 2, BEGIN_MS, stored, crc32c(stored)
     )
-    machine.fold_tail(decode_header(data), header)
+    machine.snapshot_tail(decode_header(data), header)
     assert machine.judge(header).verdict is Verdict.DUPLICATE
     assert machine.snapshot() == before
     machine.drop_tail()
@@ -143,7 +143,7 @@ def test_a_tail_names_the_entry_that_a_duplicate_waits_for_and_an_applied_batch_
     log, machine = Log(), PartitionMachine()
     data = log.records(2, producer_id=5)
     header = batch(2, 5, 0, 0)[0]
-    machine.fold_tail(decode_header(data), header)
+    machine.snapshot_tail(decode_header(data), header)
     waiting = machine.judge(header).batch
     assert waiting is not None
     assert waiting.index == 1

@@ -15,7 +15,7 @@ from quorumlog.node.replica.producers import (
     Producer,
     Producers,
     Verdict,
-    fold,
+    after_batch,
     judge,
 )
 
@@ -28,7 +28,7 @@ def producer(epoch: int, *batches: tuple[int, int]) -> Producer:
     """A producer that has written batches of (base sequence, count)."""
     known: Producer | None = None
     for base_sequence, count in batches:
-        known = fold(known, epoch, produced(base_sequence, count), 5)
+        known = after_batch(known, epoch, produced(base_sequence, count), 5)
     assert known is not None
     return known
 
@@ -72,7 +72,7 @@ def test_a_duplicate_is_answered_with_the_batch_that_it_repeats() -> None:
 
 
 def test_a_new_epoch_begins_with_nothing_remembered() -> None:
-    bumped = fold(SEVEN, 4, produced(0, 2), 5)
+    bumped = after_batch(SEVEN, 4, produced(0, 2), 5)
     assert judge(bumped, 4, 60, 10).verdict is Verdict.OUT_OF_ORDER
     assert judge(bumped, 4, 0, 2).verdict is Verdict.DUPLICATE
 
@@ -115,7 +115,7 @@ def test_any_run_of_attempts_is_judged_as_by_a_list_that_does_not_wrap(
         assert judgement.verdict is dumb.judge(start, count)
         if judgement.verdict is Verdict.APPEND:
             dumb.batches.append((start, count))
-            known = fold(known, 1, produced(start % SEQUENCE_MODULUS, count), 5)
+            known = after_batch(known, 1, produced(start % SEQUENCE_MODULUS, count), 5)
         assert known.next_sequence == dumb.end % SEQUENCE_MODULUS
         assert len(known.batches) <= 5
 
@@ -124,7 +124,7 @@ def test_a_fold_is_given_what_an_earlier_one_had_of_the_producers_that_were_sile
     producers = Producers()
     producers.update(dict.fromkeys(range(1, 4), SEVEN))
     before = producers.stored()
-    producers[2] = fold(producers[2], 3, produced(70, 1), 6)
+    producers[2] = after_batch(producers[2], 3, produced(70, 1), 6)
     after = producers.stored()
     assert [new is old for new, old in zip(after, before, strict=True)] == [True, False, True]
     assert [new is old for new, old in zip(Producers(after).stored(), after, strict=True)] == [True, True, True]

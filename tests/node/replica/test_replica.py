@@ -8,16 +8,16 @@ import pytest
 
 from quorumlog.node.errors import ReplicaStopped, StorageBusy
 from quorumlog.node.groups.state import GroupsState
-from quorumlog.node.replica import folds as folds_module
 from quorumlog.node.replica import replica as replica_module
-from quorumlog.node.replica.folds import FOLDS_MAX
+from quorumlog.node.replica import snapshots as snapshots_module
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.producers import Verdict
 from quorumlog.node.replica.replica import LOST, RECOVERED_TERMS, Committed
-from quorumlog.node.storage.entry import encode_entry
-from quorumlog.node.storage.interface import Family, WriteBatch
-from quorumlog.node.storage.keys import INDEX_MAX, log_key, state_key
+from quorumlog.node.replica.snapshots import SNAPSHOTS_MAX
+from quorumlog.node.storage.kv.interface import Family, WriteBatch
+from quorumlog.node.storage.kv.keys import INDEX_MAX, log_key, state_key
+from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import header_for
 from quorumlog.proto.crc32c import crc32c
@@ -220,7 +220,7 @@ def test_time_does_not_go_back_either_when_nothing_but_a_fold_is_left_of_a_log(r
     replica = rig.leader(7)
     append(rig, replica, Answers(), wall_ms=WALL_MS + 5000)
     rig.settle()
-    replica.fold_now(rig.multi.next_batch)
+    replica.snapshot_now(rig.multi.next_batch)
     replica.log.compact(rig.multi.next_batch, replica.raft.applied)
     replica.raft.compact(replica.raft.applied)
     rig.storage.write(rig.multi.next_batch)
@@ -274,31 +274,31 @@ def test_a_command_of_a_later_release_stops_its_group_and_no_other(rig: Rig) -> 
     assert isinstance(answers.results[-1], Committed)
 
 
-def folds_stored(rig: Rig, group_id: int) -> int:
+def snapshots_stored(rig: Rig, group_id: int) -> int:
     return len(rig.storage.scan(Family.STATE, state_key(group_id, 0), state_key(group_id, INDEX_MAX)))
 
 
 def test_a_log_without_retention_keeps_few_folds(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folds_module, "FOLD_SIZE_BYTES_MIN", 1)
-    monkeypatch.setattr(folds_module, "FOLD_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_SIZE_BYTES_MIN", 1)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_AMPLIFICATION_MIN", 0)
     replica = rig.leader(7)
-    for _ in range(5 * FOLDS_MAX):
+    for _ in range(5 * SNAPSHOTS_MAX):
         append(rig, replica, Answers())
         rig.settle()
-    assert FOLDS_MAX // 2 <= len(replica.folds.indexes) <= FOLDS_MAX
-    assert folds_stored(rig, 7) == len(replica.folds.indexes)
-    gaps = [later - earlier for earlier, later in pairwise(replica.folds.indexes)]
-    assert max(gaps) <= 5 * FOLDS_MAX // 8, "and they are spread over the log, so that it can be cut anywhere about"
+    assert SNAPSHOTS_MAX // 2 <= len(replica.snapshots.indexes) <= SNAPSHOTS_MAX
+    assert snapshots_stored(rig, 7) == len(replica.snapshots.indexes)
+    gaps = [later - earlier for earlier, later in pairwise(replica.snapshots.indexes)]
+    assert max(gaps) <= 5 * SNAPSHOTS_MAX // 8, "and they are spread over the log, so that it can be cut anywhere about"
     rig.restart()
     again = rig.leader(7)
-    assert again.high_watermark == 5 * FOLDS_MAX
+    assert again.high_watermark == 5 * SNAPSHOTS_MAX
 
 
 def test_a_log_is_cut_before_a_damaged_entry_that_may_be_the_first_to_stay_readable(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(folds_module, "FOLD_SIZE_BYTES_MIN", 1)
-    monkeypatch.setattr(folds_module, "FOLD_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_SIZE_BYTES_MIN", 1)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_AMPLIFICATION_MIN", 0)
     replica = rig.leader(7)
     for _ in range(10):
         append(rig, replica, Answers())
@@ -340,14 +340,14 @@ def test_a_snapshot_of_a_later_release_stops_its_group_and_no_other(rig: Rig) ->
 
 
 def test_no_fold_is_made_of_a_snapshot_that_has_stopped_its_group(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folds_module, "FOLD_SIZE_BYTES_MIN", 0)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_SIZE_BYTES_MIN", 0)
     replica = rig.add(7, voters=(1, 2, 3), machine=CommandMachine(GroupsState()))
     replica.install(snapshot_at(5, b"\xff\xff"), NodeId(2), Term(1))
     rig.settle()
     deposed_by(rig, 7, 1)  # any message gives it another turn
     rig.settle()
     assert replica.stopped is not None
-    assert not replica.folds.indexes
+    assert not replica.snapshots.indexes
 
 
 def test_a_fold_of_a_later_release_stops_its_group_at_a_start_and_no_other(rig: Rig) -> None:
@@ -355,9 +355,9 @@ def test_a_fold_of_a_later_release_stops_its_group_at_a_start_and_no_other(rig: 
     replica.raft.campaign()
     rig.multi.touch(replica)
     rig.settle()
-    replica.fold_now(rig.multi.next_batch)
+    replica.snapshot_now(rig.multi.next_batch)
     rig.settle()
-    index = replica.folds.newest_index
+    index = replica.snapshots.newest_index
     rig.storage.damage(Family.STATE, state_key(7, index), snapshot_at(index, b"\xff\xff").SerializeToString())
     rig.restart()
     replica = rig.add(7, machine=CommandMachine(GroupsState()))
@@ -395,24 +395,24 @@ def test_a_snapshot_is_applied_once_the_machine_has_it(rig: Rig, monkeypatch: py
 def test_a_fold_that_is_due_leaves_the_snapshot_alone_that_is_to_be_installed(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(folds_module, "FOLD_SIZE_BYTES_MIN", 0)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_SIZE_BYTES_MIN", 0)
     replica = rig.add(7, voters=(1, 2, 3), machine=CommandMachine(GroupsState()))
     replica.install(snapshot_at(9, GroupsState().snapshot()), NodeId(2), Term(1))
-    assert replica.folds.due
+    assert replica.snapshots.due
     rig.multi.touch(replica)
     rig.settle()
     assert replica.log.last_index() == 9
-    assert replica.folds.indexes == [9]
+    assert replica.snapshots.indexes == [9]
 
 
 def test_a_node_that_stops_leaves_the_snapshot_alone_that_is_to_be_installed(rig: Rig) -> None:
     replica = rig.add(7, voters=(1, 2, 3), machine=CommandMachine(GroupsState()))
     replica.install(snapshot_at(9, GroupsState().snapshot()), NodeId(2), Term(1))
-    replica.fold_now(rig.multi.next_batch)
+    replica.snapshot_now(rig.multi.next_batch)
     rig.multi.touch(replica)
     rig.settle()
     assert replica.log.last_index() == 9
-    assert replica.folds.indexes == [9]
+    assert replica.snapshots.indexes == [9]
 
 
 def test_a_fold_is_sent_to_nobody_before_it_is_written(rig: Rig) -> None:
@@ -420,7 +420,7 @@ def test_a_fold_is_sent_to_nobody_before_it_is_written(rig: Rig) -> None:
     append(rig, replica, Answers())
     rig.settle()
     pushed_back = rig.storage.new_batch()
-    replica.fold_now(pushed_back)
+    replica.snapshot_now(pushed_back)
     assert replica.snapshot() is None
     rig.storage.write(pushed_back)
     found = replica.snapshot()
@@ -457,7 +457,7 @@ def test_a_node_that_stops_calls_no_entry_committed_that_is_still_to_be_replaced
 
     with monkeypatch.context() as patch:
         patch.setattr(rig.storage, "write", once)
-        replica.fold_now(rig.multi.next_batch)
+        replica.snapshot_now(rig.multi.next_batch)
         rig.pump()
     rig.restart()
     assert rig.add(7, voters=(1, 2, 3)).high_watermark == 0, "the record was never committed"
@@ -476,7 +476,7 @@ def test_a_configuration_that_was_cut_off_in_this_turn_does_not_come_back_by_men
     replica.note_damage(stale.index)
     behind_first = Message(MessageType.APPEND, NodeId(3), NodeId(1), Term(2), LogIndex(1), Term(1), (entry(2, 2),))
     rig.step(7, behind_first)
-    replica.mend(rig.multi.next_batch, [stale])
+    replica.repair_entries(rig.multi.next_batch, [stale])
     rig.settle()
     assert replica.log.term(stale.index) == 2
     assert (replica.voters, replica.configuration.joint) == ((1, 2, 3), False)
@@ -485,9 +485,9 @@ def test_a_configuration_that_was_cut_off_in_this_turn_does_not_come_back_by_men
 def test_small_entries_are_folded_by_their_number_so_that_a_start_has_few_to_replay(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(folds_module, "FOLD_ENTRIES_MIN", 100)
+    monkeypatch.setattr(snapshots_module, "SNAPSHOT_ENTRIES_MIN", 100)
     replica, answers = rig.leader(7), Answers()
     for _ in range(250):
         append(rig, replica, answers)
         rig.settle()
-    assert replica.folds.indexes == [100, 200]
+    assert replica.snapshots.indexes == [100, 200]

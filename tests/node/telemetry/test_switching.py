@@ -52,7 +52,7 @@ def test_off_neither_node_nor_client_imports_opentelemetry(tmp_path: Path) -> No
     program = """
         import asyncio, pathlib, sys
         from quorumlog import aio
-        from quorumlog.node.config import NodeConfig
+        from quorumlog.node.config.settings import NodeConfig
         from quorumlog.node.server import NodeServer
 
         async def main():

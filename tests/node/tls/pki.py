@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from quorumlog.node.config import NodeConfig
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.server import NodeServer
 from quorumlog.node.tls.issuing import Authority, check_host
 

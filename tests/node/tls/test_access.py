@@ -13,12 +13,12 @@ from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from quorumlog.node.rpc.access import RULES, Role
-from quorumlog.node.rpc.answers import ERROR_METADATA_KEY
-from quorumlog.node.rpc.failures import failure_of
-from quorumlog.node.rpc.founding import ask_who, descriptor_of, hand_over, identify_through
-from quorumlog.node.rpc.peer_service import PROTOCOL_VERSION
-from quorumlog.node.rpc.transport import Transport
+from quorumlog.node.net.access import RULES, Role
+from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY
+from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.bootstrap_calls import ask_who, descriptor_of, hand_over, identify_through
+from quorumlog.node.peer.dial_errors import failure_of
+from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
 from quorumlog.proto.tls import read_tls
@@ -64,7 +64,7 @@ async def served(address: str, folder: Path | None) -> set[str]:
 
 
 def test_every_call_has_a_rule_and_those_of_peers_are_for_nodes() -> None:
-    assert RULES.keys() == OF_CLIENTS | OF_PEERS, "say in node/rpc/access.py who may make it"
+    assert RULES.keys() == OF_CLIENTS | OF_PEERS, "say in node/net/access.py who may make it"
     assert {method for method, role in RULES.items() if role is Role.NODE} == OF_PEERS
 
 

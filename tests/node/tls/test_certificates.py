@@ -18,10 +18,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from quorumlog.cli.main import main
 from quorumlog.node.clock import ManualClock, SystemClock
-from quorumlog.node.config import NodeConfig
-from quorumlog.node.config_sources import load_config
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.config.sources import load_config
 from quorumlog.node.errors import CertificateUnusable
-from quorumlog.node.rotation import Rotation
+from quorumlog.node.runtime.tls_reload import TlsReloader
 from quorumlog.node.tls.checking import read_checked
 from quorumlog.node.tls.names import node_named
 from quorumlog.proto import client_pb2 as pb
@@ -229,9 +229,9 @@ def test_config_check_looks_at_the_certificate_and_at_who_could_listen(
 # ------------------------------------------------------------------------------------------------------------ rotation
 
 
-def rotating(folder: Path) -> tuple[Rotation, ManualClock]:
+def rotating(folder: Path) -> tuple[TlsReloader, ManualClock]:
     clock = ManualClock(wall_ms=SystemClock().wall_ms())
-    return Rotation(NodeConfig(1, folder, ANY_PORT, ANY_PORT, tls=folder), clock), clock
+    return TlsReloader(NodeConfig(1, folder, ANY_PORT, ANY_PORT, tls=folder), clock), clock
 
 
 def test_files_that_are_half_replaced_are_told_of_and_taken_once_they_are_whole(pki: Pki) -> None:
@@ -253,7 +253,7 @@ def test_a_link_that_is_turned_to_other_files_is_followed(pki: Pki, tmp_path: Pa
     link.symlink_to(shutil.copytree(pki.node(1), tmp_path / "first"))
     settings = {"NODE_ID": "1", "DATA": "data", "CLIENT_ADDRESS": ANY_PORT, "PEER_ADDRESS": ANY_PORT, "TLS": str(link)}
     config = load_config(None, {f"QUORUMLOG_{name}": value for name, value in settings.items()})
-    rotation = Rotation(config, SystemClock())
+    rotation = TlsReloader(config, SystemClock())
     link.unlink()
     link.symlink_to(pki.node(1))
     asyncio.run(rotation.look())

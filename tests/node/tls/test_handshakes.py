@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog import aio
-from quorumlog.cli.examine import examine, judge
+from quorumlog.cli.doctor.examine import examine, judge
 from quorumlog.errors import ConnectionFailed, Fatal, InvalidRequest
 from quorumlog.node.server import NodeServer
 from quorumlog.proto import client_pb2 as pb

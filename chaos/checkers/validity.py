@@ -1,0 +1,262 @@
+"""What a run must have had for a pass to mean something. Where one of these is missing the run is invalid, or shows a
+bug of the nodes."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from quorumlog.chaos.checkers.evidence import Evidence
+from quorumlog.chaos.checkers.stalls import FELT_SECONDS, SECOND, felt_until, longest_stall
+from quorumlog.chaos.history.events import NEVER, History, Nemesis
+
+PER_SECOND_MIN: Final = 50.0
+ENOUGH_PER_SECOND: Final = 200.0
+"""Operations that clients try. Where they try fewer, by the choice of workloads, fewer have to succeed."""
+IN_WINDOW_MIN: Final = 100
+APPENDS_SHARE_MIN: Final = 0.1
+"""Of what has to succeed, so much has to be written: a cluster that only reads serves nobody."""
+READ_SHARE_MIN: Final = 0.1
+"""Records that clients have to read for each one that is acknowledged: most rules speak of what was read."""
+WINDOW_SECONDS_MIN: Final = 1.0
+RECOVERY_SECONDS: Final = (FELT_SECONDS, 30)
+"""For how long at least, and at most, it is looked for successes after a time without a majority."""
+STALL_SECONDS_MAX: Final = 20
+"""An election takes less than one second; on a machine that has far too much to do it is tried again and again."""
+NO_REASON: Final = frozenset({"kill", "kill_all", "pause", "restart_storm", "rolling"})
+"""Kinds of faults after which a node goes on as if nothing had been: none of them makes it end by itself."""
+BUG: Final = 70
+"""Exit code of a node that ends because of a bug."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gate:
+    """One condition: what was measured, what is asked for, and what that means in words.
+
+    `shows_bug`: if it does not hold the nodes are to blame, and not a run in which too little happened.
+    """
+
+    name: str
+    measured: float
+    required: float
+    explanation: str
+    shows_bug: bool = False
+
+    @property
+    def open(self) -> bool:
+        """Whether the condition holds."""
+        return self.measured >= self.required
+
+
+def gates(evidence: Evidence) -> list[Gate]:
+    """Return every condition with what was measured, also those that hold."""
+    return [
+        *_throughput(evidence),
+        _reads(evidence.history),
+        *_windows(evidence),
+        *_stalls(evidence),
+        *_bites(evidence),
+        _final_reads(evidence),
+        *_drained(evidence),
+        _own_values(evidence),
+        _nodes(evidence),
+        _whole(evidence),
+        _nobody_gave_up(evidence),
+    ]
+
+
+def _throughput(evidence: Evidence) -> Iterator[Gate]:
+    history = evidence.history
+    seconds = history.run.get("seconds")
+    if not isinstance(seconds, int | float) or seconds <= 0:
+        times = history.successes
+        seconds = (times[-1] - times[0]) / SECOND if len(times) > 1 else 0.0
+    for suffix, what, times, share in _needed(history):
+        per_second = len(times) / seconds if seconds else 0.0
+        text = f"{len(times)} {what} succeeded in {seconds:.1f} s, {per_second:.1f} per second"
+        yield Gate(f"throughput{suffix}", round(per_second, 1), PER_SECOND_MIN * share, text)
+
+
+def _reads(history: History) -> Gate:
+    read, acked = history.records_read, history.records_acked
+    return Gate("reads", read, round(acked * READ_SHARE_MIN), f"{read} records were read, {acked} acknowledged")
+
+
+def _needed(history: History) -> Iterator[tuple[str, str, list[int], float]]:
+    """What has to succeed: the end of its gates' names, its own name, when it did, its share of what is needed."""
+    share = share_tried(history.run.get("rate", ENOUGH_PER_SECOND))
+    yield "", "operations", history.successes, share
+    yield " of appends", "appends", history.appends, share * APPENDS_SHARE_MIN
+
+
+def share_tried(per_second: float) -> float:
+    """The share of what is asked for otherwise that can be asked for where clients try so many operations."""
+    return min(1.0, per_second / ENOUGH_PER_SECOND)
+
+
+def _windows(evidence: Evidence) -> Iterator[Gate]:
+    """While a fault lasts enough has to succeed: 100 operations, in a window of less than two seconds 50 per second, a
+    tenth of them appends.
+
+    Shorter than a second says nothing. Where faults together leave no majority, or no client, nothing need succeed
+    meanwhile, so what succeeds after the last of them and before the next one counts as well.
+    """
+    times = evidence.history.successes
+    needed = list(_needed(evidence.history))
+    faults = evidence.history.faults
+    ends = {id(fault): _end(fault, times) for fault in faults}
+    for fault in faults:
+        until = ends[id(fault)]
+        seconds = (until - fault.invoked) / SECOND
+        if seconds <= WINDOW_SECONDS_MIN:
+            continue
+        outage_end = _outage_end(evidence.history, fault, ends)
+        if outage_end is not None:
+            following = min((other.invoked for other in faults if other.invoked > outage_end), default=NEVER)
+            least, most = (outage_end + more * SECOND for more in RECOVERY_SECONDS)
+            until = min(max(following, least), most)
+        around = (
+            f"from {evidence.seconds(fault.invoked)} s to {evidence.seconds(until)} s, "
+            f"around {fault.kind} on {', '.join(map(str, fault.targets)) or 'nothing'}"
+        )
+        for suffix, what, succeeded, share in needed:
+            required = round(min(IN_WINDOW_MIN, PER_SECOND_MIN * seconds) * share)
+            count = bisect_right(succeeded, until) - bisect_left(succeeded, fault.invoked)
+            text = f"{count} {what} succeeded {around}"
+            yield Gate(f"window {fault.kind} {fault.process} #{fault.number}{suffix}", count, required, text)
+
+
+def _stalls(evidence: Evidence) -> Iterator[Gate]:
+    """No partition stood still that had a majority. Where too little succeeds in the whole run the machine may be to
+    blame, and not the nodes.
+    """
+    stall = longest_stall(evidence)
+    if stall is not None:
+        began = evidence.seconds(stall.begin)
+        keeps_up = all(gate.open for gate in _throughput(evidence))
+        text = f"{stall.tp} had a majority and took nothing for {stall.seconds:.1f} s from {began} s on"
+        yield Gate("stalls", -round(stall.seconds, 1), -STALL_SECONDS_MAX, text, shows_bug=keeps_up)
+
+
+def _outage_end(history: History, fault: Nemesis, ends: Mapping[int, int]) -> int | None:
+    """When everything was over that left nobody served together with a fault; None where somebody was."""
+    nodes = history.run.get("nodes")
+    end, before = ends[id(fault)], 0
+    while end > before:  # what began meanwhile may last longer, and so on
+        together = [
+            other
+            for other in history.faults
+            if other.invoked <= end and fault.invoked <= ends[id(other)] + _lingers(other, history)
+        ]
+        targets = {str(hit) for one in together for hit in one.targets}
+        if not isinstance(nodes, int) or somebody_is_served(nodes, history.run.get("workloads") or (), targets):
+            return None
+        before, end = end, max(ends[id(other)] for other in together)
+    return end
+
+
+def _end(fault: Nemesis, times: list[int]) -> int:
+    return fault.completed if fault.completed != NEVER else max([fault.invoked, *times[-1:]])
+
+
+def _lingers(fault: Nemesis, history: History) -> int:
+    """A process that was hit takes its time to come back; a link is there at once."""
+    hit = any(str(target).startswith(("node ", "client ")) for target in fault.targets)
+    return felt_until(fault, history.faults) - fault.completed if hit else 0
+
+
+def somebody_is_served(nodes: int, workloads: Collection[str], targets: Collection[str]) -> bool:
+    """Whether a majority is left, and a workload whose program is not hit, which "client log" is for one."""
+    clients = {f"client {workload}" for workload in workloads}
+    return _majority_left(nodes, targets) and (not clients or not clients <= set(targets))
+
+
+def _majority_left(nodes: int, targets: Collection[str]) -> bool:
+    """Whether some node that is not hit has links that are not hit, both ways, to a majority of such nodes and itself.
+
+    Targets are "node 1" and "1>2", a link in one direction; others hit neither.
+    """
+    whole = [node for node in range(1, nodes + 1) if f"node {node}" not in targets]
+    reached = (sum(not {f"{one}>{two}", f"{two}>{one}"} & set(targets) for two in whole) for one in whole)
+    return any(2 * count > nodes for count in reached)
+
+
+def _bites(evidence: Evidence) -> Iterator[Gate]:
+    """There was a fault, every one that was planned began as often as planned, and of each something was seen."""
+    planned = Counter(str(one.get("fault")) for one in evidence.history.planned)
+    begun = Counter(fault.kind for fault in evidence.history.faults)
+    bit = Counter(fault.kind for fault in evidence.history.faults if fault.bit and not fault.failed)
+    yield Gate("faults", begun.total(), 1, f"{begun.total()} faults began")
+    for kind in sorted(planned | begun):
+        required = max(planned[kind], begun[kind])
+        text = f"{kind} was planned {planned[kind]} times, began {begun[kind]} times and bit {bit[kind]} times"
+        yield Gate(f"bite {kind}", bit[kind], required, text)
+
+
+def _final_reads(evidence: Evidence) -> Gate:
+    """Every replica was read in the end: one that has healed and cannot be read shows a bug."""
+    reads = [read for read in evidence.history.final_reads if evidence.lives(read.tp)]
+    complete = sum(read.ok for read in reads)
+    text = f"{complete} of {len(reads)} final reads are complete"
+    return Gate("final reads", complete, max(1, len(reads)), text, shows_bug=bool(reads))
+
+
+def _drained(evidence: Evidence) -> Iterator[Gate]:
+    """Every partition with acknowledged records was read in the end: where no node has it any more, it is lost."""
+    wanted = [log for log in evidence.living_logs() if any(produce.ok for produce in log.produces)]
+    missing = [log.tp for log in wanted if not log.dumps]
+    text = f"{len(wanted) - len(missing)} of {len(wanted)} partitions with acknowledged records were read in the end"
+    if missing:
+        text += f"; not {', '.join(missing[:10])}"
+    yield Gate("drained", len(wanted) - len(missing), len(wanted), text, shows_bug=True)
+
+
+def _own_values(evidence: Evidence) -> Gate:
+    """A value that was written by two operations proves nothing, whatever becomes of it."""
+    twice = evidence.written_twice
+    text = f"{len(twice)} values were written by two operations" + (f", such as {twice[0]}" if twice else "")
+    return Gate("values", -len(twice), 0, text)
+
+
+def _nodes(evidence: Evidence) -> Gate:
+    """No node ended, or logged an exception, because of a bug: by status 70, by a signal that no fault has sent, or
+    in any way while nothing was wrong with it.
+    """
+    run = evidence.history.run
+    ends = [
+        one
+        for one in run.get("exits") or ()
+        if not one["expected"] and (one["status"] < 0 or one["status"] == BUG or not _provoked(evidence.history, one))
+    ]
+    told = [f"node {one['node']} (pid {one['pid']}) ended with {one['status']}" for one in ends]
+    told += [str(line) for line in run.get("bugs") or ()]
+    text = f"{len(told)} times a node showed a bug" + (f": {told[0]}" if told else "")
+    return Gate("nodes", -len(told), 0, text, shows_bug=True)
+
+
+def _provoked(history: History, end: Mapping[str, Any]) -> bool:
+    """Whether a fault lay on the node when it ended, or had until then: one that its disk fails ends by itself."""
+    at = int(end["at_seconds"] * SECOND)
+    lingers = RECOVERY_SECONDS[1] * SECOND
+    return any(
+        f"node {end['node']}" in fault.targets and fault.invoked <= at <= fault.completed + lingers
+        for fault in history.faults
+        if fault.kind not in NO_REASON
+    )
+
+
+def _whole(evidence: Evidence) -> Gate:
+    """Healed, the cluster became whole again. Of a node that stays away nothing is read, so no read is missing."""
+    lacking = [str(reason) for reason in evidence.history.run.get("lacking") or ()]
+    text = f"the cluster lacked {len(lacking)} things in the end" + (f": {lacking[0]}" if lacking else "")
+    return Gate("whole", -len(lacking), 0, text, shows_bug=True)
+
+
+def _nobody_gave_up(evidence: Evidence) -> Gate:
+    """No client ended by itself, whatever it was told, and no node refused to do what a fault needs."""
+    told = [str(reason) for reason in evidence.history.run.get("gave_up") or ()]
+    text = f"{len(told)} times a program of the run gave up" + (f": {told[0]}" if told else "")
+    return Gate("nobody gave up", -len(told), 0, text, shows_bug=True)

@@ -1,0 +1,1 @@
+"""Runs a chaos test: setup, fault schedule and final reads."""

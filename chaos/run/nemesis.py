@@ -1,0 +1,103 @@
+"""Brings the faults of a schedule over a cluster, each in its time, and sees that every one of them shows something."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from quorumlog.chaos.checkers.validity import IN_WINDOW_MIN, RECOVERY_SECONDS, share_tried, somebody_is_served
+from quorumlog.chaos.faults.catalogue import FAULTS
+from quorumlog.chaos.faults.fault import Fault, Scene, wait
+from quorumlog.chaos.history.progress import Progress
+from quorumlog.chaos.history.writer import Recorder
+from quorumlog.chaos.run.schedule import Planned, episodes
+from quorumlog.util.clock import monotonic
+
+SERVED_MIN = 2 * IN_WINDOW_MIN
+"""Successes that show that clients get on: twice what the judge asks for, who does not count all of them."""
+SERVE_SECONDS = 20.0
+"""How much longer than planned a fault goes on where clients do not get on under it."""
+
+
+class Nemesis:
+    """Whoever is behind the faults of a run.
+
+    Args:
+        scene: what they work on.
+        folder: of the run, where they are written down.
+        seed: of the schedule.
+        say: hears what happens, a line at a time.
+        rate: of the operations that clients try, per second.
+    """
+
+    def __init__(self, scene: Scene, folder: Path, seed: int, say: Callable[[str], None], rate: float) -> None:
+        self._scene = scene
+        self._seed = seed
+        self._say = say
+        self._served_min = SERVED_MIN * share_tried(rate)
+        self._recorder = Recorder(folder, "nemesis")
+        self._progress = Progress(folder)
+        self._in_force: list[Fault] = []
+
+    def close(self) -> None:
+        """Nothing more comes."""
+        self._recorder.close()
+
+    async def inflict_all(self, plan: Iterable[Planned], began: float, seconds: float = math.inf) -> list[Planned]:
+        """Inflict every fault in its time, or later: those before it must be over, and clients must get on again.
+
+        After so many seconds only kinds of faults come that have not come before. Returns those that came.
+
+        Raises:
+            QuorumlogError: a node did not do what a fault needs.
+        """
+        came: list[Planned] = []
+        for episode in episodes(plan):
+            if monotonic() > began + seconds and {one.fault for one in episode} <= {one.fault for one in came}:
+                continue
+            came += episode
+            planned_at = began + episode[0].at_seconds
+            await asyncio.sleep(max(0.0, planned_at - monotonic()))
+            late = monotonic() - planned_at
+            try:
+                async with asyncio.TaskGroup() as group:
+                    for planned in episode:
+                        group.create_task(self._inflict(planned, began + late))
+            except ExceptionGroup as several:
+                raise several.exceptions[0] from several
+            await self._until_served()
+        return came
+
+    async def _until_served(self) -> None:
+        before = self._progress.successes()
+        await wait(RECOVERY_SECONDS[1], lambda: self._served_since(before))
+
+    async def _inflict(self, planned: Planned, began: float) -> None:
+        await asyncio.sleep(max(0.0, began + planned.at_seconds - monotonic()))
+        fault = FAULTS[planned.fault](self._scene, planned.parameters)
+        told = {"kind": fault.kind, "params": dict(fault.parameters), "seed": self._seed}
+        operation = self._recorder.invoke("nemesis", phase="start", targets=[], **told)
+        before = self._progress.successes()
+        self._in_force.append(fault)
+        try:
+            await fault.start()
+            self._say(f"{planned.at_seconds:6.1f} s  {fault.kind} {' '.join(fault.targets)}")
+            await asyncio.sleep(max(0.0, began + planned.end_seconds - monotonic()))
+            # Another fault may stand in its way, and clients need a moment to find a new leader.
+            await wait(fault.patience_seconds, lambda: fault.has_bitten)
+            await wait(SERVE_SECONDS, lambda: self._served_since(before) or not self._somebody_is_served())
+        finally:
+            await fault.stop()
+            self._in_force.remove(fault)
+            operation.ok(phase="stop", targets=fault.targets, bit=fault.bit, **told)
+        if not fault.bit:
+            self._say(f"          {fault.kind} {' '.join(fault.targets)} did not bite")
+
+    def _served_since(self, before: int) -> bool:
+        return self._progress.successes() - before >= self._served_min
+
+    def _somebody_is_served(self) -> bool:
+        targets = {target for fault in self._in_force for target in fault.targets}
+        return somebody_is_served(len(self._scene.numbers), self._scene.clients, targets)

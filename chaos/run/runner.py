@@ -1,0 +1,330 @@
+"""One run: nodes, proxies and clients are started, faults come and go, everything heals, and every replica is read."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import math
+import random
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
+
+from quorumlog import aio
+from quorumlog.chaos.cluster.clients import ClientProgram
+from quorumlog.chaos.cluster.observer import REPLICAS_MAX
+from quorumlog.chaos.cluster.preload import compile_library
+from quorumlog.chaos.faults.catalogue import FAULTS
+from quorumlog.chaos.faults.fault import Layout, Scene
+from quorumlog.chaos.history.writer import Recorder
+from quorumlog.chaos.run import schedule
+from quorumlog.chaos.run.final_reads import read_catalogue, read_replica
+from quorumlog.chaos.run.nemesis import Nemesis
+from quorumlog.chaos.run.setup import serving_cluster, until_whole
+from quorumlog.chaos.workloads.catalogue import WORKLOADS, Workload
+from quorumlog.chaos.workloads.groups import finish
+from quorumlog.chaos.workloads.producing import send_record
+from quorumlog.chaos.workloads.program import Orders as ClientOrders
+from quorumlog.chaos.workloads.program import Place, Stage, living
+from quorumlog.chaos.workloads.wire import Wire
+from quorumlog.errors import InvalidRequest, QuorumlogError
+from quorumlog.util.clock import monotonic
+
+AFTERWARDS_SECONDS = 6.0
+"""For how long clients go on when everything is healed."""
+DRAIN_SECONDS = 120.0
+WRITE_SECONDS = 30.0
+READ_SECONDS = 30.0
+CATCH_UP_SECONDS = 60.0
+"""A group of a whole cluster that has not read everything by then has stopped; members that vanished hold it up."""
+CREATE_SECONDS = 30.0
+LOOK_SECONDS = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Orders:
+    """What a run is to be. `replay` is a schedule to take instead of drawing one, `network` one of site.NETWORKS."""
+
+    directory: Path
+    nodes: int
+    seconds: float
+    seed: int
+    faults: tuple[str, ...]
+    workloads: tuple[str, ...]
+    replay: Path | None = None
+    network: str = "proxy"
+
+
+class Run:
+    """One run, which leaves a folder to be judged.
+
+    Args:
+        orders: what it is to be.
+        say: hears what happens, a line at a time.
+    """
+
+    def __init__(self, orders: Orders, say: Callable[[str], None]) -> None:
+        self._orders = orders
+        self._say = say
+        self._rng = random.Random(orders.seed)
+        self._workloads = [WORKLOADS[name] for name in orders.workloads]
+        self._rate = sum(workload.rate for workload in self._workloads)
+        self._replicas = min(REPLICAS_MAX, orders.nodes)
+        self._gave_up: list[str] = []
+        if orders.replay is not None:
+            self.plan = schedule.load(orders.replay, orders.nodes)
+            self._nodes = schedule.with_room((one.fault for one in self.plan), orders.nodes)
+        else:
+            self._nodes = schedule.with_room(orders.faults, orders.nodes)
+            self.plan = schedule.draw(self._rng, self._layout(), orders.faults, orders.seconds)
+        schedule.check_network({planned.fault for planned in self.plan}, orders.network)
+
+    def _layout(self) -> Layout:
+        aimed = self._workloads[0]
+        victims = schedule.victims(self._rng, self._nodes, self._replicas)
+        return Layout(self._nodes, self._replicas, victims, aimed.topic, aimed.partitions, self._orders.workloads)
+
+    async def run(self) -> None:
+        """Do it from beginning to end; nothing is left running, however it ends.
+
+        Raises:
+            QuorumlogError: the cluster could not be brought up.
+        """
+        directory = self._orders.directory
+        _make_new(directory)
+        needs_preload = any(FAULTS[planned.fault].needs_preload for planned in self.plan)
+        library = compile_library(directory) if needs_preload else None
+        schedule.save(self.plan, directory / "schedule.json")
+        self._say(f"{self._nodes} nodes are started; the seed is {self._orders.seed}")
+        async with serving_cluster(directory, self._nodes, self._rng, self._orders.network, library) as scene:
+            await self._create_topics(scene)
+            began = monotonic()
+            with self._going_on():
+                await self._trouble(scene, began)
+            lasted = monotonic() - began
+            missing = await self._serve_without_a_minority(scene)
+            if missing:
+                self._say(f"the cluster does not become whole: {'; '.join(missing[:5])}")
+            else:
+                self._say("the cluster is whole; every replica is read")
+            await self._read_everything(scene)
+            with self._going_on():
+                await scene.supervisor.stop()
+            self._write_facts(scene, began, lasted, missing)
+
+    @contextlib.contextmanager
+    def _going_on(self) -> Iterator[None]:
+        """Note who gave up, and go on with what comes next: what clients were told until then is judged."""
+        try:
+            yield
+        except QuorumlogError as error:
+            self._say(str(error))
+            self._gave_up.append(str(error))
+
+    async def _create_topics(self, scene: Scene) -> None:
+        async with aio.connect(_addresses(scene), client_id="chaos") as client:
+            for workload in self._workloads:
+                await client.topics.create(
+                    workload.topic,
+                    partitions=workload.partitions,
+                    replicas=self._replicas,
+                    configs=workload.configs,
+                    timeout=CREATE_SECONDS,
+                )
+
+    # ----------------------------------------------------------------------------------------------------- the trouble
+
+    async def _trouble(self, scene: Scene, began: float) -> None:
+        """Let clients work while faults come and go, and stop them when everything is healed.
+
+        Raises:
+            QuorumlogError: a client ended by itself, or a node did not do what a fault needs.
+        """
+        clients = [self._program(workload, scene) for workload in self._workloads]
+        scene.clients.update({client.name: client for client in clients})
+        try:
+            for client in clients:
+                client.start()
+            self._say(f"the clients work; {len(self.plan)} faults are planned")
+            await self._inflict_all(scene, clients, began)
+            await asyncio.sleep(AFTERWARDS_SECONDS)
+            self._say("everything is healed; the clients stop")
+            for client in clients:
+                await client.stop()
+        finally:
+            for client in clients:
+                client.end()
+
+    def _program(self, workload: Workload, scene: Scene) -> ClientProgram:
+        told = {
+            "directory": self._orders.directory,
+            "bootstrap": ",".join(node.client_advertised for node in scene.supervisor.nodes),
+            "topic": workload.topic,
+            "partitions": workload.partitions,
+            "rate": workload.rate,
+            "padding": workload.padding,
+            "seed": self._rng.getrandbits(32),
+        }
+        arguments = [word for name, value in told.items() for word in (f"--{name}", str(value))]
+        log = self._orders.directory / "clients" / f"{workload.name}.log"
+        return ClientProgram(workload.name, log, workload.module, *arguments)
+
+    async def _inflict_all(self, scene: Scene, clients: Sequence[ClientProgram], began: float) -> None:
+        """Inflict every fault.
+
+        Raises:
+            QuorumlogError: a client ended by itself, or a node did not do what a fault needs.
+        """
+        nemesis = Nemesis(scene, self._orders.directory, self._orders.seed, self._say, self._rate)
+        try:
+            async with asyncio.TaskGroup() as group:
+                watching = group.create_task(_watch(clients))
+                # On a slow machine faults take much longer than planned. A replay is to bring them all the same.
+                seconds = self._orders.seconds if self._orders.replay is None else math.inf
+                self.plan = await nemesis.inflict_all(self.plan, began, seconds)
+                schedule.save(self.plan, self._orders.directory / "schedule.json")
+                await asyncio.sleep(max(0.0, began + self._orders.seconds - monotonic()))
+                watching.cancel()
+        except ExceptionGroup as several:
+            raise several.exceptions[0] from several
+        finally:
+            nemesis.close()
+
+    # -------------------------------------------------------------------------------------------------------- the end
+
+    async def _serve_without_a_minority(self, scene: Scene) -> list[str]:
+        """Let some nodes of a whole cluster die, so that any majority left must be enough for every partition and every
+        group to go on, and bring them back; returns what the cluster lacks."""
+        missing = await until_whole(scene, DRAIN_SECONDS)
+        numbers = () if missing else schedule.victims(self._rng, self._nodes, self._replicas)
+        dead = [scene.supervisor.node(number) for number in numbers]
+        for node in dead:
+            self._say(f"the cluster is whole, and has to do without node {node.number}")
+            node.hold()
+            node.signal(signal.SIGKILL)
+            await node.until_ended()
+        missing = missing or await self._serve_everywhere(scene)
+        with self._going_on():
+            await self._finish_groups(scene)
+        for node in dead:
+            node.release()
+        return missing or await until_whole(scene, DRAIN_SECONDS)
+
+    async def _serve_everywhere(self, scene: Scene) -> list[str]:
+        """Write a record to every partition and read it, as a majority must let anybody do; returns what failed."""
+        recorder = Recorder(self._orders.directory, "last")
+        places = [Place(workload.topic, workload.partitions) for workload in self._workloads]
+        everywhere = [(place, partition) for place in places for partition in range(place.partitions)]
+        asked = "the majority that is left"
+        try:
+            async with aio.connect(_addresses(scene), client_id="chaos") as client:
+                producer = client.producer(delivery_timeout=WRITE_SECONDS)
+                for number, (place, partition) in enumerate(everywhere, 1):
+                    asked = place.tp(partition)
+                    await send_record(recorder, producer, place, partition, number)
+                    end = (await client.offsets(place.topic, timeout=READ_SECONDS))[partition]
+                    async with client.consumer(partitions={place.topic: {partition: end - 1}}) as consumer:
+                        if not await consumer.poll(timeout=READ_SECONDS):
+                            return [f"{asked} does not give its last record"]
+        except QuorumlogError as error:
+            return [f"{asked} does not serve: {error}"]
+        finally:
+            recorder.close()
+        return []
+
+    async def _finish_groups(self, scene: Scene) -> None:
+        """Give each group one more member, which reads on to the end: whether it gets there is judged.
+
+        Raises:
+            QuorumlogError: the client's own consumer has given up.
+        """
+        for workload in self._workloads:
+            if workload.groups:
+                orders = ClientOrders(
+                    directory=self._orders.directory,
+                    bootstrap=tuple(_addresses(scene)),
+                    topic=workload.topic,
+                    partitions=workload.partitions,
+                    rate=workload.rate,
+                    padding=workload.padding,
+                    seed=self._rng.getrandbits(32),
+                )
+                for group in await finish(Stage(orders), CATCH_UP_SECONDS):
+                    self._say(f"group {group} has not caught up after {CATCH_UP_SECONDS:g} s")
+
+    async def _read_everything(self, scene: Scene) -> None:
+        wire = Wire(_addresses(scene), self._rng)
+        recorder = Recorder(self._orders.directory, "final")
+        try:
+            statuses = await scene.sight.statuses(READ_SECONDS)  # who is passed over here is read by nobody
+            for number in statuses:
+                await read_catalogue(wire, recorder, number)
+            places = [Place(workload.topic, workload.partitions) for workload in self._workloads]
+            for place in [*places, *living(self._orders.directory)]:
+                for partition in range(place.partitions):
+                    held = {
+                        number
+                        for number, told in statuses.items()
+                        for replica in told.replicas
+                        if (replica.topic, replica.partition) == (place.topic, partition)
+                    }
+                    for node in sorted(held):
+                        await read_replica(wire, recorder, node, place, partition, seconds=READ_SECONDS)
+        finally:
+            recorder.close()
+            await wire.close()
+
+    def _write_facts(self, scene: Scene, began: float, lasted: float, missing: list[str]) -> None:
+        exits = sorted((one for node in scene.supervisor.nodes for one in node.exits), key=lambda one: one.at_seconds)
+        facts = {
+            "seed": self._orders.seed,
+            "nodes": self._nodes,
+            "replicas": self._replicas,
+            "seconds": round(lasted, 3),
+            "network": self._orders.network,
+            "faults": sorted({planned.fault for planned in self.plan}),
+            "workloads": list(self._orders.workloads),
+            "rate": self._rate,
+            "groups": {group: workload.topic for workload in self._workloads for group in workload.groups},
+            "version": _version(),
+            "began_ns": int(began * 1e9),
+            "ended_ns": int(monotonic() * 1e9),
+            "exits": [asdict(one) for one in exits],
+            "starts": {str(node.number): node.starts for node in scene.supervisor.nodes},
+            "lacking": missing,
+            "gave_up": self._gave_up,
+            "bugs": [line for node in scene.supervisor.nodes for line in node.bugs()],
+            "retention": {one.topic: {"bytes": one.kept_bytes} for one in self._workloads if one.kept_bytes},
+        }
+        (self._orders.directory / "run.json").write_text(json.dumps(facts, indent=2) + "\n")
+
+
+def _make_new(directory: Path) -> None:
+    hint = "give a new folder with --directory"
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidRequest(f"cannot use {directory}: {error.strerror}", hint=hint) from error
+    if any(directory.iterdir()):
+        raise InvalidRequest(f"{directory} is not empty", hint=hint)
+
+
+async def _watch(clients: Sequence[ClientProgram]) -> None:
+    while True:
+        for client in clients:
+            client.check()
+        await asyncio.sleep(LOOK_SECONDS)
+
+
+def _addresses(scene: Scene) -> list[str]:
+    return [node.client_address for node in scene.supervisor.nodes]
+
+
+def _version() -> str:
+    try:
+        return version("quorumlog")
+    except PackageNotFoundError:
+        return "0+unknown"

@@ -1,0 +1,236 @@
+"""Which fault happens when: drawn from a seed, saved, read again."""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from quorumlog.chaos.cluster.observer import REPLICAS_MAX
+from quorumlog.chaos.faults.catalogue import FAULTS
+from quorumlog.chaos.faults.fault import Layout
+from quorumlog.chaos.faults.proxy import CLIENTS
+from quorumlog.chaos.workloads.catalogue import WORKLOADS
+from quorumlog.errors import InvalidRequest
+
+WARM_UP_SECONDS = 3.0
+"""Before the first fault, so that there is something to lose."""
+PERIOD_SECONDS = (5.0, 15.0)
+SECONDS_MIN = WARM_UP_SECONDS + PERIOD_SECONDS[0] / 2
+QUIET = 0.25
+"""How many periods have no fault."""
+AT_ONCE_MAX = 3
+SHARE = (0.3, 0.8)
+"""For how much of its period a fault lasts."""
+EXAMPLES = 50
+"""Parameters that are drawn for each workload, to see whether those of a file are like any of them."""
+
+
+class ScheduleInvalid(InvalidRequest):
+    """A schedule, or what one is to be drawn from, cannot be used."""
+
+
+@dataclass(frozen=True, slots=True)
+class Planned:
+    """One fault: when it begins, after the beginning of the run, and how long it lasts."""
+
+    at_seconds: float
+    fault: str
+    parameters: dict[str, Any]
+    seconds: float
+
+    @property
+    def end_seconds(self) -> float:
+        """When it is over."""
+        return self.at_seconds + self.seconds
+
+
+def check_kinds(kinds: Iterable[str]) -> tuple[str, ...]:
+    """Return the names of faults as they are.
+
+    Raises:
+        ScheduleInvalid: one of them is not known, or there are none, and a run would prove nothing.
+    """
+    given = tuple(kinds)
+    if not given:
+        raise ScheduleInvalid("no fault is named", hint="there are " + ", ".join(sorted(FAULTS)))
+    for kind in given:
+        if kind not in FAULTS:
+            raise ScheduleInvalid(f"no fault is called {kind!r}", hint="there are " + ", ".join(sorted(FAULTS)))
+    return given
+
+
+def faults_in(network: str) -> tuple[str, ...]:
+    """Return the names of all faults that there are in a network."""
+    return tuple(kind for kind, fault in FAULTS.items() if network == "proxy" or not fault.needs_proxy)
+
+
+def check_network(kinds: Iterable[str], network: str) -> None:
+    """Raises ScheduleInvalid for faults that there are not in this network."""
+    strangers = sorted(set(kinds) - set(faults_in(network)))
+    if strangers:
+        raise ScheduleInvalid(
+            f"there is no {' and no '.join(strangers)} in {network}", hint="run it with --network proxy"
+        )
+
+
+def draw(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds: float) -> list[Planned]:
+    """Draw the faults of a run of so many seconds: in every period a few of `kinds`, in one of four none.
+
+    At least one fault comes, whatever else is drawn.
+
+    Raises:
+        ScheduleInvalid: a kind is not known or needs more nodes, or there is no time for any fault.
+    """
+    for kind in check_kinds(kinds):
+        needed = FAULTS[kind].nodes_min
+        if layout.replicas < needed:
+            raise ScheduleInvalid(f"{kind} needs {needed} nodes", hint=f"run it with --nodes {needed}")
+    if seconds < SECONDS_MIN:
+        raise ScheduleInvalid(
+            f"{seconds:g} seconds have no room for a fault", hint=f"let it take at least {SECONDS_MIN:g}"
+        )
+    plan: list[Planned] = []
+    begin = WARM_UP_SECONDS
+    while begin <= seconds - PERIOD_SECONDS[0] / 2:
+        length = min(rng.uniform(*PERIOD_SECONDS), seconds - begin)
+        quiet = rng.random() < QUIET
+        if plan and quiet:
+            begin += length
+            continue
+        for kind in _together(rng, kinds):
+            lasts = length * rng.uniform(*SHARE)
+            at = begin + rng.uniform(0.0, length - lasts)
+            plan.append(Planned(round(at, 3), kind, FAULTS[kind].draw(rng, layout), round(lasts, 3)))
+        begin += length
+    return sorted(plan, key=lambda one: one.at_seconds)
+
+
+def _together(rng: random.Random, kinds: Sequence[str]) -> list[str]:
+    """Draw the faults of one period. One of them at most is a fault of disks: two at once would take turns at a node
+    that is down already."""
+    drawn = rng.sample(sorted(kinds), rng.randint(1, min(AT_ONCE_MAX, len(kinds))))
+    lossy = [kind for kind in drawn if not FAULTS[kind].spares_disks]
+    return sorted(set(drawn) - set(lossy[1:]))
+
+
+def with_room(kinds: Iterable[str], nodes: int) -> int:
+    """Return how many nodes a run of these faults starts that was asked for with `nodes`: one more where replicas must
+    have somewhere to go and every node has one of each partition."""
+    return nodes + (nodes <= REPLICAS_MAX and any(FAULTS[kind].needs_room for kind in kinds))
+
+
+def victims(rng: random.Random, nodes: int, replicas: int) -> tuple[int, ...]:
+    """Draw the nodes whose disks may lose something: so many that a majority of any partition's replicas is left."""
+    return tuple(sorted(rng.sample(range(1, nodes + 1), victims_max(replicas))))
+
+
+def victims_max(replicas: int) -> int:
+    """How many nodes may lose something where each partition has so many replicas: all of them may be on these."""
+    return (replicas - 1) // 2
+
+
+def episodes(plan: Iterable[Planned]) -> list[list[Planned]]:
+    """Return the faults of a schedule, those together that overlap, or that others tie together."""
+    found: list[list[Planned]] = []
+    end = 0.0
+    for one in sorted(plan, key=lambda one: one.at_seconds):
+        if not found or one.at_seconds >= end:
+            found.append([])
+        found[-1].append(one)
+        end = max(end, one.end_seconds)
+    return found
+
+
+def save(plan: Iterable[Planned], path: Path) -> None:
+    """Write a schedule as JSON, one fault on a line."""
+    lines = ",\n  ".join(json.dumps(asdict(one)) for one in plan)
+    path.write_text(f"[\n  {lines}\n]\n" if lines else "[]\n")
+
+
+def load(path: Path, nodes: int) -> list[Planned]:
+    """Read a schedule for a cluster of so many nodes.
+
+    Raises:
+        ScheduleInvalid: it is none, or not for such a cluster; the message names the file and the entry.
+    """
+    try:
+        entries = json.loads(path.read_text())
+    except OSError as error:
+        raise ScheduleInvalid(
+            f"cannot read {path}: {error.strerror}", hint="give the schedule.json of a run"
+        ) from error
+    except ValueError as error:
+        raise ScheduleInvalid(f"{path} is not JSON: {error}", hint="give the schedule.json of a run") from error
+    if not isinstance(entries, list) or not entries:
+        raise ScheduleInvalid(f"{path} is not a list of faults", hint="give the schedule.json of a run")
+    plan = [_planned(entry, f"{path}, entry {number}") for number, entry in enumerate(entries, 1)]
+    aimed = {node for one in plan for node in _aimed_at(one.parameters)}
+    if min(aimed, default=1) < 1:
+        raise ScheduleInvalid(f"{path} is aimed at node {min(aimed)}", hint="nodes are numbered from 1 on")
+    highest = max(aimed, default=0)
+    if highest > with_room((one.fault for one in plan), nodes):
+        raise ScheduleInvalid(
+            f"{path} is aimed at node {highest} of {nodes}", hint=f"run it with --nodes {highest}, or as many as it had"
+        )
+    lossy = {int(one.parameters["node"]) for one in plan if not FAULTS[one.fault].spares_disks}
+    if len(lossy) > victims_max(min(REPLICAS_MAX, nodes)):
+        raise ScheduleInvalid(
+            f"{path} takes something from the disks of {len(lossy)} of {nodes} nodes",
+            hint="of a majority nothing may be lost: run it with the number of nodes it was drawn for",
+        )
+    return plan
+
+
+def _aimed_at(parameters: dict[str, Any]) -> Iterator[int]:
+    """The nodes that a fault names by their numbers."""
+    if "node" in parameters:
+        yield parameters["node"]
+    yield from (*parameters.get("nodes", ()), *parameters.get("order", ()))
+    yield from (node for way in parameters.get("ways", ()) for node in way if node != CLIENTS)
+    for _, target in parameters.get("moves", ()):
+        yield from target if isinstance(target, list) else [target]
+
+
+def _planned(entry: object, where: str) -> Planned:
+    wanted = {"at_seconds": (int, float), "fault": (str,), "parameters": (dict,), "seconds": (int, float)}
+    if not isinstance(entry, dict) or set(entry) != set(wanted):
+        raise ScheduleInvalid(f"{where} is no fault", hint="each has exactly " + ", ".join(wanted))
+    for name, types in wanted.items():
+        if type(entry[name]) not in types or (float in types and not 0 <= entry[name] < math.inf):
+            raise ScheduleInvalid(f"{where}: {name} = {entry[name]!r} is not possible", hint="see a schedule.json")
+    (kind,) = check_kinds([entry["fault"]])
+    if not any(_is_like(entry["parameters"], example) for example in _examples(kind)):
+        raise ScheduleInvalid(
+            f"{where}: {json.dumps(entry['parameters'])} are no parameters of {kind}",
+            hint=f"these are: {json.dumps(next(_examples(kind)))}",
+        )
+    return Planned(float(entry["at_seconds"]), entry["fault"], entry["parameters"], float(entry["seconds"]))
+
+
+def _examples(kind: str) -> Iterator[dict[str, Any]]:
+    """Parameters in every form that a fault draws: so what it takes is not written down a second time."""
+    rng = random.Random(0)
+    for _ in range(EXAMPLES):
+        for one in WORKLOADS.values():
+            yield FAULTS[kind].draw(rng, Layout(5, REPLICAS_MAX, (1,), one.topic, one.partitions, (one.name,)))
+
+
+def _is_like(given: object, example: object, *, is_pair: bool = False) -> bool:
+    """Whether they differ in their numbers alone, and in the length of lists whose places have no meaning."""
+    match given, example:
+        case dict(given), dict(example):
+            return given.keys() == example.keys() and all(_is_like(given[name], example[name]) for name in given)
+        case list(given), [first, second] if is_pair or type(first) is not type(second):
+            return len(given) == 2 and _is_like(given[0], first) and _is_like(given[1], second)
+        case list(given), [first, *_]:
+            return bool(given) and all(_is_like(one, first, is_pair=True) for one in given)
+        case _, str() | bool():
+            return given == example
+        case int(number) | float(number), float():
+            return math.isfinite(number)
+    return type(given) is type(example)

@@ -1,0 +1,163 @@
+"""The cluster of a run: nodes in a network whose every link can be troubled, founded and serving."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from quorumlog.chaos.cluster.observer import ClusterObserver, lacking
+from quorumlog.chaos.cluster.preload import Preload
+from quorumlog.chaos.cluster.supervisor import Node, NodeFailed, Supervisor
+from quorumlog.chaos.faults.diallers import Diallers
+from quorumlog.chaos.faults.fault import Network, Scene
+from quorumlog.chaos.faults.namespaces import Namespaces
+from quorumlog.chaos.faults.proxy import Proxy
+from quorumlog.testing.cluster import PEER_PORT_DISTANCE, free_ports
+from quorumlog.util.clock import monotonic
+
+READY_SECONDS = 60.0
+LOOK_SECONDS = 0.1
+CLIENT_PORT = 7070
+"""Where nodes have an address of their own."""
+STARTS_MAX = 3
+"""A node that ends as often before there is a cluster will not come up."""
+SETTINGS: dict[str, object] = {
+    "tick_seconds": 0.05,
+    "disk_free_bytes_min": 1 << 20,
+    "scrub_period_seconds": 5.0,
+    "scrub_bytes_per_second": 1e9,
+    "retention_check_seconds": 1.0,
+}
+"""Of every node: elections within half a second to a second, damage and old records looked for all the time."""
+
+
+class Place(NamedTuple):
+    """Where a node of a run is: its addresses, what it tells clients and peers, and the command that runs it there."""
+
+    client_address: str
+    peer_address: str
+    client_advertised: str
+    peer_advertised: str
+    within: tuple[str, ...] = ()
+
+
+@contextlib.asynccontextmanager
+async def serving_cluster(
+    directory: Path, count: int, rng: random.Random, network: str = "proxy", library: Path | None = None
+) -> AsyncIterator[Scene]:
+    """Bring a cluster up and end it afterwards, whatever has happened. `network` is one of NETWORKS.
+
+    With a `library`, as preload.py compiles it, that stands between each node and its operating system.
+
+    Raises:
+        NodeFailed: it does not serve in time.
+        InvalidRequest: this machine does not let such a network be made.
+    """
+    nodes: list[Node] = []
+    async with NETWORKS[network](count, nodes, random.Random(rng.getrandbits(32))) as (between, places):
+        for number, place in enumerate(places, 1):
+            folder = directory / "data" / str(number)
+            nodes.append(
+                Node(
+                    number,
+                    folder,
+                    directory / "nodes" / f"{number}.log",
+                    client_address=place.client_address,
+                    peer_address=place.peer_address,
+                    client_advertised=place.client_advertised,
+                    peer_advertised=place.peer_advertised,
+                    settings=SETTINGS,
+                    within=place.within,
+                    preload=Preload(library, folder / "preload", folder) if library else None,
+                )
+            )
+        sight = ClusterObserver(nodes)
+        try:
+            async with Supervisor(nodes) as supervisor:
+                await _found(nodes, sight)
+                yield Scene(supervisor, between, sight, random.Random(rng.getrandbits(32)))
+        finally:
+            await sight.close()
+
+
+@contextlib.asynccontextmanager
+async def _proxied(count: int, nodes: list[Node], rng: random.Random) -> AsyncIterator[tuple[Network, list[Place]]]:
+    """All on the loopback interface, with a proxy in front of each."""
+    diallers = Diallers()
+
+    def who(own_port: int, remote_port: int) -> int | None:
+        numbers = {pid: node.number for node in nodes if (pid := node.pid) is not None}
+        pid = diallers.find(own_port, remote_port, numbers)
+        return None if pid is None else numbers[pid]
+
+    # Not from the seed: which ports are free is not up to it.
+    first = free_ports(count, random.Random())
+    async with Proxy(who, rng) as proxy:
+        places = []
+        for number in range(1, count + 1):
+            client = first + number - 1
+            peer = client + PEER_PORT_DISTANCE
+            for_clients = await proxy.listen(number, ("127.0.0.1", client), for_clients=True)
+            for_peers = await proxy.listen(number, ("127.0.0.1", peer))
+            places.append(
+                Place(
+                    client_address=f"127.0.0.1:{client}",
+                    peer_address=f"127.0.0.1:{peer}",
+                    client_advertised=f"127.0.0.1:{for_clients}",
+                    peer_advertised=f"127.0.0.1:{for_peers}",
+                )
+            )
+        yield proxy, places
+
+
+@contextlib.asynccontextmanager
+async def _separate(count: int, _: list[Node], __: random.Random) -> AsyncIterator[tuple[Network, list[Place]]]:
+    """Each in a network namespace of its own."""
+    with Namespaces(count) as namespaces:
+        places = []
+        for number in range(1, count + 1):
+            peer_address = namespaces.address(number, CLIENT_PORT + PEER_PORT_DISTANCE)
+            client_address = namespaces.address(number, CLIENT_PORT)
+            places.append(Place(client_address, peer_address, client_address, peer_address, namespaces.within(number)))
+        yield namespaces, places
+
+
+NETWORKS: Final = {"proxy": _proxied, "namespaces": _separate}
+"""Every network that nodes can be put in, by the name that `--network` calls it."""
+
+
+async def _found(nodes: list[Node], sight: ClusterObserver) -> None:
+    deadline = monotonic() + READY_SECONDS
+    refusal: str | None = "nobody was asked"
+    while True:
+        if refusal is not None:
+            refusal = await sight.found()
+        missing = [refusal] if refusal is not None else lacking(await sight.statuses(), len(nodes))
+        if not missing:
+            return
+        for node in nodes:
+            if len(node.exits) >= STARTS_MAX:
+                raise NodeFailed(
+                    f"node {node.number} ended {STARTS_MAX} times ({node.exits[-1].status}): {node.last_words()}",
+                    hint=f"its log is {node.log}",
+                )
+        if monotonic() >= deadline:
+            raise NodeFailed(
+                f"the cluster is not ready after {READY_SECONDS:g} s: {missing[0]}",
+                hint=f"see the logs of the nodes, such as {nodes[0].log}: {nodes[0].last_words()}",
+            )
+        await asyncio.sleep(LOOK_SECONDS)
+
+
+async def until_whole(scene: Scene, seconds: float) -> list[str]:
+    """Wait until the cluster is whole, and return what it lacks after `seconds`; nothing when it is whole."""
+    deadline = monotonic() + seconds
+    while True:
+        missing = lacking(await scene.sight.statuses(), len(scene.numbers))
+        if not missing or monotonic() >= deadline:
+            return missing
+        await asyncio.sleep(LOOK_SECONDS)

@@ -1,0 +1,1 @@
+"""Invariants that the simulators check."""

@@ -1,0 +1,92 @@
+"""What a disk has to hold, whatever happens to its node: looked at by the invariants of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NoReturn
+
+from quorumlog.chaos.sim.cluster.failures import Violation
+from quorumlog.chaos.sim.cluster.stage import WatchedNode
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.datadir.identity import Identity, IdentityState
+from quorumlog.node.storage.datadir.opened import Opened
+
+
+class Folders:
+    """Who each node is in its cluster, and what it has forgotten so far: nothing of it goes with the power."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, tuple[Identity, bytes]] = {}
+        self._lives: set[tuple[bytes, bytes]] = set()  # incarnation and repair id
+        self.spoken: set[tuple[int, int]] = set()
+        """Node and group: it may have promised something there. Kept up to date by the caller."""
+
+    def on_started(self, node: WatchedNode, opened: Opened, replicas: Mapping[int, Replica]) -> None:
+        """The node is this now. If it has just found that it has forgotten, its word counts nowhere that it gave it."""
+        self._known[node.node_id] = opened.identity, opened.repair_id
+        life = opened.identity.incarnation, opened.repair_id
+        if life in self._lives:
+            return
+        self._lives.add(life)
+        for group_id, replica in replicas.items():
+            # An older copy may know of no term at all in a group. That only its peers can tell.
+            if replica.counting and replica.raft.term and (node.node_id, group_id) in self.spoken:
+                _fail(node, group_id, "may have forgotten what it has promised, and counts as if it had not")
+
+    def check(self, node: WatchedNode, opened: Opened) -> None:
+        """A disk from which nothing was taken gives back who the node is, and that it has forgotten nothing."""
+        identity, repair_id = self._known.get(node.node_id, (opened.identity, opened.repair_id))
+        self._known[node.node_id] = opened.identity, opened.repair_id
+        if node.robbed:
+            return
+        # One that waited may have been taken in, and have failed before it ran as a member.
+        taken_in = identity.state is IdentityState.WAITING and opened.identity.incarnation == identity.incarnation
+        if opened.identity != identity and not taken_in:
+            _fail(node, 0, f"was {identity}, and comes back as {opened.identity}")
+        if opened.repair_id != repair_id:
+            _fail(node, 0, f"has forgotten something, and its disk lost nothing: {opened.findings}")
+
+
+def check_log(node: WatchedNode, group_id: int) -> None:
+    """A log consists of the entries from its first to its last, and of no others."""
+    shadow = node.storage.shadow.visible.get(group_id)
+    if shadow is None or shadow.gapless:
+        return
+    span = f"with a log from {shadow.first} to {shadow.last}"
+    stray = sorted(index for index in shadow.terms if not shadow.first <= index <= shadow.last)
+    if stray:
+        _fail(node, group_id, f"{span} has entries {stray[:5]} on its disk")
+    if not node.past_shadows:  # what was saved of a database that was lost may have gaps, which are mended
+        missing = [index for index in range(shadow.first, shadow.last + 1) if index not in shadow.terms]
+        _fail(node, group_id, f"{span} lacks entries {missing[:5]} on its disk")
+
+
+def check_stable(node: WatchedNode, replica: Replica) -> None:
+    """What a replica takes for durable stands on its disk, and not another entry that stood there before."""
+    if not replica.counting:  # its log may end in entries that a salvage has lost, and that are being written again
+        return
+    shadow, group_id, index = node.storage.shadow, replica.group_id, replica.raft.stable_index
+    visible, durable = shadow.visible.get(group_id), shadow.durable.get(group_id)
+    term = visible.terms.get(index) if visible is not None else None
+    if term is not None and (durable is None or not durable.answers_for(index, term)):
+        _fail(node, group_id, f"takes entry {index} of term {term} for durable, which is not on its disk")
+
+
+def check_match(leader: WatchedNode, replica: Replica, other: WatchedNode, match: int) -> None:
+    """What a peer has acknowledged in the session that it is in now stands on its disk."""
+    if other.broker is None or leader.heard.get(other.node_id) != other.session_id:
+        return
+    group_id = replica.group_id
+    there = other.broker.multi.replicas.get(group_id)
+    if there is None or not there.counting or there.raft.term > replica.raft.term:
+        return
+    own, durable = leader.storage.shadow.visible.get(group_id), other.storage.shadow.durable.get(group_id)
+    term = own.terms.get(match) if own is not None else None
+    if term is not None and (durable is None or not durable.answers_for(match, term)):
+        what = f"takes entry {match} of term {term} for matched on node {other.node_id}, whose disk does not hold it"
+        _fail(leader, group_id, what)
+
+
+def _fail(node: WatchedNode, group_id: int, what: str) -> NoReturn:
+    where = f"group {group_id}: " if group_id else ""
+    raise Violation(f"seed {node.world.seed}: {where}node {node.node_id} {what}", group_id)

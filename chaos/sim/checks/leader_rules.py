@@ -1,0 +1,115 @@
+"""Invariants for what a leader may do.
+
+A leader that skips one of these rules loses a record only if several more things go wrong at once, which few seeds
+bring about. The rule itself is broken far sooner.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import NoReturn
+
+from quorumlog.chaos.sim.cluster.failures import Violation
+from quorumlog.chaos.sim.cluster.stage import Stage
+from quorumlog.node.replica.replica import Replica
+from quorumlog.raft import Configuration, LogIndex, Message, MessageType
+
+
+class LeaderRules:
+    """Who has voted for whom and answered whom, and what leaders make of it. Raises Violation.
+
+    Args:
+        upto: the highest index that was applied anywhere, by group; kept up to date by the caller.
+    """
+
+    def __init__(self, world: Stage, upto: Mapping[int, int]) -> None:
+        self._world = world
+        self._upto = upto
+        self._voters: dict[tuple[int, int, int], set[int]] = defaultdict(set)  # by group, term and candidate
+        self._answers: dict[tuple[int, int, int], dict[int, int]] = defaultdict(dict)
+        """By group, term and leader: the number of the last answer of each node."""
+        self._answered = 0
+        self._acknowledged: dict[tuple[int, int, int], int] = {}  # the last index, by group, term and session
+        self._first_indexes: dict[tuple[int, int], int] = {}  # by group and term
+
+    def on_said(self, node_id: int, group_id: int, message: Message) -> None:
+        """Note a vote, or an answer to a leader."""
+        kind = message.type
+        if kind is MessageType.APPEND_RESPONSE and not message.reject:
+            key = group_id, message.term, self._world.nodes[node_id].session_id
+            self._acknowledged[key] = max(self._acknowledged.get(key, 0), message.index)
+        if not message.counting:
+            return
+        if kind is MessageType.APPEND_RESPONSE or kind is MessageType.HEARTBEAT_RESPONSE:
+            self._answered += 1
+            self._answers[group_id, message.term, message.to][node_id] = self._answered
+        elif kind is MessageType.VOTE_RESPONSE and not message.reject:
+            self._voters[group_id, message.term, message.to].add(node_id)
+
+    def on_elected(self, replica: Replica) -> None:
+        """A majority has voted for it, however often each vote arrived (Raft 5.2)."""
+        raft = replica.raft
+        voters = {replica.node_id, *self._voters[replica.group_id, raft.term, replica.node_id]}
+        if not are_majorities(raft.configuration, voters):
+            self._fail(replica, f"leads in term {raft.term} by {sorted(voters)} alone, under {raft.configuration}")
+        self._first_indexes.setdefault((replica.group_id, raft.term), raft.last_index)
+        replica.read_index = partial(self._read, replica)  # type: ignore[method-assign]  # to hear of it
+
+    def on_matched(self, replica: Replica, peer: int, index: int) -> None:
+        """What a leader takes for matched, the peer's present process has acknowledged in this term."""
+        session_id = self._world.nodes[replica.node_id].heard.get(peer)
+        term = replica.raft.term
+        if session_id is not None and index > self._acknowledged.get((replica.group_id, term, session_id), 0):
+            what = f"takes entry {index} for matched on node {peer}"
+            self._fail(replica, f"{what}, which has not said so in term {term} and in the session that it is in")
+
+    def on_committed(self, replica: Replica) -> None:
+        """A leader's commit index has risen: to an entry of its own term, for it counts no others (Raft 5.4.2)."""
+        raft = replica.raft
+        if raft.commit_index < self._first_indexes.get((replica.group_id, raft.term), 0):
+            self._fail(replica, f"leads in term {raft.term} and commits {raft.commit_index}, of an earlier term")
+
+    def on_change(self, replica: Replica, index: int) -> None:
+        """A leader changes its group once it has committed something, in such a way that the majorities before and
+        after meet, and makes voters only of those that have caught up into its term (Ongaro's thesis, 4.2.1, 4.3).
+        """
+        raft, group_id = replica.raft, replica.group_id
+        first = self._first_indexes.get((group_id, raft.term), 0)
+        if raft.commit_index < first:
+            self._fail(replica, f"appends the configuration at {index} before anything of its term is committed")
+        before, after = raft.configuration_at(LogIndex(index - 1)), raft.configuration_at(LogIndex(index))
+        if before.voters not in (after.voters, after.outgoing):
+            self._fail(replica, f"goes from {before} to {after} in one step")
+        for voter in sorted(set(after.voters) - set(before.voters)):
+            if not any(shadow.ever_held(group_id, first, raft.term) for shadow in self._world.nodes[voter].shadows()):
+                self._fail(replica, f"makes a voter of node {voter}, which never held entry {first}")
+
+    def _read(self, replica: Replica, reply: Callable[[bool], None]) -> None:
+        """A read sees all that was committed when it was asked for, and a majority has answered since (thesis, 6.4).
+
+        Of those who voted then: whatever changes the group afterwards needs a majority of them as well.
+        """
+        answers, asked = self._answers[replica.group_id, replica.raft.term, replica.node_id], self._answered
+        committed, voters = self._upto.get(replica.group_id, 0), replica.raft.configuration.voters
+
+        def checked(confirmed: bool) -> None:
+            if confirmed and replica.applied < committed:
+                self._fail(replica, f"reads at {replica.applied}, and {committed} was committed before")
+            since = [voter for voter in voters if voter == replica.node_id or answers.get(voter, 0) > asked]
+            if confirmed and 2 * len(since) <= len(voters):
+                self._fail(replica, f"reads on the word of {since} alone, of the voters {voters}")
+            reply(confirmed)
+
+        Replica.read_index(replica, checked)
+
+    def _fail(self, replica: Replica, what: str) -> NoReturn:
+        group_id = replica.group_id
+        raise Violation(f"seed {self._world.seed}: group {group_id}: node {replica.node_id} {what}", group_id)
+
+
+def are_majorities(configuration: Configuration, nodes: Collection[int]) -> bool:
+    """Whether these nodes are a majority of every set of voters."""
+    parts = [voters for voters in (configuration.voters, configuration.outgoing) if voters]
+    return all(2 * sum(voter in nodes for voter in voters) > len(voters) for voters in parts)

@@ -1,0 +1,59 @@
+"""All that a partition has ever committed, and what a dumb replay of it gives.
+
+It is kept apart from the replicas, for retention drops from these what would show an early mistake.
+"""
+
+from __future__ import annotations
+
+from quorumlog.chaos.sim.cluster.logs import Stored, records_of
+from quorumlog.node.replica.partition import PartitionMachine
+from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header
+from quorumlog.proto.batch import read_stored_header
+from quorumlog.raft import Entry, EntryKind
+
+
+class Replay:
+    """One partition from its first entry on. Its methods return what is wrong; nothing where all is well."""
+
+    def __init__(self) -> None:
+        self._entries: list[Entry] = []
+        self._next_offset = 0
+        self._producers: dict[int, tuple[int, list[tuple[int, int, int]]]] = {}
+        """By id: the epoch, and sequence, count and offset of its last five batches."""
+
+    def records(self) -> dict[int, Stored]:
+        """Return every record by its offset."""
+        return {one.offset: one for entry in self._entries for one in records_of(entry)}
+
+    def take(self, entry: Entry) -> str:
+        """Go on with the next entry that is committed."""
+        header = decode_header(entry.data)
+        if header.base_offset != self._next_offset:
+            return f"a gap before offset {header.base_offset}"
+        if entry.kind is not EntryKind.RECORDS:
+            return ""
+        self._entries.append(entry)
+        self._next_offset += header.count
+        batch = read_stored_header(entry.data, HEADER_BYTES)
+        if not batch.producer_id:
+            return ""
+        epoch, batches = self._producers.get(batch.producer_id, (batch.producer_epoch, []))
+        if batch.producer_epoch < epoch:
+            return "an epoch falls"
+        if batch.producer_epoch > epoch:
+            batches = []
+        if batch.base_sequence != (batches[-1][0] + batches[-1][1] if batches else 0):
+            return "a sequence is repeated or left out"
+        latest = batch.base_sequence, batch.count, header.base_offset
+        self._producers[batch.producer_id] = batch.producer_epoch, [*batches[-4:], latest]
+        return ""
+
+    def compare(self, machine: PartitionMachine) -> str:
+        """Hold the state of a replica that has applied all of it against the replay."""
+        if machine.next_offset != self._next_offset:
+            return f"the log leads to offset {self._next_offset}, not {machine.next_offset}"
+        folded = {
+            producer_id: (producer.epoch, [(one.base_sequence, one.count, one.base_offset) for one in producer.batches])
+            for producer_id, producer in machine._producers.items()
+        }
+        return "" if folded == self._producers else "what is kept of producers is not what a replay of the log gives"

@@ -1,0 +1,1 @@
+"""The simulated cluster: nodes, disks, network and clocks."""

@@ -1,0 +1,154 @@
+"""The database of a simulated node: the one in memory, with a shadow and a watcher."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from quorumlog.chaos.sim.cluster.device import Call, Device
+from quorumlog.chaos.sim.cluster.shadow import Did, Shadow, Step, steps_of
+from quorumlog.node.errors import StorageBusy, StorageCorrupt
+from quorumlog.node.storage.datadir.database import MemoryDatabase
+from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
+from quorumlog.node.storage.kv.interface import Family, WriteBatch
+from quorumlog.node.storage.kv.memory import MemoryStorage, SyncToken
+
+OnWrite = Callable[[list[Step]], None]
+
+
+class Past(NamedTuple):
+    """All that a database once held, and how far it had come."""
+
+    database_id: bytes
+    batch: WriteBatch
+    sequence: int
+    steps: list[Step]
+    """What the batch does to a shadow, with the terms that were written: a bit of them may have flipped since."""
+
+
+class SimStorage(MemoryStorage):
+    """A `MemoryStorage` whose every batch is told to `on_write` just before it is there.
+
+    While `refusing`, it pushes every write back. Its reads, writes and syncs are calls of `device`.
+    """
+
+    def __init__(self, database_id: bytes, on_write: OnWrite) -> None:
+        self.shadow = Shadow()
+        self.refusing = False
+        self.device = Device()
+        self.spoilt: dict[tuple[Family, bytes], bytes | None] = {}
+        """What stood in blocks that do not check."""
+        self._unscannable: set[Family] = set()
+        self._on_write = on_write
+        super().__init__(database_id)
+
+    def write(self, batch: WriteBatch) -> None:
+        """See Storage."""
+        if self.refusing:
+            raise StorageBusy("made to push back")
+        self.device.serve(Call.CHANGE)
+        steps = steps_of(batch.changes)
+        before = self.unsynced_batches()
+        try:
+            super().write(batch)
+        finally:
+            if self.unsynced_batches() > before:
+                if steps:
+                    self._on_write(steps)
+                self.shadow.wrote(steps)
+
+    def finish_sync(self, token: SyncToken) -> None:
+        """See MemoryStorage."""
+        self.device.serve(Call.CHANGE)
+        super().finish_sync(token)
+        self.shadow.synced(self.unsynced_batches())
+
+    def spoil(self, family: Family, keys: Sequence[bytes], *, outermost: bool = False) -> None:
+        """A bit flips in the block of a table that holds these keys. As in RocksDB, a key can be read again once it is
+        written again, and a scan across the block fails for good. A scan begins with a block of every table: if it is
+        the `outermost` of its table, all scans of the family fail.
+        """
+        self.spoilt |= {(family, key): self.peek(family, key) for key in keys}
+        if outermost:
+            self._unscannable.add(family)
+
+    @property
+    def readable(self) -> bool:
+        """Whether no read is going to fail, so that the simulator may look with the node's own means."""
+        return not self.spoilt and self.device.failing is not Call.READ
+
+    def get(self, family: Family, key: bytes) -> bytes | None:
+        """See Storage."""
+        return self.get_many(family, [key])[0]
+
+    def get_many(self, family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
+        """See Storage."""
+        self.device.serve(Call.READ)
+        values = super().get_many(family, keys)
+        for key, value in zip(keys, values, strict=True) if self.spoilt else ():
+            if value is not None and value is self.spoilt.get((family, key)):
+                raise StorageCorrupt(f"the block of {family.name} with {key.hex()} does not check")
+        return values
+
+    def scan(
+        self, family: Family, start: bytes, end_exclusive: bytes, *, reverse: bool = False, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """See Storage."""
+        self.device.serve(Call.READ)
+        rows = super().scan(family, start, end_exclusive, reverse=reverse, limit=limit)
+        if rows and len(rows) == limit:
+            start, end_exclusive = (rows[-1][0], end_exclusive) if reverse else (start, rows[-1][0] + b"\0")
+        across = any(one is family and start <= key < end_exclusive for one, key in self.spoilt)
+        if across or family in self._unscannable:
+            raise StorageCorrupt(f"a block of {family.name} behind {start.hex()} does not check")
+        return rows
+
+    def present(self) -> Past:
+        """What it holds now, for `fill`."""
+        batch = self.new_batch()
+        for family in Family:
+            for key in self.keys(family):
+                batch.put(family, key, self.peek(family, key) or b"")
+        steps = [
+            step._replace(two=self.shadow.visible[step.group_id].terms[step.one]) if step.what is Did.PUT else step
+            for step in steps_of(batch.changes)
+        ]
+        return Past(self.database_id(), batch, self.sequence_number(), steps)
+
+    def fill(self, past: Past) -> None:
+        """Hold, durably, what another one did."""
+        super().write(past.batch)
+        self.shadow.wrote(past.steps)
+        self.sync()
+        self._sequence_number = past.sequence
+
+    def crash(self, keep: int = 0) -> None:
+        """See MemoryStorage."""
+        super().crash(keep)
+        self.refusing = False
+        self.shadow.crashed(keep)
+
+
+class SimQuarantine:
+    """What a database in memory has moved aside; see Quarantine. Reading changes nothing of that."""
+
+    def __init__(self, database: MemoryDatabase, draw: Callable[[int], bytes]) -> None:
+        self._moved = database.moved
+        self._draw = draw
+
+    def folders(self) -> list[str]:
+        """See Quarantine."""
+        return sorted(self._moved)
+
+    def twin(self, folder: str) -> MemoryDatabase:
+        """See Quarantine."""
+        twin = MemoryDatabase(MemoryFileSystem(), self._draw)
+        twin.storage = self._moved[folder]
+        return twin
+
+    def free_bytes(self) -> int:
+        """See Quarantine."""
+        return 1 << 40
+
+    def drop_scratch_copies(self) -> None:
+        """See Quarantine."""

@@ -1,0 +1,141 @@
+"""Whoever watches a world, and the broker that lets itself be watched."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import product
+from typing import Any
+
+from quorumlog.chaos.sim.cluster.shadow import Step
+from quorumlog.chaos.sim.cluster.stage import WatchedNode
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.datadir.opened import Opened
+from quorumlog.node.storage.kv.interface import WriteBatch
+from quorumlog.node.storage.log.entry import EntryHeader
+from quorumlog.raft import EntryKind, LogIndex, Message, Term
+
+
+class Watcher:
+    """Hears of everything that the nodes of a world do. All of it is optional."""
+
+    def on_applied(self, node_id: int, replica: Replica, header: EntryHeader, value: object) -> None:
+        """An entry was applied on a node."""
+
+    def on_role(self, node_id: int, replica: Replica) -> None:
+        """A replica began or ended to lead."""
+
+    def on_installed(self, node_id: int, replica: Replica) -> None:
+        """A replica's state is that of a snapshot now."""
+
+    def on_repaired(self, node_id: int, replica: Replica, batch: WriteBatch) -> None:
+        """A replica leaves REPAIR with the batch that is being made."""
+
+    def on_deleted(self, node: WatchedNode, group_id: int, *, ended: bool) -> None:
+        """A node deletes its replica with the batch that is being made. `ended`: with its topic."""
+
+    def on_recovered(self, node: WatchedNode, group_id: int, term: int) -> None:
+        """A group goes on from a node's replica alone, in this term."""
+
+    def on_said(self, node: WatchedNode, group_id: int, message: Message) -> None:
+        """A node lets a message of a group go."""
+
+    def on_heard_in_repair(self, node: WatchedNode, group_id: int, peer: int) -> None:
+        """A node takes an answer that a peer's replica gave in REPAIR."""
+
+    def on_write(self, node: WatchedNode, steps: Sequence[Step]) -> None:
+        """A batch is being written to a node's database; its shadow does not show it yet."""
+
+    def on_opened(self, node: WatchedNode, opened: Opened) -> None:
+        """A data folder was opened, by a process that is a member or that waits."""
+
+    def on_started(self, node: WatchedNode) -> None:
+        """A process has opened its data folder and begun."""
+
+    def on_expelled(self, node: WatchedNode, by: WatchedNode) -> None:
+        """A node is told that it is no member."""
+
+    def on_step(self, node: WatchedNode) -> None:
+        """A node has finished a turn."""
+
+
+class WatchedBroker(Broker):
+    """A broker that tells the watchers of its world what it does."""
+
+    def __init__(self, node: WatchedNode, **arguments: Any) -> None:
+        self._node = node
+        self._watchers = node.world.watchers
+        super().__init__(**arguments)
+        say = self.multi._send
+
+        watchers = self._watchers
+
+        def said(group_id: int, message: Message) -> None:
+            for watcher in watchers:
+                watcher.on_said(node, group_id, message)
+            say(group_id, message)
+
+        # At this very moment a message leaves the replica: what it promises must be on the disk by now.
+        self.multi._send = said
+
+        step = self.multi.step
+
+        def heard(group_id: int, message: Message) -> None:
+            if message.nonce and not message.counting:
+                for watcher in watchers:
+                    watcher.on_heard_in_repair(node, group_id, message.sender)
+            step(group_id, message)
+
+        self.multi.step = heard  # type: ignore[method-assign]  # as above, to hear of it
+
+        note = self.scrubber._note
+
+        def noted(replica: Replica, damaged: Sequence[LogIndex]) -> None:
+            before = self.scrubber.found
+            note(replica, damaged)
+            node.world.count("damage_scrubbed", self.scrubber.found - before)
+
+        self.scrubber._note = noted  # type: ignore[method-assign]  # likewise
+
+        remove_all = self.replica_manager._remove_all
+
+        def removed(group_ids: Iterable[int], reason: str) -> list[int]:
+            gone = remove_all(group_ids, reason)
+            for group_id, watcher in product(gone, watchers):
+                watcher.on_deleted(node, group_id, ended=self.catalogue.has_ended(group_id))
+            return gone
+
+        self.replica_manager._remove_all = removed  # type: ignore[method-assign]  # likewise
+
+        recover = self.replica_manager.recover
+
+        def recovered(replica: Replica, term: Term, kind: EntryKind, payload: bytes) -> None:
+            for watcher in watchers:
+                watcher.on_recovered(node, replica.group_id, term)
+            recover(replica, term, kind, payload)
+
+        self.replica_manager.recover = recovered  # type: ignore[method-assign]  # likewise
+
+    def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
+        """See Watcher."""
+        for watcher in self._watchers:
+            watcher.on_applied(self.node_id, replica, header, value)
+        super().on_applied(replica, header, value)
+
+    def on_installed(self, replica: Replica) -> None:
+        """See Watcher."""
+        for watcher in self._watchers:
+            watcher.on_installed(self.node_id, replica)
+        super().on_installed(replica)
+
+    def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
+        """See Watcher."""
+        for watcher in self._watchers:
+            watcher.on_repaired(self.node_id, replica, batch)
+        super().on_repaired(replica, batch)
+
+    def on_role(self, replica: Replica) -> None:
+        """See Watcher."""
+        for watcher in self._watchers:
+            watcher.on_role(self.node_id, replica)
+        super().on_role(replica)

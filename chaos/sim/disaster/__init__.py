@@ -1,0 +1,1 @@
+"""Simulated loss of a quorum, and the recovery from it."""

@@ -1,0 +1,61 @@
+"""What operators and broken disks take away without asking whether the cluster can bear it, and which promises to
+clients that ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.faults.atlas import Atlas, is_minority
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
+
+
+class Losses(Atlas):
+    """An atlas that lets every disk be hurt but one: without any the cluster would be gone, and nothing to get out of.
+
+    What a group has promised ends when it is recovered, and when a majority of its voters has lost something.
+    """
+
+    def __init__(self, world: World, spared: int) -> None:
+        super().__init__(world)
+        self.spared = spared
+        self._spared_node = world.nodes[spared]
+        self._ended: dict[int, tuple[float, int]] = {}
+
+    def may_hurt(self, node: SimNode) -> bool:
+        """See Atlas. A known gap: the spared node gives its `__cluster` up when it hears of a recovery, before it has
+        the recovered one. Until then any other node may have the last.
+        """
+        kept = self._spared_node.storage.shadow.durable.get(CLUSTER_GROUP_ID)
+        return node is not self._spared_node and kept is not None and kept.last > 0
+
+    def may_consist_of(self, voters: Collection[int]) -> bool:
+        """See Atlas."""
+        return True
+
+    def hurt_now(self, node: SimNode) -> None:
+        """See Atlas."""
+        self.look()
+        super().hurt_now(node)
+        for group_id, now in list(self.configurations()):
+            if not (is_minority(self.hurt, now.voters) and is_minority(self.hurt, now.outgoing)):
+                self.end(group_id)
+
+    def end(self, group_id: int, term: int = 0) -> None:
+        """Nothing counts any more that the group has promised until now, or promises in a term up to this one: whoever
+        leads in such a term has not heard of the recovery.
+        """
+        _, before = self._ended.get(group_id, (0.0, 0))
+        self._ended[group_id] = self.world.clock.now(), max(before, term)
+
+    def stands(self, group_id: int, at: float, term: int) -> bool:
+        """Whether a promise must be kept that was asked for at this time, of the leader of this term."""
+        ended_at, ended_term = self._ended.get(group_id, (0.0, 0))
+        return at > ended_at and term > ended_term
+
+    @property
+    def metadata_stands(self) -> bool:
+        """Whether the cluster has never forgotten a topic or a node."""
+        return CLUSTER_GROUP_ID not in self._ended

@@ -1,0 +1,154 @@
+"""Whose disk has lost something, so that no more is lost than a cluster can bear.
+
+Crashes, pauses and partitions may strike every node at once. What is lost from a disk is another matter: no protocol
+brings a record back of which every copy is gone. So of each set of voters no more than a minority may have lost
+something and not be whole again (TigerBeetle's simulator calls this the fault atlas).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from functools import partial
+from itertools import chain
+from typing import NamedTuple
+
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.storage import SimStorage
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.errors import EntryDamaged
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import index_of_log_key
+from quorumlog.raft import Configuration, LogIndex
+
+
+class Flip(NamedTuple):
+    """A stored entry that is not what was written."""
+
+    node: SimNode
+    storage: SimStorage
+    key: bytes
+    damaged: bytes
+
+    @property
+    def is_there(self) -> bool:
+        """Whether it is still damaged, and still somebody's."""
+        here = self.node.database.storage is self.storage
+        return here and self.storage.peek(Family.LOG, self.key) == self.damaged
+
+
+class Atlas:
+    """The map of a world's damage."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.hurt: set[int] = set()
+        self.spared: int | None = None
+        """A node that loses nothing and stays a member, where no majority is sure to."""
+        self.flips: list[Flip] = []
+        self.last_flip: Flip | None = None
+
+    def flip(self, flip: Flip) -> None:
+        """Damage an entry."""
+        self.flips.append(flip)
+        self.last_flip = flip
+        self.hurt_now(flip.node)
+        flip.storage.damage(Family.LOG, flip.key, flip.damaged)
+
+    def read_damage(self) -> None:
+        """Have somebody meet every damaged entry on a running node, as a reader would, unless it is still in memory."""
+        self.flips = [flip for flip in self.flips if flip.is_there]
+        for flip in self.flips:
+            flip.node.enter(partial(self._read, flip))
+
+    def _read(self, flip: Flip) -> None:
+        broker = flip.node.broker
+        replica = broker.multi.replicas.get(int.from_bytes(flip.key[1:9], "big")) if broker is not None else None
+        index = index_of_log_key(flip.key)
+        if replica is None or not replica.raft.first_index <= index <= replica.raft.last_index:
+            return
+        try:
+            replica.log.entries(LogIndex(index), LogIndex(index), 1)
+        except EntryDamaged as damage:
+            replica.note_damage(damage.index)
+
+    def may_hurt(self, node: SimNode) -> bool:
+        """Whether this disk may lose something now."""
+        self.look()
+        hurt = self.hurt | {node.node_id}
+        return all(is_minority(hurt, voters) for voters in self._voters() if node.node_id in voters)
+
+    def may_consist_of(self, voters: Collection[int]) -> bool:
+        """Whether a group may be moved to these nodes now."""
+        self.look()
+        return is_minority(self.hurt, voters)
+
+    def _voters(self) -> Iterator[Collection[int]]:
+        """Every set of voters that there is, or that is wished for."""
+        for _, configuration in self.configurations():
+            yield configuration.voters
+            yield configuration.outgoing
+        for broker in self.world.brokers().values():
+            yield broker.catalogue.voters
+            for topic in broker.catalogue.topics.values():
+                for partition in topic.partitions:
+                    yield partition.replicas
+
+    def hurt_now(self, node: SimNode) -> None:
+        """Something is lost from this disk."""
+        self.hurt.add(node.node_id)
+
+    def look(self) -> None:
+        """Find out who is whole again."""
+        for node_id in sorted(self.hurt):
+            if self._is_whole(self.world.nodes[node_id]):
+                self.hurt.discard(node_id)
+                self.world.tell(f"node {node_id} is whole again")
+
+    def configurations(self) -> Iterator[tuple[int, Configuration]]:
+        """Every configuration that any replica goes by, or went by when its process ended, behind its group."""
+        return chain.from_iterable(map(_configurations_of, self.world.nodes.values()))
+
+    def is_quorum(self, nodes: Collection[int]) -> bool:
+        """Whether these nodes, without those that are hurt, are a majority of all voters of every group."""
+        if any(broker.scheduler._proposed for broker in self.world.brokers().values()):
+            return False  # a wish is on its way, and no catalogue says yet whom it names
+        lacking = (set(self.world.nodes) - set(nodes)) | self.hurt
+        return all(is_minority(lacking, voters) for voters in self._voters())
+
+    def _is_whole(self, node: SimNode) -> bool:
+        """Whether everything that is wanted of the node is there, and counts."""
+        broker = node.broker
+        if broker is None or CLUSTER_GROUP_ID not in broker.multi.replicas:
+            return False
+        if not self._is_welcome(node):
+            return False
+        replicas = broker.multi.replicas
+        if any(replica.stopped is not None or not replica.counting for replica in replicas.values()):
+            return False
+        staying = (other for other in self.world.nodes.values() if not other.dead)
+        for group_id, configuration in chain.from_iterable(map(_configurations_of, staying)):
+            if node.node_id in configuration.replicas and group_id not in replicas:
+                return False
+        if node.storage.spoilt or any(flip.node is node and flip.is_there for flip in self.flips):
+            return False
+        return not any(replica.log.damaged for replica in replicas.values())
+
+    def _is_welcome(self, node: SimNode) -> bool:
+        """An older copy of a folder takes itself for whole until it meets a peer that has heard of more."""
+        peers = [one for one in self.world.nodes.values() if one.running and one is not node]
+        refusals = [one.handshake.refuse(node.hello(one), one.broker) for one in peers]
+        return None in refusals and not any(refusal is not None and refusal.older_copy for refusal in refusals)
+
+
+def _configurations_of(node: SimNode) -> Iterator[tuple[int, Configuration]]:
+    if node.broker is not None:
+        for group_id, replica in node.broker.multi.replicas.items():
+            yield group_id, replica.raft.configuration
+    else:
+        yield from node.configurations.items()
+
+
+def is_minority(hurt: Collection[int], voters: Collection[int]) -> bool:
+    """Whether most of the voters are none of these, or there is no voter."""
+    return not voters or 2 * sum(voter in hurt for voter in voters) < len(voters)

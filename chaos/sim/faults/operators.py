@@ -1,0 +1,189 @@
+"""What operators and clients do in the middle of everything: moving leaders, making topics again, replacing members."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from quorumlog.chaos.sim.faults.context import FaultContext
+from quorumlog.node.broker.broker import Broker
+from quorumlog.proto import client_pb2 as pb
+
+NODES_MAX: Final = 8
+NODES_MIN: Final = 3
+
+GOING_SECONDS: Final = 40.0
+"""What has not become empty by then stays."""
+
+
+def transfer(field: FaultContext, rng: random.Random) -> bool:
+    """A partition's leadership is moved."""
+    topic = rng.choice(sorted(field.topics))
+    request = pb.TransferLeadershipRequest(
+        topic=topic,
+        partition=rng.randrange(field.topics[topic]),
+        to_node_id=rng.choice(sorted(field.world.nodes)),
+    )
+    field.tell(f"{topic}[{request.partition}] is to be led by node {request.to_node_id}")
+
+    def ask(broker: Broker) -> None:
+        broker.transfers.transfer(request, lambda _: None)
+
+    for node in field.nodes():
+        if node.broker is not None:
+            node.enter(partial(ask, node.broker))
+    return True
+
+
+def recreate(field: FaultContext, rng: random.Random) -> bool:
+    """The brief topic is deleted, or made again under its name."""
+
+    def answered(response: pb.CreateTopicResponse | pb.DeleteTopicResponse) -> None:
+        field.making = field.making and response.HasField("error")
+
+    for node in field.nodes():
+        broker = node.broker
+        if broker is None or not broker.cluster.decides or node.paused:
+            continue
+        if broker.catalogue.topic(field.brief) is not None:
+            field.tell("the brief topic is deleted")
+            deletion = pb.DeleteTopicRequest(name=field.brief)
+            node.enter(partial(broker.admin.delete_topic, deletion, answered))
+        else:
+            field.tell("the brief topic is made again")
+            creation = pb.CreateTopicRequest(name=field.brief, partitions=1, replicas=field.replicas)
+            field.making = True
+            node.enter(partial(broker.admin.create_topic, creation, answered))
+        return True
+    return False
+
+
+def reassign(field: FaultContext, rng: random.Random) -> bool:
+    """A partition is to move to nodes of an operator's choice, or everything is to be evened out."""
+    if rng.random() >= 0.8:
+        request, what = pb.ReassignRequest(), "everything is to be evened out"
+        return decide(field, what, lambda broker, reply: broker.members.reassign(request, reply))
+    topic = rng.choice(sorted(field.topics))
+    nodes = sorted(node.node_id for node in field.nodes() if not node.dead)
+    chosen = rng.sample(nodes, min(rng.choice([field.replicas, 3, 5]), len(nodes)))
+    return field.atlas.may_consist_of(chosen) and move(field, topic, rng.randrange(field.topics[topic]), chosen)
+
+
+def move(field: FaultContext, topic: str, partition: int, node_ids: list[int]) -> bool:
+    """A partition is to move to these nodes."""
+    request, what = pb.ReassignRequest(), f"{topic}[{partition}] is to be on nodes {node_ids}"
+    request.placements.add(topic=topic, partition=partition, replicas=node_ids)
+    return decide(field, what, lambda broker, reply: broker.members.reassign(request, reply))
+
+
+def drain(field: FaultContext, rng: random.Random) -> bool:
+    """A node is to be emptied; later it may be used again."""
+    node = field.any_node(rng)
+    who = f"node {node.node_id}"
+    request = pb.DrainNodeRequest(node_id=node.node_id)
+    again = pb.DrainNodeRequest(node_id=node.node_id, end=True)
+
+    def end() -> None:
+        if not decide(field, f"{who} is used again", lambda broker, reply: broker.members.drain_node(again, reply)):
+            field.world.after(1.0, end)
+
+    if decide(field, f"{who} is to be drained", lambda broker, reply: broker.members.drain_node(request, reply)):
+        field.world.after(rng.uniform(5.0, 30.0), end)
+        return True
+    return False
+
+
+def add_node(field: FaultContext, rng: random.Random) -> bool:
+    """A node more comes, and is taken in."""
+    if sum(not node.dead for node in field.nodes()) >= NODES_MAX:
+        return False
+    node = field.world.add_node()
+    field.tell(f"node {node.node_id} comes and waits")
+    field.coming.add(node.node_id)
+
+    def ask() -> None:
+        if node.running or node.dead:
+            field.coming.discard(node.node_id)
+            return
+        if node.opened is not None:
+            found = node.descriptor()
+            who = f"node {node.node_id} is to be added"
+            decide(field, who, lambda broker, reply: broker.members.add_node(found, reply))
+        field.world.after(2.0, ask)
+
+    ask()
+    return True
+
+
+def remove_node(field: FaultContext, rng: random.Random) -> bool:
+    """A node is emptied, taken out for good, and switched off a while later: until then it may disturb the others."""
+    staying = [node for node in field.nodes() if not node.dead and node.node_id not in field.leaving]
+    if len(staying) <= NODES_MIN:
+        return False
+    node = rng.choice(staying)
+    # One that is not in the catalogue yet would be switched off as if it were out, and be added all the same.
+    if node.node_id == field.atlas.spared or node.node_id in field.coming:
+        return False
+    node_id, who, world = node.node_id, f"node {node.node_id}", field.world
+    drained = pb.DrainNodeRequest(node_id=node_id)
+    again = pb.DrainNodeRequest(node_id=node_id, end=True)
+    removed = pb.RemoveNodeRequest(node_id=node_id)
+    if not decide(field, f"{who} is to go", lambda broker, reply: broker.members.drain_node(drained, reply)):
+        return False
+    field.leaving.add(node_id)
+    until = world.clock.now() + GOING_SECONDS
+    lingers = rng.uniform(0.0, 10.0)
+
+    def switch_off() -> None:
+        node.dead = True
+        if node.opened is not None:
+            node.crash()
+        field.leaving.discard(node_id)
+
+    def on_staying(response: pb.DrainNodeResponse) -> None:
+        # Only a yes says so: a removal that was asked for before may have been decided first.
+        if not response.HasField("error"):
+            field.leaving.discard(node_id)
+
+    def go_on() -> None:
+        if node_id not in field.leaving:
+            return
+        deciders = [other.broker for other in field.nodes() if other.broker is not None and not other.paused]
+        decider = next((broker for broker in deciders if broker.cluster.takes_requests), None)
+        if decider is not None and node_id not in decider.catalogue.nodes:
+            world.tell(f"{who} is out")
+            world.count("nodes_removed")
+            world.after(lingers, switch_off)
+            return
+        if field.over or world.clock.now() >= until:
+            decide(field, f"{who} stays", lambda broker, _: broker.members.drain_node(again, on_staying))
+        else:
+            decide(field, f"{who} is to be removed", lambda broker, reply: broker.members.remove_node(removed, reply))
+        world.after(2.0, go_on)
+
+    world.after(2.0, go_on)
+    return True
+
+
+def decide(field: FaultContext, what: str, ask: Callable[[Broker, Callable[[object], None]], None]) -> bool:
+    """Ask the leader of `__cluster` something, if there is one now."""
+    for node in field.nodes():
+        broker = node.broker
+        if broker is not None and broker.cluster.takes_requests and not node.paused:
+            field.tell(what)
+            node.enter(partial(ask, broker, _ignore))
+            return True
+    return False
+
+
+def _ignore(answer: object) -> None:
+    """Nobody waits for it."""
+
+
+def replace_member(field: FaultContext, rng: random.Random) -> bool:
+    """A member of a group dies, leaves or falls mute, and another one joins."""
+    field.tell("a member is replaced")
+    field.replace_member(rng)
+    return True

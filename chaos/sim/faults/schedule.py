@@ -1,0 +1,54 @@
+"""The faults of a seed: a list that is drawn before the run begins, so that it can be replayed with some left out."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import Final, NamedTuple
+
+from quorumlog.chaos.sim.faults.catalogue import KINDS, Kind
+from quorumlog.chaos.sim.faults.context import FaultContext
+
+SECONDS_BETWEEN: Final = 1.5
+"""Of simulated time, between two strokes on average. A fifth of them finds nothing that it may strike."""
+
+
+class Stroke(NamedTuple):
+    """One fault: when, in seconds from the beginning, of what kind, and what its own choices are drawn from."""
+
+    number: int
+    at: float
+    kind: str
+    seed: int
+
+
+def draw(
+    rng: random.Random,
+    seconds: float,
+    kinds_share: float,
+    kinds: Mapping[str, Kind] = KINDS,
+    seconds_between: float = SECONDS_BETWEEN,
+) -> list[Stroke]:
+    """The strokes of one run, in their order. Only a share of the kinds takes part."""
+    names = sorted(name for name, kind in kinds.items() if kind.weight > 0)
+    chosen = sorted(rng.sample(names, max(1, round(len(names) * kinds_share))))
+    weights = [kinds[name].weight for name in chosen]
+    count = round(seconds / seconds_between)
+    times = sorted(rng.uniform(0.0, seconds) for _ in range(count))
+    drawn = rng.choices(chosen, weights, k=count)
+    return [
+        Stroke(number, at, kind, rng.getrandbits(32))
+        for number, (at, kind) in enumerate(zip(times, drawn, strict=True))
+    ]
+
+
+def begin(field: FaultContext, strokes: Collection[Stroke], kinds: Mapping[str, Kind] = KINDS) -> None:
+    """Let the strokes happen in their time."""
+    for stroke in strokes:
+        field.later(stroke.at, partial(_strike, field, stroke, kinds[stroke.kind]))
+
+
+def _strike(field: FaultContext, stroke: Stroke, kind: Kind) -> None:
+    if kind.strike(field, random.Random(stroke.seed)):
+        field.world.count(f"fault {stroke.kind}")

@@ -1,0 +1,168 @@
+"""Where telemetry goes: to the providers that the program has set, or else to ones that OTEL_* describes."""
+
+import atexit
+import logging
+import os
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from typing import Any, NamedTuple
+
+from opentelemetry import _logs, metrics, trace
+from opentelemetry.sdk._logs import LoggerProvider
+from opentelemetry.sdk._logs.export import BatchLogRecordProcessor
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+from quorumlog.aio.telemetry.thinning import Thinning
+from quorumlog.proto.telemetry import (
+    DURATION_BOUNDS_SECONDS,
+    ERROR,
+    SCOPE,
+    Signal,
+    is_exportable,
+    is_exported,
+    log_fields,
+    operation,
+)
+from quorumlog.util.clock import monotonic
+from quorumlog.util.process import PROCESS
+
+_log = logging.getLogger("quorumlog")
+_making = threading.RLock()
+
+TIMED_PER_SECOND = 2
+"""Batches of each topic and outcome. The SDK has no observable histogram, and to record every batch in one takes up to
+4 % of a producer's time."""
+FAREWELL_SECONDS = 1.0
+"""How long a program that ends waits for its collector, for each signal of which something is left."""
+
+
+class Counts:
+    """Named as the messaging conventions have it."""
+
+    def __init__(self, meter: metrics.Meter) -> None:
+        self._sent: Counter[tuple[str, str]] = Counter()
+        self._timed: dict[tuple[str, str], Thinning] = defaultdict(lambda: Thinning(TIMED_PER_SECOND, monotonic()))
+        self._counting = threading.Lock()  # each client has a thread
+        meter.create_observable_counter(
+            "messaging.client.sent.messages", [self._observe_sent], "{message}", "Records that were sent"
+        )
+        self.consumed = meter.create_counter("messaging.client.consumed.messages", "{message}", "Records handed out")
+        self._duration = meter.create_histogram(
+            "messaging.client.operation.duration",
+            "s",
+            "From the first record of a batch to its outcome; a sample, where batches are many",
+            explicit_bucket_boundaries_advisory=DURATION_BOUNDS_SECONDS,
+        )
+
+    def count_sent(self, topic: str, error_type: str, records: int, seconds: float) -> None:
+        """Count a batch that has its outcome; `error_type` is empty for one that was acknowledged."""
+        with self._counting:
+            self._sent[topic, error_type] += records
+            is_timed = self._timed[topic, error_type].picks(monotonic())
+        if is_timed:
+            self._duration.record(seconds, _of_send(topic, error_type))
+
+    def _observe_sent(self, _: object) -> list[metrics.Observation]:
+        return [metrics.Observation(records, _of_send(*labels)) for labels, records in dict(self._sent).items()]
+
+
+class Instruments(NamedTuple):
+    """What a producer or a consumer tells."""
+
+    tracer: trace.Tracer
+    counts: Counts
+
+
+def _of_send(topic: str, error_type: str) -> dict[str, str]:
+    return operation("send", topic) | ({ERROR: error_type} if error_type else {})
+
+
+def find_instruments() -> Instruments | None:
+    """Return them, None where nobody would be told. The global providers are never set: they are the program's."""
+    tracers, meters = trace.get_tracer_provider(), metrics.get_meter_provider()
+    with _making:  # threads that meet in a cached function would each get their own
+        tracing = tracers if isinstance(tracers, TracerProvider) else _own_tracers()
+        metering = meters if isinstance(meters, MeterProvider) else _own_meters()
+        if not isinstance(
+            _logs.get_logger_provider(), LoggerProvider
+        ):  # else the program's handler takes our lines too
+            _export_log()
+        if tracing is None and metering is None:
+            return None
+        return Instruments(trace.NoOpTracer() if tracing is None else tracing.get_tracer(SCOPE), _counts(metering))
+
+
+@cache
+def _counts(meters: MeterProvider | None) -> Counts:
+    """One for all producers and consumers: the SDK calls back only whoever has asked for an instrument first."""
+    return Counts(metrics.NoOpMeter(SCOPE) if meters is None else meters.get_meter(SCOPE))
+
+
+@cache
+def _export_log() -> None:
+    if not _is_wanted("LOGS"):
+        return
+    from opentelemetry.exporter.otlp.proto.grpc._log_exporter import OTLPLogExporter
+
+    provider = LoggerProvider(shutdown_on_exit=False)
+    provider.add_log_record_processor(BatchLogRecordProcessor(_not_after_a_fork(OTLPLogExporter())))
+    _shut_down_at_exit(provider.shutdown)
+
+    def export(record: logging.LogRecord) -> bool:
+        with suppress(Exception):  # a filter would raise it to whoever logs
+            provider.get_logger(record.name).emit(**log_fields(record, _logs.SeverityNumber))
+        return True
+
+    # Not a handler: with one, a program that has set up no logging would see our errors on standard error no more.
+    _log.addFilter(export)
+
+
+@cache
+def _own_tracers() -> TracerProvider | None:
+    if not _is_wanted("TRACES"):
+        return None
+    from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
+
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(BatchSpanProcessor(_not_after_a_fork(OTLPSpanExporter())))
+    _shut_down_at_exit(provider.shutdown)
+    return provider
+
+
+@cache
+def _own_meters() -> MeterProvider | None:
+    if not _is_wanted("METRICS"):
+        return None
+    from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
+
+    reader = PeriodicExportingMetricReader(_not_after_a_fork(OTLPMetricExporter()))
+    provider = MeterProvider([reader], shutdown_on_exit=False)
+    _shut_down_at_exit(provider.shutdown)
+    return provider
+
+
+def _not_after_a_fork(exporter: Any) -> Any:
+    """The SDK starts its threads again in a forked child, where a call on the parent's channel ends the process."""
+    export, generation = exporter.export, PROCESS.generation
+    exporter.export = lambda *given, **more: export(*given, **more) if PROCESS.generation == generation else None
+    return exporter
+
+
+def _shut_down_at_exit(shutdown: Callable[[], object]) -> None:
+    """The SDK's own hook would wait for a dead collector through all its retries."""
+    exiting = threading.Event()
+    # Started now, for no thread can be at the exit.
+    thread = threading.Thread(target=lambda: exiting.wait() and shutdown(), name="quorumlog-telemetry", daemon=True)
+    thread.start()
+    atexit.register(thread.join, FAREWELL_SECONDS)
+    atexit.register(exiting.set)  # the later one runs first
+
+
+def _is_wanted(signal: Signal) -> bool:
+    return is_exported(signal, os.environ) and is_exportable(signal, os.environ, _log)

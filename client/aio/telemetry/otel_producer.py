@@ -1,0 +1,106 @@
+"""Begins the traces of a producer's records, and counts them.
+
+A span costs many times what a `send` does. So a record has one where it is sent within a span of the program, whose
+sampler has decided on that price; of the others only one in each second begins a trace.
+"""
+
+import logging
+import math
+from collections.abc import Callable
+from functools import partial
+
+from opentelemetry import context, trace
+from opentelemetry.trace import Span, SpanKind, StatusCode
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from quorumlog.aio.producer import Follow
+from quorumlog.aio.telemetry.otel_instruments import Instruments
+from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, PendingBatch, headers_size_bytes
+from quorumlog.core.producer.core import ProducerCore
+from quorumlog.core.producer.send_plan import check_record
+from quorumlog.errors import QuorumlogError
+from quorumlog.futures import BatchCompletion, BulkFuture
+from quorumlog.proto import telemetry as names
+from quorumlog.proto.columns import TRACE_HEADER
+from quorumlog.util.clock import monotonic
+
+ROOT_PAUSE_SECONDS = 1.0
+"""Between two traces that a producer begins by itself."""
+
+_log = logging.getLogger("quorumlog")
+_W3C = TraceContextTextMapPropagator()
+
+
+class ProducerTracer:
+    """A span lasts from the buffer to the outcome. That of a try which has to wait is never ended, so never sent."""
+
+    def __init__(self, client_id: str, instruments: Instruments) -> None:
+        self._client_id = client_id
+        self._instruments = instruments
+        self.root_at = -math.inf
+        self.context = _context_getter()
+
+    def begin(
+        self, core: ProducerCore, topic: str, value: object, key: object, headers: Headers
+    ) -> tuple[Headers, Follow | None]:
+        """See SendTracer."""
+        within_span = trace.get_current_span() is not trace.INVALID_SPAN
+        if not within_span and monotonic() < self.root_at:
+            return headers, None
+        attributes = {**names.operation("send", topic), names.CLIENT: self._client_id}
+        span = self._instruments.tracer.start_span(f"send {topic}", kind=SpanKind.PRODUCER, attributes=attributes)
+        if within_span or span.is_recording():
+            traced = _carrying(span, headers)
+            size_bytes = sum(len(part or b"") for part in check_record(value, key)) + headers_size_bytes(traced)
+            # Whether a record is delivered must not depend on whether it is traced.
+            if core.fits(topic, RECORD_OVERHEAD_BYTES + size_bytes):
+                headers = traced
+        return headers, partial(self._follow, span)
+
+    def _follow(self, span: Span, batch: BatchCompletion, start: int, count: int) -> None:
+        self.root_at = monotonic() + ROOT_PAUSE_SECONDS
+        if span.is_recording():
+            batch.on_done(partial(_end, span, batch, start, count))
+
+    def count(self, batch: PendingBatch) -> None:
+        """See SendTracer."""
+        error_type = "" if batch.error is None else _error_type(batch.error)
+        self._instruments.counts.count_sent(
+            batch.topic, error_type, len(batch.timestamps_ms), monotonic() - batch.created
+        )
+
+
+def _context_getter() -> Callable[[], object]:
+    """Return `context.get_current` without its two calls in Python, where contexts are kept in a variable as usual."""
+    token = context.attach(context.get_current())
+    context.detach(token)
+    return token.var.get if hasattr(token, "var") else context.get_current
+
+
+def _carrying(span: Span, headers: Headers) -> Headers:
+    """Return the headers with the span's context, in the place of one that a forwarded record has brought."""
+    carrier: dict[str, str] = {}
+    _W3C.inject(carrier, trace.set_span_in_context(span))
+    if not carrier:
+        return headers
+    return (*(pair for pair in headers if pair[0] != TRACE_HEADER), (TRACE_HEADER, carrier["traceparent"].encode()))
+
+
+def _end(span: Span, batch: BatchCompletion, start: int, count: int) -> None:
+    future = BulkFuture([(batch, start, count)])
+    span.set_attribute(names.PARTITION, str(batch.partition))
+    if count > 1:
+        span.set_attribute(names.COUNT, count)
+    if (error := future.exception()) is not None:
+        span.set_attribute(names.ERROR, _error_type(error))
+        span.set_status(StatusCode.ERROR, str(error))
+        with trace.use_span(span):
+            _log.info("a send of trace %032x has failed: %s", span.get_span_context().trace_id, error)
+    else:
+        span.set_attribute(names.OFFSET, future.result()[0].base_offset)
+    span.end()
+
+
+def _error_type(error: QuorumlogError) -> str:
+    """Return the cause: every error of a batch is a DeliveryFailed."""
+    return type(error.__cause__ or error).__name__

@@ -1,0 +1,50 @@
+"""Makes producers and consumers: the plain ones, unless the program or the environment asks for telemetry."""
+
+import logging
+import os
+import sys
+from typing import TYPE_CHECKING
+
+from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.consumer import Consumer, ConsumerSettings
+from quorumlog.aio.producer import Producer
+from quorumlog.core.producer.core import ProducerSettings
+from quorumlog.proto.telemetry import SIGNALS, is_disabled, is_exported
+
+if TYPE_CHECKING:
+    from quorumlog.aio.telemetry.otel_instruments import Instruments
+
+_log = logging.getLogger("quorumlog")
+
+
+def make_producer(cluster: Cluster, settings: ProducerSettings) -> Producer:
+    """Return a producer."""
+    if (instruments := _instruments()) is None:
+        return Producer(cluster, settings)
+    from quorumlog.aio.telemetry.otel_producer import ProducerTracer
+
+    return Producer(cluster, settings, ProducerTracer(cluster.client_id, instruments))
+
+
+def make_consumer(cluster: Cluster, settings: ConsumerSettings) -> Consumer:
+    """Return a consumer."""
+    if (instruments := _instruments()) is None:
+        return Consumer(cluster, settings)
+    from quorumlog.aio.telemetry.otel_consumer import TracedConsumer
+
+    return TracedConsumer(cluster, settings, instruments)
+
+
+def _instruments() -> "Instruments | None":
+    asked = any(is_exported(signal, os.environ) for signal in SIGNALS)
+    if is_disabled(os.environ) or not (asked or "opentelemetry.sdk" in sys.modules):
+        return None
+    try:
+        from quorumlog.aio.telemetry.otel_instruments import find_instruments
+
+        return find_instruments()
+    except ImportError as error:  # no warning: the variables may be meant for other programs
+        _log.info("no telemetry is exported: %s; that needs: pip install 'quorumlog[otel]'", error)
+    except Exception as error:  # noqa: BLE001 # the exporters raise that very class for some values
+        _log.warning("no telemetry is exported: %s; correct the OTEL_* variables", error)
+    return None

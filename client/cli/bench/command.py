@@ -1,0 +1,145 @@
+"""The command line of the benchmark."""
+
+import argparse
+import asyncio
+import contextlib
+import random
+import secrets
+from collections.abc import Iterator
+
+from quorumlog.cli.arguments import add_bootstrap, add_output, duration, positive, positive_32, whole
+from quorumlog.cli.bench.consume import consume
+from quorumlog.cli.bench.failover import failover
+from quorumlog.cli.bench.healing import healing
+from quorumlog.cli.bench.latency import latency
+from quorumlog.cli.bench.measure import Settings
+from quorumlog.cli.bench.produce import produce
+from quorumlog.cli.bench.restart import restart
+from quorumlog.cli.bench.run import run
+from quorumlog.cli.errors import FAILED, UsageError
+from quorumlog.cli.output import Cell, Progress, print_json, print_table
+from quorumlog.testing.cluster import DevCluster, end_in_order
+
+WORKLOADS = {workload.__name__: workload for workload in (produce, latency, consume)}
+FAILOVER = failover.__name__
+RESTART = restart.__name__
+HEALING = healing.__name__
+NODES = 3
+
+
+def bench(parser: argparse.ArgumentParser) -> None:
+    """Measure throughput and latency, of a cluster or of three nodes of its own."""
+    parser.add_argument("workload", choices=[*WORKLOADS, FAILOVER, RESTART, HEALING], help="what to measure")
+    add_bootstrap(parser)
+    parser.add_argument("--seconds", type=duration, default=10.0, help="how long (default 10)")
+    parser.add_argument("-p", "--partitions", type=positive_32, default=12, help="of the topic (default 12)")
+    parser.add_argument("-r", "--replicas", type=positive_32, default=3, help="of each partition (default 3)")
+    parser.add_argument("--size", type=whole, default=100, help="bytes of a record's value (default 100)")
+    parser.add_argument(
+        "--api", choices=("send_many", "send"), default="send_many", help="of produce (default send_many)"
+    )
+    parser.add_argument(
+        "--buffer-memory",
+        type=positive,
+        default=8 << 20,
+        metavar="BYTES",
+        help="that produce keeps unacknowledged at most; more of it is latency, not throughput (default 8 MiB)",
+    )
+    parser.add_argument("--kills", type=positive, default=200, help="of leaders, by failover (default 200)")
+    parser.add_argument(
+        "--fault",
+        choices=("kill", "pause"),
+        default="kill",
+        help="what failover does to leaders (default kill)",
+    )
+    parser.add_argument("--restarts", type=positive, default=30, help="of one node after the other (default 30)")
+    parser.add_argument("--rate", type=whole, default=20_000, help="records a second during restarts (default 20000)")
+    parser.add_argument("--megabytes", type=positive, default=1000, help="of records, for healing (default 1000)")
+    parser.add_argument(
+        "--harm",
+        choices=("wipe", "truncate", "flip"),
+        default="wipe",
+        help="what healing does to a node's disk (default wipe)",
+    )
+    parser.add_argument("--seed", type=whole, help="of the payloads (default: drawn, and printed)")
+    add_output(parser)
+    parser.set_defaults(run=run_bench)
+
+
+def run_bench(arguments: argparse.Namespace) -> int:
+    """Measure and print."""
+    seed = secrets.randbits(32) if arguments.seed is None else arguments.seed
+    settings = Settings(
+        workload=arguments.workload,
+        seconds=arguments.seconds,
+        partitions=arguments.partitions,
+        replicas=arguments.replicas,
+        size_bytes=arguments.size,
+        api=arguments.api if arguments.workload == "produce" else None,
+        buffer_memory_bytes=arguments.buffer_memory,
+        seed=seed,
+        own_nodes=0 if arguments.bootstrap else NODES,
+    )
+    progress = Progress()
+    if settings.workload in (FAILOVER, RESTART, HEALING):
+        return _run_fault(arguments, settings, progress)
+    with _cluster(arguments.bootstrap, seed, progress) as bootstrap:
+        tls = arguments.tls if arguments.bootstrap else None
+        result = asyncio.run(run(bootstrap, tls, settings, WORKLOADS[settings.workload], progress))
+    progress.clear()
+    _print(result.as_json(), arguments.output)
+    return 0
+
+
+def _run_fault(arguments: argparse.Namespace, settings: Settings, progress: Progress) -> int:
+    if arguments.bootstrap:
+        raise UsageError(
+            f"bench {settings.workload} kills nodes, and starts a cluster of its own for that",
+            "leave -b/--bootstrap out",
+        )
+    with _own_cluster(settings.seed, progress) as cluster:
+        if settings.workload == HEALING:
+            healed = asyncio.run(healing(cluster, settings, arguments.megabytes, arguments.harm, progress))
+            figures, sound = healed.as_json(), True
+        else:
+            result = asyncio.run(
+                restart(cluster, settings, arguments.restarts, arguments.rate, progress)
+                if settings.workload == RESTART
+                else failover(cluster, settings, arguments.kills, arguments.fault, progress)
+            )
+            figures, sound = result.as_json(), not (result.lost or result.duplicated)
+    progress.clear()
+    _print(figures, arguments.output)
+    return 0 if sound else FAILED
+
+
+@contextlib.contextmanager
+def _cluster(bootstrap: str | None, seed: int, progress: Progress) -> Iterator[str]:
+    if bootstrap:
+        yield bootstrap
+        return
+    with _own_cluster(seed, progress) as cluster:
+        yield cluster.bootstrap
+
+
+@contextlib.contextmanager
+def _own_cluster(seed: int, progress: Progress) -> Iterator[DevCluster]:
+    progress.show(f"starting {NODES} nodes")
+    end_in_order()
+    with DevCluster(NODES, random.Random(seed), "quorumlog-bench-") as cluster:
+        yield cluster
+
+
+def _print(figures: dict[str, object], output: str) -> None:
+    if output == "json":
+        print_json(figures)
+    else:
+        print_table(("figure", "value"), _rows(figures))
+
+
+def _rows(figures: dict[str, object]) -> list[tuple[Cell, Cell]]:
+    rows: list[tuple[Cell, Cell]] = []
+    for name, value in figures.items():
+        entries = value.items() if isinstance(value, dict) else [("", value)]
+        rows += [(f"{name} {key}".strip(), str(entry)) for key, entry in entries]
+    return rows

@@ -1,0 +1,1 @@
+"""`quorumlog doctor`: finds problems in a cluster and names their fixes."""

@@ -1,0 +1,98 @@
+"""Replicas and consumer groups that do not keep up. Under load all are a little behind at any moment, and no number of
+entries or records is too many for every cluster: it takes two samples to tell."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from quorumlog.cli.doctor.causes import Diagnosis
+from quorumlog.cli.doctor.consumers import GroupProgress
+from quorumlog.cli.doctor.examine import judge, worst_first
+from quorumlog.cli.doctor.sample import Sample
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import TopicPartition
+
+BACKLOG_SECONDS: Final = 3.0
+"""Between the two samples, at least: a consumer commits within a second, and an election takes less as well."""
+
+EXAMPLES_MAX: Final = 3
+
+
+def has_backlog(sample: Sample) -> bool:
+    """Return whether a later sample could show that something does not keep up."""
+    return any(group.members and group.lag for group in sample.groups.values()) or any(
+        partition.followers_behind(partition.latest.commit_index) for partition in sample.partitions.values()
+    )
+
+
+def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
+    """Return all there is to know at the time of `later`, the worst first; `earlier` may be the same one."""
+    diagnoses = [*judge(later.found), *_abandoned_groups(later)]
+    if later.at - earlier.at >= BACKLOG_SECONDS:
+        diagnoses += [*_replicas_behind(earlier, later), *_stuck_groups(earlier, later)]
+    return worst_first(diagnoses)
+
+
+def _replicas_behind(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
+    behind: dict[int, list[str]] = {}
+    for group_id, partition in later.partitions.items():
+        before = earlier.partitions.get(group_id)
+        # A new leader does not know yet what its followers have.
+        if before is not None and before.latest.leader_epoch == partition.latest.leader_epoch:
+            for node_id in partition.followers_behind(before.latest.commit_index):
+                if node_id in partition.replicas and not partition.is_in_repair(node_id):  # those are told of already
+                    behind.setdefault(node_id, []).append(partition.name)
+    for node_id, names in sorted(behind.items()):
+        names.sort(key=lambda name: name.startswith("__"))
+        yield Diagnosis(
+            "WARNING",
+            f"node {node_id}",
+            f"lacks what was committed {later.at - earlier.at:.0f} s ago, so that fewer disks have it: {_some(names)}",
+            "nothing if it has just come back; if this stays, check its disk (dmesg, smartctl) and the network to it, "
+            f"or move its replicas: quorumlog cluster drain {node_id}",
+        )
+
+
+def _abandoned_groups(sample: Sample) -> Iterator[Diagnosis]:
+    for name, group in sample.groups.items():
+        if group.lag and not group.members:
+            yield Diagnosis(
+                "WARNING",
+                f"group {name}",
+                f"has no members, and a lag of {group.lag}",
+                f"start its consumers before retention drops the records; if it is over: quorumlog group delete {name}",
+            )
+
+
+def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
+    for name, group in later.groups.items():
+        before = earlier.groups.get(name)
+        stuck = [one for one in group.members if before is not None and _is_stuck(one, before, group)]
+        if stuck:
+            waiting = [str(place) for member in stuck for place in _owned(member) if group.lags.get(place)]
+            yield Diagnosis(
+                "WARNING",
+                f"group {name}",
+                f"has a lag of {group.lag}, and for {later.at - earlier.at:.0f} s nothing was committed by "
+                f"{_some([repr(member.client_id) for member in stuck])}, which has {_some(waiting)}",
+                "nothing if a record takes that long; else see where that program hangs, or restart it: "
+                f"quorumlog group describe {name} shows the offsets",
+            )
+
+
+def _is_stuck(member: pb.GroupMember, before: GroupProgress, after: GroupProgress) -> bool:
+    """By member, not by partition: one that has much to do takes its partitions in turn."""
+    owned = _owned(member)
+    return (
+        any(one.member_id == member.member_id and _owned(one) == owned for one in before.members)
+        and any(before.lags.get(place) and after.lags.get(place) for place in owned)
+        and all(before.offsets.get(place) == after.offsets.get(place) for place in owned)
+    )
+
+
+def _owned(member: pb.GroupMember) -> list[TopicPartition]:
+    return [TopicPartition(place.topic, place.partition) for place in member.owned]
+
+
+def _some(names: Sequence[str]) -> str:
+    more = len(names) - EXAMPLES_MAX
+    return ", ".join(names[:EXAMPLES_MAX]) + (f" and {more} more" if more > 0 else "")

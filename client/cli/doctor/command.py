@@ -1,0 +1,89 @@
+"""`quorumlog doctor`."""
+
+import argparse
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+
+from quorumlog.aio.tls import TlsFolder
+from quorumlog.cli.arguments import add_bootstrap, add_output
+from quorumlog.cli.doctor.backlogs import BACKLOG_SECONDS, diagnoses_of, has_backlog
+from quorumlog.cli.doctor.causes import Diagnosis
+from quorumlog.cli.doctor.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
+from quorumlog.cli.doctor.sample import take_sample
+from quorumlog.cli.errors import FAILED
+from quorumlog.cli.output import print_json
+from quorumlog.util.clock import monotonic
+
+
+def doctor(parser: argparse.ArgumentParser) -> None:
+    """Say what is wrong with the cluster and what to do; exit code 1 if there is a problem."""
+    add_bootstrap(parser)
+    add_output(parser)
+    parser.set_defaults(run=run_doctor)
+
+
+def run_doctor(arguments: argparse.Namespace) -> int:
+    """Ask every node that can be found."""
+    found, diagnoses = asyncio.run(consult(arguments.bootstrap, arguments.tls))
+    if arguments.output == "json":
+        print_json(report_json(found, diagnoses))
+    else:
+        print(report(found, diagnoses))
+    return FAILED if any(diagnosis.severity == "PROBLEM" for diagnosis in diagnoses) else 0
+
+
+async def consult(
+    bootstrap: str | Sequence[str] | None, tls: TlsFolder | None = None
+) -> tuple[Examination, list[Diagnosis]]:
+    """Return what was found and what is wrong, after a second look where anything is behind; raises as `examine`."""
+    earlier = later = await take_sample(bootstrap, tls)
+    # Whoever has had to wait for a silent node has something more urgent to hear, and would wait for it again.
+    if has_backlog(earlier) and monotonic() - earlier.at < ATTEMPT_SECONDS:
+        await asyncio.sleep(BACKLOG_SECONDS)
+        later = await take_sample(bootstrap, tls)
+    return later.found, diagnoses_of(earlier, later)
+
+
+def describe_diagnosis(diagnosis: Diagnosis) -> str:
+    """Return two lines: what is wrong, and the fix."""
+    stage = f" (failed at: {diagnosis.stage})" if diagnosis.stage else ""
+    return f"{diagnosis.severity:8} {diagnosis.subject}: {diagnosis.message}{stage}\n{'':8} fix: {diagnosis.fix}"
+
+
+def report(found: Examination, diagnoses: Sequence[Diagnosis]) -> str:
+    """Return the report for people; of a healthy cluster one line."""
+    nodes = len({answer.node_id for answer in found.answers.values()})
+    replicas = sum(len(answer.replicas) for answer in found.answers.values())
+    if not diagnoses:
+        return f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas are well"
+    lines = [describe_diagnosis(diagnosis) for diagnosis in diagnoses]
+    count = Counter(diagnosis.severity for diagnosis in diagnoses)
+    summary = ", ".join(f"{severity} {count[severity]}" for severity in SEVERITIES)
+    lines.append(
+        f"{summary}; {nodes} node{'s' * (nodes != 1)} with {replicas} replicas answered, {len(found.failures)} did not"
+    )
+    return "\n".join(lines)
+
+
+def report_json(found: Examination, diagnoses: Sequence[Diagnosis]) -> dict[str, object]:
+    """Return the report with stable keys; `address` and `stage` are null but for what cannot be reached."""
+    return {
+        "healthy": not any(diagnosis.severity == "PROBLEM" for diagnosis in diagnoses),
+        "nodes": [
+            {"address": address, "node_id": answer.node_id, "state": answer.state, "version": answer.version}
+            for address, answer in sorted(found.answers.items(), key=lambda entry: (entry[1].node_id, entry[0]))
+        ],
+        "unreachable": sorted(found.failures),
+        "findings": [
+            {
+                "severity": diagnosis.severity,
+                "subject": diagnosis.subject,
+                "message": diagnosis.message,
+                "fix": diagnosis.fix,
+                "address": diagnosis.address or None,
+                "stage": diagnosis.stage or None,
+            }
+            for diagnosis in diagnoses
+        ],
+    }

@@ -1,0 +1,85 @@
+"""How far consumer groups have come, with one question for each group: the ends of the logs are known already."""
+
+import contextlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from quorumlog.aio.channels import Connection
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.cli.doctor.partitions import Partition
+from quorumlog.errors import QuorumlogError, UnknownGroup
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import TopicPartition
+
+ASKING_SECONDS: Final = 2.0
+"""For all groups of one node. A coordinator that has lost its majority does not answer, and the rest is worth more."""
+
+
+@dataclass(slots=True)
+class Coordinated:
+    """What coordinators have told: groups by name, and the partitions of `__groups` of which that is all."""
+
+    groups: dict[str, pb.DescribeGroupResponse] = field(default_factory=dict)
+    partitions: set[int] = field(default_factory=set)
+    partition_count: int = 0
+
+    @property
+    def complete(self) -> bool:
+        """Whether no group can be missing."""
+        return 0 < self.partition_count <= len(self.partitions)
+
+
+@dataclass(frozen=True, slots=True)
+class GroupProgress:
+    """`lags` has the records that wait, for each partition of its topics that an answering node has a replica of."""
+
+    members: tuple[pb.GroupMember, ...]
+    offsets: Mapping[TopicPartition, int]
+    lags: Mapping[TopicPartition, int]
+
+    @property
+    def lag(self) -> int:
+        """Over all partitions."""
+        return sum(self.lags.values())
+
+
+async def ask_coordinator(cluster: Cluster, address: str, told: Coordinated) -> None:
+    """Add the groups that one node coordinates, as many as it describes in time."""
+    deadline = Deadline(ASKING_SECONDS)
+    with contextlib.suppress(QuorumlogError):
+        listed = await cluster.ask(address, _list, ASKING_SECONDS)
+        for one in listed.groups:
+            with contextlib.suppress(UnknownGroup):  # deleted just now
+                seconds = deadline.remaining(ASKING_SECONDS)
+                told.groups[one.group] = await cluster.ask(address, partial(_describe, one.group), seconds)
+        told.partitions.update(listed.partitions)
+        told.partition_count = max(told.partition_count, listed.partition_count)
+
+
+async def _list(connection: Connection, seconds: float) -> pb.ListGroupsResponse:
+    return await connection.groups.ListGroups(pb.ListGroupsRequest(), timeout=seconds)
+
+
+async def _describe(group: str, connection: Connection, seconds: float) -> pb.DescribeGroupResponse:
+    return await connection.groups.DescribeGroup(pb.DescribeGroupRequest(group=group), timeout=seconds)
+
+
+def progress_of(told: Coordinated, partitions: Iterable[Partition]) -> dict[str, GroupProgress]:
+    """Return it by the name of the group."""
+    logs: dict[str, list[pb.ReplicaStatus]] = {}
+    for partition in partitions:
+        logs.setdefault(partition.latest.topic, []).append(partition.latest)
+    return {name: _progress(group, logs) for name, group in sorted(told.groups.items())}
+
+
+def _progress(group: pb.DescribeGroupResponse, logs: Mapping[str, list[pb.ReplicaStatus]]) -> GroupProgress:
+    offsets = {TopicPartition(at.partition.topic, at.partition.partition): at.offset for at in group.offsets}
+    topics = {place.topic for place in offsets} | {topic for member in group.members for topic in member.topics}
+    lags = {}
+    for log in (log for topic in sorted(topics) for log in logs.get(topic, ())):
+        place = TopicPartition(log.topic, log.partition)
+        # What retention has dropped waits for nobody.
+        lags[place] = max(0, log.high_watermark - max(offsets.get(place, 0), log.log_start_offset))
+    return GroupProgress(tuple(group.members), offsets, lags)

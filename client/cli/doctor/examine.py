@@ -1,0 +1,152 @@
+"""Asking every node that can be found how it is, and why one cannot be asked."""
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from quorumlog.aio.channels import diagnose, is_of_tls
+from quorumlog.aio.client import bootstrap_addresses, tls_of
+from quorumlog.aio.cluster import Cluster, ask_status
+from quorumlog.aio.tls import TlsFolder
+from quorumlog.cli.arguments import CLIENT_ID
+from quorumlog.cli.doctor.causes import Diagnosis, by_cause
+from quorumlog.cli.doctor.consumers import Coordinated, ask_coordinator
+from quorumlog.errors import ConnectionFailed, QuorumlogError, TimedOut
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.clock import monotonic
+from quorumlog.waiting import starts
+
+ATTEMPT_SECONDS: Final = 5.0
+SEVERITIES: Final = ("PROBLEM", "WARNING", "INFO")
+"""The worst first."""
+
+
+@dataclass(slots=True)
+class Examination:
+    """What was found: answers by address asked, failures by address."""
+
+    answers: dict[str, pb.StatusResponse] = field(default_factory=dict)
+    failures: dict[str, QuorumlogError] = field(default_factory=dict)
+    coordinated: Coordinated = field(default_factory=Coordinated)
+    answering_seconds: float = 0.0
+    """Of the slowest node that did answer."""
+
+
+async def examine(
+    bootstrap: str | Sequence[str] | None, tls: TlsFolder | None = None, *, groups: bool = False
+) -> Examination:
+    """Ask the bootstrap addresses, and every node that an answer names; `groups`: for their consumer groups too.
+
+    Each is asked for itself, without the metadata of a healthy cluster: any node that still answers names the others.
+
+    Raises:
+        InvalidRequest: `bootstrap` is no address, or the files of `tls` cannot be used.
+    """
+    addresses = bootstrap_addresses(bootstrap)
+    cluster = Cluster(addresses, CLIENT_ID, random.Random(), tls=tls_of(bootstrap, tls))
+    found = Examination()
+    try:
+        wave = list(dict.fromkeys(addresses))
+        while wave:
+            await asyncio.gather(*(_ask(cluster, address, found, groups) for address in wave))
+            # Also those that have answered under another name: clients are sent to the one that they advertise.
+            named = dict.fromkeys(node.address for answer in found.answers.values() for node in answer.nodes)
+            wave = [address for address in named if address not in found.answers and address not in found.failures]
+    finally:
+        await cluster.close()
+    # Each node once, at the address where it was met first.
+    once = {(answer.node_id, answer.session_id): address for address, answer in reversed(found.answers.items())}
+    found.answers = {address: answer for address, answer in found.answers.items() if address in once.values()}
+    return found
+
+
+async def _ask(cluster: Cluster, address: str, found: Examination, groups: bool) -> None:
+    began = monotonic()
+    try:
+        found.answers[address] = await cluster.ask(address, ask_status, ATTEMPT_SECONDS)
+    except (ConnectionFailed, TimedOut) as error:
+        found.failures[address] = error if is_of_tls(error) else await diagnose(address)
+    except QuorumlogError as error:
+        found.failures[address] = error
+    else:
+        if groups:
+            await ask_coordinator(cluster, address, found.coordinated)
+        found.answering_seconds = max(found.answering_seconds, monotonic() - began)
+
+
+def judge(found: Examination) -> list[Diagnosis]:
+    """Return what there is to know, the worst first, one for each cause."""
+    told = (
+        Diagnosis(_severity(finding.severity), finding.subject, finding.message, finding.fix)
+        for answer in found.answers.values()
+        for finding in answer.findings
+    )
+    return worst_first([*by_cause(_unreachable(found), told), *_cluster(found.answers.values()), *_namesakes(found)])
+
+
+def worst_first(diagnoses: Iterable[Diagnosis]) -> list[Diagnosis]:
+    """Return them by severity, and otherwise in their order."""
+    return sorted(diagnoses, key=lambda diagnosis: SEVERITIES.index(diagnosis.severity))
+
+
+def _unreachable(found: Examination) -> dict[str, Diagnosis]:
+    """By subject: who does not answer."""
+    names = {node.address: node.node_id for answer in found.answers.values() for node in answer.nodes}
+    answering = {answer.node_id: address for address, answer in found.answers.items()}
+    unreachable = {}
+    for address, error in sorted(found.failures.items()):  # not as they came, which differs from look to look
+        subject = f"node {names[address]}" if address in names else address
+        if subject in unreachable:
+            subject = address  # two nodes tell different addresses of a third
+        message, fix = error.message, error.hint
+        if (elsewhere := answering.get(names.get(address, 0))) is not None:
+            message = f"it answers at {elsewhere}, but clients are sent to {address}: {message}"
+            fix = "set its client_advertised to an address at which they reach it, or open the way there"
+        unreachable[subject] = Diagnosis("PROBLEM", subject, message, fix, address, _stage(error))
+    return unreachable
+
+
+def _stage(error: QuorumlogError) -> str:
+    if isinstance(error, ConnectionFailed):
+        return error.stage
+    return "" if starts(error) else "protocol"
+
+
+def _cluster(answers: Iterable[pb.StatusResponse]) -> Iterable[Diagnosis]:
+    """What no node can see by itself."""
+    members = [answer for answer in answers if answer.cluster_id]
+    clusters = sorted({answer.cluster_id.hex() for answer in members})
+    if len(clusters) > 1:
+        yield Diagnosis(
+            "PROBLEM",
+            "bootstrap",
+            f"the addresses belong to different clusters: {', '.join(clusters)}",
+            "name nodes of one cluster with -b",
+        )
+    versions = sorted({answer.version for answer in members if answer.version})
+    if len(versions) > 1:
+        yield Diagnosis(
+            "WARNING",
+            "cluster",
+            f"its nodes run different releases: {', '.join(versions)}",
+            "finish the upgrade",
+        )
+
+
+def _namesakes(found: Examination) -> Iterable[Diagnosis]:
+    """Nodes under one id, unless it is whole clusters that were mixed up."""
+    if len({answer.cluster_id for answer in found.answers.values()} - {b""}) > 1:
+        return
+    for node_id, count in Counter(answer.node_id for answer in found.answers.values()).items():
+        if count > 1:
+            where = ", ".join(sorted(address for address, one in found.answers.items() if one.node_id == node_id))
+            fix = "give every node a node_id of its own, and the one that gets another an empty data folder"
+            yield Diagnosis("PROBLEM", f"node {node_id}", f"{count} nodes have this node_id: at {where}", fix)
+
+
+def _severity(number: int) -> str:
+    known = pb.Severity.DESCRIPTOR.values_by_number.get(number)
+    return str(known.name) if known is not None else "PROBLEM"  # newer than this program: better too loud

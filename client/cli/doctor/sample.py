@@ -1,0 +1,32 @@
+"""A whole cluster at one moment: its nodes, its partitions and its consumer groups."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from quorumlog.aio.tls import TlsFolder
+from quorumlog.cli.doctor.consumers import GroupProgress, progress_of
+from quorumlog.cli.doctor.examine import Examination, examine
+from quorumlog.cli.doctor.partitions import Partition, partitions_of
+from quorumlog.util.clock import monotonic
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """`at` is when the asking began, in monotonic seconds: nodes that answer do so long before others are given up."""
+
+    at: float
+    found: Examination
+    partitions: Mapping[int, Partition]
+    groups: Mapping[str, GroupProgress]
+
+
+def sample_of(found: Examination, at: float) -> Sample:
+    """Return what follows from the answers."""
+    partitions = partitions_of(found.answers.values())
+    return Sample(at, found, partitions, progress_of(found.coordinated, partitions.values()))
+
+
+async def take_sample(bootstrap: str | Sequence[str] | None, tls: TlsFolder | None = None) -> Sample:
+    """Ask every node that can be found; raises as `examine`."""
+    at = monotonic()
+    return sample_of(await examine(bootstrap, tls, groups=True), at)

@@ -1,0 +1,93 @@
+"""`quorumlog top`."""
+
+import argparse
+import asyncio
+import sys
+from collections import deque
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from typing import Final
+
+from quorumlog.aio.client import bootstrap_addresses
+from quorumlog.aio.tls import TlsFolder
+from quorumlog.cli.arguments import add_bootstrap, duration
+from quorumlog.cli.doctor.backlogs import BACKLOG_SECONDS, diagnoses_of, has_backlog
+from quorumlog.cli.doctor.examine import Examination
+from quorumlog.cli.doctor.sample import take_sample
+from quorumlog.cli.errors import FAILED
+from quorumlog.cli.top import screen
+from quorumlog.cli.top.view import View, view_of
+from quorumlog.util.clock import monotonic
+
+REST_PER_ANSWER: Final = 5.0
+"""Times as long as the slowest node took to answer: with many partitions, telling their status keeps it from work."""
+
+MEMORY_SECONDS: Final = 30.0
+"""Backlogs are judged over about so long. The doctor's few seconds would have a slow consumer come and go."""
+
+
+def top(parser: argparse.ArgumentParser) -> None:
+    """Watch a cluster until Ctrl-C: its health, throughput, latency, lag, leaders, replicas and disks."""
+    add_bootstrap(parser)
+    parser.add_argument(
+        "--interval",
+        type=duration,
+        default=2.0,
+        metavar="SECONDS",
+        help="between two looks (default 2); longer where nodes take long to answer",
+    )
+    parser.add_argument(
+        "--once",
+        action="store_true",
+        help="print one frame, as where the output is no terminal; exit code 1 if there is a problem",
+    )
+    parser.set_defaults(run=run_top)
+
+
+def run_top(arguments: argparse.Namespace) -> int:
+    """Draw until interrupted, or print one frame."""
+    views = watch(bootstrap_addresses(arguments.bootstrap), arguments.interval, arguments.tls)
+    if not arguments.once and screen.can_redraw():
+        asyncio.run(_draw(views))
+    view = asyncio.run(_first_with_rates(views))
+    sys.stdout.write(screen.printed(view))
+    return FAILED if view.verdict.severity == "PROBLEM" else 0
+
+
+async def _draw(views: AsyncGenerator[View, None]) -> None:
+    with screen.whole_terminal() as show:
+        async for view in views:
+            show(view)
+
+
+async def _first_with_rates(views: AsyncGenerator[View, None]) -> View:
+    async with aclosing(views):
+        await anext(views)
+        return await anext(views)
+
+
+async def watch(
+    bootstrap: Sequence[str], interval_seconds: float, tls: TlsFolder | None = None
+) -> AsyncGenerator[View, None]:
+    """Yield a view after each look, without end; the first has no rates."""
+    previous = sample = await take_sample(bootstrap, tls)
+    remembered = deque([sample])
+    others: list[str] = []
+    while True:
+        yield view_of(previous, sample, diagnoses_of(remembered[0], sample))
+        if sample.found.answers:
+            others = _others(bootstrap, sample.found)
+        due_seconds = sample.at + interval_seconds - monotonic()
+        if previous is sample and has_backlog(sample):  # so that the second view, which `--once` prints, can judge it
+            due_seconds = max(due_seconds, BACKLOG_SECONDS)
+        await asyncio.sleep(max(due_seconds, REST_PER_ANSWER * sample.found.answering_seconds))
+        previous, sample = sample, await take_sample([*bootstrap, *others], tls)
+        remembered.append(sample)
+        while remembered[1].at <= sample.at - MEMORY_SECONDS:
+            remembered.popleft()
+
+
+def _others(bootstrap: Sequence[str], found: Examination) -> list[str]:
+    """The addresses of the nodes besides those that were named, which may be the next to die."""
+    named = {answer.node_id for address, answer in found.answers.items() if address in bootstrap}
+    return [node.address for answer in found.answers.values() for node in answer.nodes if node.node_id not in named]

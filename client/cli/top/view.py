@@ -1,0 +1,178 @@
+"""What there is to see, from two successive samples. No IO, no drawing; None stands for what cannot be known."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeGuard
+
+from quorumlog.cli.doctor.causes import Diagnosis
+from quorumlog.cli.doctor.consumers import GroupProgress
+from quorumlog.cli.doctor.partitions import Partition
+from quorumlog.cli.doctor.sample import Sample
+from quorumlog.cli.top.traffic import Traffic, traffic_between, traffic_of_all
+from quorumlog.waiting import starts
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The worst that the doctor would say. `severity` is empty where all is well; `more` counts the other troubles."""
+
+    severity: str
+    text: str
+    fix: str = ""
+    more: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class NodeRow:
+    """Of one that does not answer there is the address, and its id where another node has told it."""
+
+    node_id: int | None
+    address: str
+    state: str
+    leads: int | None = None
+    replicas: int | None = None
+    traffic: Traffic | None = None
+    stored_bytes: int | None = None
+    disk_free_bytes: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TopicRow:
+    """Its partitions that an answering node has a replica of. Those without a leader are not `under_replicated` too."""
+
+    topic: str
+    partitions: int
+    leaderless: int
+    under_replicated: int
+    records_per_second: float | None
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class GroupRow:
+    """`records_per_second` is how fast its committed offsets move."""
+
+    group: str
+    members: int
+    lag: int
+    records_per_second: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """Topics and groups come with what needs attention first. `seconds` is what the rates are of."""
+
+    verdict: Verdict
+    seconds: float
+    traffic: Traffic | None
+    nodes: Sequence[NodeRow]
+    topics: Sequence[TopicRow]
+    groups: Sequence[GroupRow]
+    has_all_groups: bool
+
+
+def view_of(earlier: Sample, later: Sample, diagnoses: Sequence[Diagnosis]) -> View:
+    """Return the view at the time of `later`; where `earlier` is the same sample it has no rates."""
+    seconds = later.at - earlier.at
+    nodes = sorted(_nodes(earlier, later), key=lambda row: (row.node_id is None, row.node_id, row.address))
+    groups = (_group(name, earlier.groups.get(name), group, seconds) for name, group in later.groups.items())
+    return View(
+        verdict=_verdict(later, diagnoses),
+        seconds=seconds,
+        traffic=traffic_of_all([row.traffic for row in nodes if row.traffic is not None]),
+        nodes=nodes,
+        topics=sorted(_topics(earlier, later), key=_urgency),
+        groups=sorted(groups, key=lambda row: -row.lag),
+        has_all_groups=later.found.coordinated.complete,
+    )
+
+
+def _verdict(sample: Sample, diagnoses: Sequence[Diagnosis]) -> Verdict:
+    members = {answer.node_id for answer in sample.found.answers.values() if answer.cluster_id}
+    # That a node waits is no trouble, but neither is it a healthy cluster.
+    troubles = [one for one in diagnoses if one.severity != "INFO" or not members]
+    if not troubles:
+        return Verdict("", f"all is well with {len(members)} node{'s' * (len(members) != 1)}")
+    worst = troubles[0]
+    return Verdict(worst.severity, f"{worst.subject}: {worst.message}", worst.fix, len(troubles) - 1)
+
+
+def _nodes(earlier: Sample, later: Sample) -> Iterator[NodeRow]:
+    before = {answer.node_id: answer for answer in earlier.found.answers.values()}
+    answers = {answer.node_id: (address, answer) for address, answer in later.found.answers.items()}
+    named = {node.address: node for answer in later.found.answers.values() for node in answer.nodes}
+    draining = {node.node_id for node in named.values() if node.draining}
+    leads = Counter(partition.leader for partition in later.partitions.values())
+    for node_id, (address, answer) in answers.items():
+        yield NodeRow(
+            node_id,
+            address,
+            "draining" if node_id in draining and answer.state == "member" else answer.state,
+            leads[node_id],
+            len(answer.replicas),
+            traffic_between(before[node_id], answer) if node_id in before else None,
+            answer.storage.size_bytes,
+            answer.storage.disk_free_bytes,
+        )
+    for address, error in later.found.failures.items():
+        state = "starting" if starts(error) else "unreachable"
+        yield NodeRow(named[address].node_id if address in named else None, address, state)
+
+
+def _topics(earlier: Sample, later: Sample) -> Iterator[TopicRow]:
+    topics: dict[str, list[tuple[Partition | None, Partition]]] = {}
+    for group_id, partition in later.partitions.items():
+        topics.setdefault(partition.latest.topic, []).append((earlier.partitions.get(group_id), partition))
+    wanted = {
+        (one.topic, one.partition): one.replicas_wanted
+        for answer in later.found.answers.values()
+        for one in answer.moving
+    }
+    for topic, pairs in topics.items():
+        led = [(before, now) for before, now in pairs if now.leader is not None]
+        # By the ends of the logs, which are the same whoever leads. A replica that has just started knows of less.
+        appended = [now.latest.high_watermark - old.latest.high_watermark for old, now in led if _was_led(old)]
+        yield TopicRow(
+            topic,
+            len(pairs),
+            len(pairs) - len(led),
+            sum(
+                _replicas_in_step(before, now) < wanted.get((topic, now.latest.partition), len(now.latest.wanted))
+                for before, now in led
+            ),
+            _rate(appended, later.at - earlier.at),
+            sum(now.latest.size_bytes for _, now in pairs),
+        )
+
+
+def _was_led(partition: Partition | None) -> TypeGuard[Partition]:
+    return partition is not None and partition.leader is not None
+
+
+def _replicas_in_step(before: Partition | None, now: Partition) -> int:
+    """The leader, and the voters that have what was committed a sample ago: under load none has the very latest."""
+    behind = now.followers_behind(before.latest.commit_index if before is not None and before is not now else 0)
+    heard = (peer.node_id for peer in now.latest.peers if peer.alive and peer.node_id in now.latest.voters)
+    return 1 + sum(node_id not in behind and not now.is_in_repair(node_id) for node_id in heard)
+
+
+def _urgency(row: TopicRow) -> tuple[bool, bool, bool, str]:
+    """Not by rates: rows would change places all the time. Busy topics are before idle ones."""
+    return (
+        row.topic.startswith("__"),
+        not (row.leaderless or row.under_replicated),
+        not row.records_per_second,
+        row.topic,
+    )
+
+
+def _group(name: str, before: GroupProgress | None, now: GroupProgress, seconds: float) -> GroupRow:
+    known = before.offsets if before is not None else {}
+    moved = [offset - known[place] for place, offset in now.offsets.items() if place in known]
+    return GroupRow(name, len(now.members), now.lag, _rate(moved, seconds))
+
+
+def _rate(differences: Sequence[int], seconds: float) -> float | None:
+    """An offset that has gone back, by a recovery or a reset, counts for nothing."""
+    return sum(max(0, one) for one in differences) / seconds if differences and seconds > 0 else None

@@ -1,0 +1,1 @@
+"""Consumer logic: fetching, positions and group membership."""

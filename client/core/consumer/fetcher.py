@@ -1,0 +1,512 @@
+"""What a consumer fetches, from whom and how much, and what answers mean. A plain class: the shell asks and reports."""
+
+import random
+from collections import Counter, deque
+from dataclasses import dataclass
+from typing import Literal
+
+from quorumlog.core.consumer.cursor import Chunk, Cursor, Start
+from quorumlog.core.consumer.replica_selector import ReplicaSelector
+from quorumlog.core.metadata import MetadataCache
+from quorumlog.errors import Diverged, OffsetOutOfRange, QuorumlogError, Retriable, TimedOut, from_wire
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import kind_of
+from quorumlog.records import Offset, TopicPartition
+from quorumlog.util.backoff import full_jitter
+
+Reset = Literal["earliest", "latest", "raise"]
+OnDiverged = Literal["raise", "reset"]
+
+# One answer is bounded so that the loop is never busy with one for long.
+RESPONSE_BYTES = 8 << 20
+# What an answer may take beyond the time that the node is asked to wait for records, unless it is known to be slow.
+ANSWER_SECONDS = 2.5
+SLOWNESS_MAX = 32
+# At one node; more are made one.
+IDLE_POLLS_MAX = 2
+
+
+@dataclass(frozen=True, slots=True)
+class FetchSettings:
+    """Options of a consumer that concern fetching, in bytes and seconds; see `aio.Client.consumer` for what they
+    mean."""
+
+    start: Start = "earliest"
+    stop: Start | None = None
+    stop_offset: int | None = None
+    reset: Reset = "raise"
+    on_diverged: OnDiverged = "raise"
+    prefetch_bytes: int = 32 << 20
+    partition_bytes: int = 1 << 20
+    max_wait: float = 0.5
+    any_replica: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class Fetch:
+    """One request to one node: the cursors it is for, with their generations.
+
+    `slowness` says how many times less than others the node is asked for, and how many times longer it may take.
+    """
+
+    address: str
+    wanted: dict[TopicPartition, tuple[Cursor, int]]
+    max_bytes: int
+    asked_at: float
+    slowness: int
+
+    def request(self, settings: FetchSettings) -> pb.FetchRequest:
+        """Return the message."""
+        partitions = []
+        for cursor, _ in self.wanted.values():
+            partitions.append(
+                pb.FetchPartition(
+                    topic_id=cursor.topic_id,
+                    topic=cursor.tp.topic,
+                    partition=cursor.tp.partition,
+                    offset=cursor.fetch_offset,
+                    last_leader_epoch=cursor.fetch_epoch,
+                    max_bytes=max(1, settings.partition_bytes // self.slowness),
+                )
+            )
+        in_doubt = any(cursor.in_doubt for cursor, _ in self.wanted.values())
+        return pb.FetchRequest(
+            partitions=partitions,
+            max_bytes=self.max_bytes,
+            max_wait_ms=0 if in_doubt else round(settings.max_wait * 1000),
+            min_bytes=1,
+            any_replica=settings.any_replica,
+        )
+
+    def timeout(self, settings: FetchSettings) -> float:
+        """Return the seconds within which the whole answer has to come."""
+        return settings.max_wait + ANSWER_SECONDS * self.slowness
+
+
+@dataclass(slots=True, eq=False)
+class Lookup:
+    """One question to one node: where partitions begin, and where their stop is.
+
+    `stops` is to be asked before `starts`: what is appended between the two is then beyond the stop. A request without
+    partitions need not be made.
+    """
+
+    address: str
+    wanted: dict[TopicPartition, tuple[Cursor, int]]
+    stops: pb.ListOffsetsRequest
+    starts: pb.ListOffsetsRequest
+
+
+class FetchCore:
+    """The partitions of one consumer.
+
+    Args:
+        settings: its options.
+        cache: who leads what; corrected by what answers say.
+        rng: jitter, and the choice of replicas.
+        host: name of this machine as nodes on it give theirs; empty: not known. Only `any_replica` asks for it.
+        coordinated: partitions are those of a group, whose coordinator takes away what is deleted.
+
+    `leaderless` names the topics about which the cluster is to be asked: nobody is known whom to ask for a partition
+    of theirs, or a node has shown that what is known is out of date.
+    """
+
+    def __init__(
+        self,
+        settings: FetchSettings,
+        cache: MetadataCache,
+        rng: random.Random,
+        host: str = "",
+        *,
+        coordinated: bool = False,
+    ) -> None:
+        self.settings = settings
+        self.cursors: dict[TopicPartition, Cursor] = {}
+        self.leaderless: set[str] = set()
+        self._replicas = ReplicaSelector(cache, host, rng) if settings.any_replica else None
+        self._cache = cache
+        self._rng = rng
+        self._coordinated = coordinated
+        self._outstanding_bytes = 0
+        self._polls: dict[Fetch, None] = {}
+        """The fetches in flight for whose partitions no further records are known."""
+        self._slowness: dict[str, int] = {}
+        self._turns: deque[Cursor] = deque()
+
+    # -- partitions
+
+    def add(self, tp: TopicPartition, topic_id: bytes, position: Offset | None) -> Cursor:
+        """Consume a partition from `position`, or from where `start` says."""
+        assert tp not in self.cursors, f"{tp} is consumed already"
+        cursor = Cursor(tp, topic_id, position, self.settings.start)
+        cursor.stop = self.settings.stop_offset
+        self._add(cursor)
+        return cursor
+
+    def _add(self, cursor: Cursor) -> None:
+        self.cursors[cursor.tp] = cursor
+        self._turns.append(cursor)
+
+    def remove(self, tp: TopicPartition) -> Cursor | None:
+        """Give a partition away; nothing more of it is handed out."""
+        cursor = self.cursors.pop(tp, None)
+        if cursor is not None:
+            cursor.drop()
+            self._turns.remove(cursor)
+            if self._replicas is not None:
+                self._replicas.forget(tp)
+        return cursor
+
+    def take_back(self, cursor: Cursor) -> None:
+        """Go on with a partition that was removed and that nobody else has had since, behind what was handed out."""
+        cursor.active = True
+        cursor.rewind()
+        self._add(cursor)
+
+    # -- asking
+
+    def lookups(self, now: float) -> list[Lookup]:
+        """Return what has to be looked up now before it can be fetched."""
+        lookups: dict[str, Lookup] = {}
+        for cursor in self.cursors.values():
+            ready = cursor.error is None and not cursor.fetching and now >= cursor.retry_at
+            address = self._leader(cursor) if ready and self._unresolved(cursor) else None
+            if address is None:
+                continue
+            cursor.fetching = True
+            lookup = lookups.setdefault(
+                address, Lookup(address, {}, stops=pb.ListOffsetsRequest(), starts=pb.ListOffsetsRequest())
+            )
+            lookup.wanted[cursor.tp] = cursor, cursor.generation
+            if self.settings.stop is not None and cursor.stop is None:
+                lookup.stops.partitions.append(_where(cursor, self.settings.stop))
+            if not cursor.resolved:
+                assert cursor.start is not None, "a cursor without a position has a start"
+                lookup.starts.partitions.append(_where(cursor, cursor.start))
+        return list(lookups.values())
+
+    def looked_up(
+        self, lookup: Lookup, stops: pb.ListOffsetsResponse, starts: pb.ListOffsetsResponse, now: float
+    ) -> None:
+        """Take over the answers to both questions."""
+        self._land(lookup)
+        stop_by_id = {(listed.topic_id, listed.partition): listed for listed in stops.offsets}
+        start_by_id = {(listed.topic_id, listed.partition): listed for listed in starts.offsets}
+        for cursor in self._current(lookup):
+            key = cursor.topic_id, cursor.tp.partition
+            start, stop = start_by_id.get(key), stop_by_id.get(key)
+            refusal = next((found.error for found in (start, stop) if found is not None and _is_refusal(found)), None)
+            if refusal is not None:
+                self._redirect(cursor, refusal, lookup.address)
+                self.back_off(cursor, from_wire(refusal), now)
+                continue
+            self._resolve(cursor, start, stop)
+            if self._unresolved(cursor):
+                left_out = f"{lookup.address} did not answer where {cursor.tp} is to be read"
+                self.back_off(cursor, Retriable(left_out, hint="look into the node's log"), now)
+
+    def _unresolved(self, cursor: Cursor) -> bool:
+        return not cursor.resolved or self._lacks_stop(cursor)
+
+    def _lacks_stop(self, cursor: Cursor) -> bool:
+        return self.settings.stop is not None and cursor.stop is None
+
+    def _resolve(self, cursor: Cursor, start: pb.ListedOffset | None, stop: pb.ListedOffset | None) -> None:
+        if start is not None and not cursor.resolved:
+            first = cursor.start
+            if first == "earliest":
+                cursor.move(Offset(start.offset))
+            else:
+                cursor.move(told_position(start.offset, start), looked_up=True)
+            cursor.start = first  # nothing was consumed yet: should retention overtake it, it begins anew
+        if stop is None:
+            return
+        cursor.stop = stop.offset
+        cursor.in_doubt = cursor.fetch_offset >= stop.offset and cursor.fetch_epoch not in (None, stop.leader_epoch)
+        if cursor.in_doubt or cursor.reading.looked_up:  # that was done after the stop, and may well be beyond it
+            return
+        if self.settings.stop == "latest" and self.settings.reset == "raise" and cursor.fetch_offset > stop.offset:
+            # There is nothing to read up to the end, but a position beyond it is no end that was reached.
+            cursor.error = OffsetOutOfRange(
+                f"{cursor.tp}: offset {cursor.fetch_offset} is beyond the end, {stop.offset}",
+                hint="begin at earliest, latest or an offset up to the end",
+                log_start_offset=-1,
+                log_end_offset=stop.offset,
+            )
+
+    def fetches(self, now: float) -> list[Fetch]:
+        """Return the requests to make now."""
+        wanted: dict[str, list[Cursor]] = {}
+        for cursor in self.cursors.values():
+            if self._wants(cursor, now):
+                address = self._source(cursor, now)
+                if address is not None:
+                    wanted.setdefault(address, []).append(cursor)
+        fetches = []
+        # In the same order each time, the first leaders would leave no room to the others for ever.
+        longest_waiting = sorted(wanted.items(), key=lambda leader: min(cursor.asked_at for cursor in leader[1]))
+        for address, cursors in longest_waiting:
+            budget = self.settings.prefetch_bytes - self.buffered_bytes - self._outstanding_bytes
+            if budget <= 0:
+                break
+            slowness = self._slowness.get(address, 1)
+            wished = min(RESPONSE_BYTES, len(cursors) * self.settings.partition_bytes) // slowness
+            if is_poll := all(cursor.fetch_offset >= cursor.high_watermark for cursor in cursors):
+                # A long poll holds its room whether records come or not, so all of them together get half. But
+                # none so little that the one batch which comes in any case would not fit.
+                share = self.settings.prefetch_bytes * len(cursors) // (2 * len(self.cursors))
+                wished = min(wished, max(share, self.settings.partition_bytes))
+            max_bytes = min(budget, max(1, wished))
+            self._outstanding_bytes += max_bytes
+            for cursor in cursors:
+                cursor.fetching = True
+                cursor.asked_at = now
+            fetches.append(Fetch(address, {c.tp: (c, c.generation) for c in cursors}, max_bytes, now, slowness))
+            if is_poll:
+                self._polls[fetches[-1]] = None
+        return fetches
+
+    def give_up_idle(self, now: float) -> list[Fetch]:
+        """Return long polls that are to be cancelled, so that `fetches` asks for all their partitions in one.
+
+        Partitions find a new leader one by one, and each would keep a poll of its own from then on. The more
+        polls a node has, the sooner they count as idle: each holds room.
+        """
+        idle: dict[str, list[Fetch]] = {}
+        polls_at = Counter(poll.address for poll in self._polls)
+        for poll in self._polls:
+            # Later than `max_wait` the answer is on its way, or the node silent: that is for the timeout to find.
+            if self.settings.max_wait / polls_at[poll.address] <= now - poll.asked_at < self.settings.max_wait:
+                idle.setdefault(poll.address, []).append(poll)
+        given_up = [poll for polls in idle.values() if len(polls) > IDLE_POLLS_MAX for poll in polls]
+        for poll in given_up:
+            self._land(poll)
+            poll.wanted.clear()
+        return given_up
+
+    def _wants(self, cursor: Cursor, now: float) -> bool:
+        if not cursor.resolved or cursor.fetching or cursor.error is not None or now < cursor.retry_at:
+            return False
+        if cursor.in_doubt:
+            return True
+        if self._lacks_stop(cursor) or (cursor.stop is not None and cursor.fetch_offset >= cursor.stop):
+            return False
+        return cursor.buffered_bytes < self.settings.partition_bytes // 2
+
+    def _leader(self, cursor: Cursor) -> str | None:
+        address = self._cache.leader(cursor.tp.topic, cursor.tp.partition)
+        if address is None:
+            self.leaderless.add(cursor.tp.topic)
+        return address
+
+    def _source(self, cursor: Cursor, now: float) -> str | None:
+        """Return whom to fetch from. Without a known replica the leader will do: it has one."""
+        if self._replicas is None:
+            return self._leader(cursor)
+        chosen = self._replicas.address(cursor.tp)
+        leader = self._leader(cursor) if chosen is None or self._replicas.take_doubt(cursor.tp, now) else None
+        if chosen is not None and chosen == leader:
+            self.leaderless.add(cursor.tp.topic)  # it would answer as well if it were deposed
+        return leader or chosen
+
+    def next_wakeup(self, now: float) -> float | None:
+        """Return when time alone may let something be fetched, in monotonic seconds; None if never."""
+        times = [cursor.retry_at for cursor in self.cursors.values() if cursor.retry_at > now and cursor.error is None]
+        return min(times, default=None)
+
+    # -- answers
+
+    def fetched(self, fetch: Fetch, response: pb.FetchResponse, now: float) -> None:
+        """Take over an answer."""
+        self._land(fetch)
+        # So soon that twice as much would have come in half the time it had.
+        if now - fetch.asked_at < self.settings.max_wait + ANSWER_SECONDS * fetch.slowness / 8:
+            self._slowness[fetch.address] = max(1, fetch.slowness // 2)
+        if response.HasField("error") and response.error.code != pb.OK:
+            for cursor in self._current(fetch):
+                self._refused(cursor, response.error, fetch.address, now)
+            return
+        by_tp = {TopicPartition(part.topic, part.partition): part for part in response.partitions}
+        by_id = {(part.topic_id, part.partition): part for part in response.partitions}
+        for cursor in self._current(fetch):
+            part = by_id.get((cursor.topic_id, cursor.tp.partition)) or by_tp.get(cursor.tp)
+            if part is None:
+                continue
+            if part.HasField("error") and part.error.code != pb.OK:
+                self._refused(cursor, part.error, fetch.address, now)
+            elif self._replicas is not None:
+                self._take_from_any(self._replicas, cursor, part, fetch.address, now)
+            else:
+                self._take(cursor, part)
+
+    def _take_from_any(
+        self, replicas: ReplicaSelector, cursor: Cursor, part: pb.FetchedPartition, address: str, now: float
+    ) -> None:
+        if replicas.address(cursor.tp) not in (None, address):
+            # The leader, asked in doubt. With its records the reader would be ahead of a sound replica, and sent away.
+            cursor.high_watermark = part.high_watermark
+            return
+        if cursor.failures:
+            replicas.served(cursor.tp)
+        if part.high_watermark <= cursor.fetch_offset < cursor.high_watermark:
+            replicas.turn_from(cursor.tp, address)
+        replicas.answered(cursor.tp, now, with_records=bool(part.batches))
+        self._take(cursor, part)
+
+    def _take(self, cursor: Cursor, part: pb.FetchedPartition) -> None:
+        cursor.failures = 0
+        cursor.in_doubt = False
+        cursor.high_watermark = part.high_watermark
+        for batch in part.batches:
+            end = batch.base_offset + batch.last_offset_delta + 1
+            if end <= cursor.fetch_offset:
+                continue
+            cursor.buffered.append(batch)
+            cursor.buffered_bytes += len(batch.payload) + 64
+            cursor.fetch_offset = end
+            cursor.fetch_epoch = batch.leader_epoch
+
+    def failed(self, asked: Fetch | Lookup, error: QuorumlogError, now: float) -> None:
+        """No answer came."""
+        self._land(asked)
+        # A connection may be given up before the fetch is: the answer to a ping waits behind the one to the fetch.
+        if isinstance(asked, Fetch) and (isinstance(error, TimedOut) or now - asked.asked_at > ANSWER_SECONDS):
+            # Over a slow link the same answer would be late each time. Less alone would not do: a batch comes whole.
+            self._slowness[asked.address] = min(SLOWNESS_MAX, 2 * asked.slowness)
+        self._cache.forget_node(asked.address)
+        if self._replicas is not None:
+            self._replicas.turn_from_node(asked.address)
+            self.leaderless.update(cursor.tp.topic for cursor in self._current(asked))
+        for cursor in self._current(asked):
+            self.back_off(cursor, error, now)
+
+    def _land(self, asked: Fetch | Lookup) -> None:
+        """It is in flight no longer."""
+        if isinstance(asked, Fetch):
+            self._polls.pop(asked, None)
+            self._outstanding_bytes -= asked.max_bytes
+            asked.max_bytes = 0  # given back once, also where taking over its answer fails half-way
+        for cursor in self._current(asked):
+            cursor.fetching = False
+
+    def _current(self, asked: Fetch | Lookup) -> list[Cursor]:
+        return [cursor for cursor, generation in asked.wanted.values() if cursor.generation == generation]
+
+    def _refused(self, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
+        error = from_wire(wire)
+        if isinstance(error, OffsetOutOfRange):
+            self._out_of_range(cursor, error, wire)
+        elif isinstance(error, Diverged) and self.settings.on_diverged == "reset":
+            cursor.rewind()  # the logs may part ahead of the user, among what was only fetched
+            if cursor.next_offset() > error.end_offset:
+                cursor.move(told_position(error.end_offset, wire))
+        else:
+            self._redirect(cursor, wire, address)
+            self.back_off(cursor, error, now)
+            if self._replicas is not None and error.retriable:
+                self._ask_another(self._replicas, cursor, wire, address, now)
+
+    def _ask_another(self, replicas: ReplicaSelector, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
+        if any_left := replicas.turn_from(cursor.tp, address):
+            cursor.retry_at = now
+        # NOT_LEADER from a node that was asked as a replica says that it has none. Where all refuse, the leader may be
+        # one that has come since: only it says that an offset is gone.
+        if not any_left or kind_of(wire.code).refresh_metadata:
+            self.leaderless.add(cursor.tp.topic)
+
+    def _redirect(self, cursor: Cursor, wire: pb.Error, address: str) -> None:
+        """Believe what an error says about who leads."""
+        tp = cursor.tp
+        news = wire.HasField("leader") and self._cache.learn_leader(tp.topic, tp.partition, wire.leader)
+        if not news and kind_of(wire.code).refresh_metadata:
+            self._cache.forget_leader(tp.topic, tp.partition, address)
+        if news and wire.leader.address not in self._cache.addresses():
+            self.leaderless.add(tp.topic)  # ask who the nodes are now, while some that are known still answer
+
+    def _out_of_range(self, cursor: Cursor, error: OffsetOutOfRange, wire: pb.Error) -> None:
+        reset = self.settings.reset
+        start = cursor.start if cursor.handed is None and not cursor.buffered else None
+        if start is not None and start != "latest":  # another end would leave out what was appended since
+            cursor.move(Offset(-1))
+            cursor.start = start
+        elif reset == "raise":
+            error.args = (f"{cursor.tp}: {error.message}",)
+            error.message = f"{cursor.tp}: {error.message}"
+            cursor.error = error
+        else:
+            offset = error.log_start_offset if reset == "earliest" else error.log_end_offset
+            cursor.move(told_position(offset, wire), looked_up=True)
+            cursor.start = start  # still nothing was consumed
+
+    def back_off(self, cursor: Cursor, error: QuorumlogError, now: float) -> None:
+        """Try again later, or tell the user where that is no use."""
+        # Nodes know sooner than a group's members that a topic was deleted.
+        taken_away = self._coordinated and error.code == "UNKNOWN_TOPIC"
+        if not error.retriable and not taken_away:
+            cursor.error = error
+            return
+        cursor.failures += 1
+        # The first redirect is followed at once.
+        wait = 0.0 if cursor.failures == 1 and error.leader else full_jitter(cursor.failures, self._rng)
+        cursor.retry_at = now + max(wait, error.retry_after_seconds)
+
+    # -- handing out
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Bytes fetched and not yet handed out."""
+        return sum(cursor.buffered_bytes for cursor in self.cursors.values())
+
+    def take(self) -> Chunk | None:
+        """Return what one partition has, one partition after the other; None if none has anything.
+
+        Raises:
+            QuorumlogError: a partition cannot be read on. Moving its position clears that.
+        """
+        for _ in range(len(self._turns)):
+            cursor = self._turns[0]
+            self._turns.rotate(-1)
+            if cursor.unreadable:
+                cursor.rewind()
+            if cursor.buffered:
+                chunk = Chunk(cursor)
+                # No call from here on, until the caller has kept it: a signal handler may raise after any, and the next
+                # fetch begins behind these batches.
+                chunk.batches, cursor.buffered = cursor.buffered, chunk.batches
+                cursor.buffered_bytes = 0
+                return chunk
+            if cursor.error is not None:
+                raise cursor.error.with_traceback(None)  # else it grows with every call
+        return None
+
+    @property
+    def at_stop(self) -> bool:
+        """Whether every partition has reached its stop; False while there is no partition or no stop."""
+        return bool(self.cursors) and all(cursor.at_stop for cursor in self.cursors.values())
+
+
+def list_offsets_partition(topic_id: bytes, topic: str, partition: int, position: Start) -> pb.ListOffsetsPartition:
+    """Return the question for one partition: earliest, latest, or the first record at or after a time in
+    milliseconds."""
+    message = pb.ListOffsetsPartition(topic_id=topic_id, topic=topic, partition=partition)
+    if position == "earliest":
+        message.earliest = True
+    elif position == "latest":
+        message.latest = True
+    else:
+        message.timestamp_ms = position
+    return message
+
+
+def told_position(offset: int, answer: pb.ListedOffset | pb.Error) -> Offset:
+    """Return an offset that a node has told, with the epoch of its answer: without one, nobody would notice that the
+    log was recovered since, and has other records before that offset."""
+    return Offset(offset, answer.leader_epoch or None)
+
+
+def _where(cursor: Cursor, position: Start) -> pb.ListOffsetsPartition:
+    return list_offsets_partition(cursor.topic_id, cursor.tp.topic, cursor.tp.partition, position)
+
+
+def _is_refusal(listed: pb.ListedOffset) -> bool:
+    return listed.HasField("error") and listed.error.code != pb.OK

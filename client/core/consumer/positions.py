@@ -1,0 +1,104 @@
+"""Offsets and partitions as users write them, checked before they travel."""
+
+import operator
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Literal, SupportsIndex, TypeAlias, TypeVar
+
+from quorumlog.core.consumer.cursor import Start
+from quorumlog.errors import InvalidRequest
+from quorumlog.records import Offset
+from quorumlog.util.durations import timestamp_ms
+
+OFFSET_MAX = (1 << 63) - 1
+PARTITION_MAX = (1 << 31) - 1
+
+Partitions: TypeAlias = Mapping[str, Sequence[int] | Mapping[int, int | Offset]]
+"""Topic to partitions, or to partitions with the offset each begins at."""
+
+Where: TypeAlias = Literal["earliest", "latest"] | datetime | float
+"""A position in a log: its beginning, its end, or the first record at or after a time. An int may be meant as an offset
+as well as a time, and is refused."""
+
+_W = TypeVar("_W", bound=str)
+
+
+def text(name: str, given: object, hint: str) -> str:
+    """Return `given` if it is a string that can travel, else raise InvalidRequest; `name` is what it was given for."""
+    if not isinstance(given, str):
+        raise InvalidRequest(f"{name}={given!r} is of type {type(given).__name__}, not a string", hint=hint)
+    try:
+        given.encode()
+    except UnicodeEncodeError:
+        raise InvalidRequest(
+            f"{name}={given!r} is not valid Unicode: it holds half a surrogate pair", hint=hint
+        ) from None
+    return given
+
+
+def one_of(option: str, given: _W, words: Sequence[str]) -> _W:
+    """Return `given` if it is one of `words`, else raise InvalidRequest."""
+    if given not in words:
+        raise InvalidRequest(f"{option}={given!r} is not known", hint="use one of: " + ", ".join(words))
+    return given
+
+
+def to_start(option: str, given: Where, offsets: str = "") -> Start:
+    """Return a position as a word or in milliseconds since 1970; `offsets` is how to write offsets instead.
+
+    Raises:
+        InvalidRequest: it is neither a word nor a time.
+    """
+    if isinstance(given, str):
+        return one_of(option, given, ("earliest", "latest"))
+    if isinstance(given, SupportsIndex):
+        hint = "write a time as a datetime or a float" + (f", and offsets as {offsets}" if offsets else "")
+        raise InvalidRequest(f"{option}={given!r} is no time", hint=hint)
+    return timestamp_ms(option, given)
+
+
+def whole_number(name: str, given: object, most: int = OFFSET_MAX) -> int:
+    """Return `given` as an int from 0 to `most`; `name` is what it was given for.
+
+    Raises:
+        InvalidRequest: it is no whole number, or out of range.
+    """
+    try:
+        number = operator.index(given)  # type: ignore[arg-type] # whether it can be one is found out here
+    except TypeError:
+        raise InvalidRequest(
+            f"{name}={given!r} is of type {type(given).__name__}", hint="give a whole number, an int"
+        ) from None
+    if not 0 <= number <= most:
+        raise InvalidRequest(f"{name}={number} is not possible", hint=f"give at least 0 and at most {most}")
+    return int(number)
+
+
+def to_offset(name: str, given: int | Offset) -> Offset:
+    """Return an offset with or without its leader epoch, checked as by `whole_number`."""
+    offset, epoch = given if isinstance(given, Offset) else (given, None)
+    return Offset(whole_number(name, offset), None if epoch is None else whole_number(f"leader_epoch of {name}", epoch))
+
+
+def check_partitions(given: Partitions) -> dict[str, list[int] | dict[int, Offset]]:
+    """Return `partitions=` of a consumer with every number in it checked.
+
+    Raises:
+        InvalidRequest: it is no mapping, or holds something that is no partition or no offset.
+    """
+    if not isinstance(given, Mapping):
+        raise InvalidRequest(f"partitions={given!r} is no mapping", hint='write it like {"orders": [0, 1]}')
+    checked: dict[str, list[int] | dict[int, Offset]] = {}
+    for topic, chosen in given.items():
+        text("topic", topic, "give its name")
+        if not isinstance(chosen, Iterable):
+            raise InvalidRequest(
+                f"partitions={given!r} has no list for {topic}", hint=f"write {{{topic!r}: [{chosen}]}}"
+            )
+        numbers = [whole_number(f"partition of {topic}", number, PARTITION_MAX) for number in chosen]
+        if isinstance(chosen, Mapping):
+            places = zip(numbers, chosen.values(), strict=True)
+            checked[topic] = {number: to_offset(f"offset of {topic}[{number}]", place) for number, place in places}
+        else:
+            checked[topic] = numbers
+    return checked

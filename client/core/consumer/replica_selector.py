@@ -1,0 +1,98 @@
+"""Which replica a partition is read from where any of them may answer. A plain class: no network, no clock."""
+
+import random
+from typing import NamedTuple
+
+from quorumlog.core.metadata import MetadataCache
+from quorumlog.records import TopicPartition
+
+QUIET_SECONDS = 10.0
+"""A follower that hears its leader but stores nothing, as when its syncs hang, cannot tell that it is behind. After so
+long without records the leader is asked where the log ends."""
+
+
+class _Quiet(NamedTuple):
+    """Since when a partition has had neither records nor a doubt, and who was taken for its leader then."""
+
+    since: float
+    leader: str | None
+
+
+class ReplicaSelector:
+    """One replica per partition, kept until it turns the reader away.
+
+    A replica on the reader's own host comes before others, one that is believed to be up before one that is down, and
+    chance spreads the rest. A replica that turned the reader away is asked again only after all others have.
+
+    Args:
+        cache: who has a replica of what.
+        host: name of the reader's machine, as nodes give theirs; empty: not known.
+        rng: the choice among equals.
+    """
+
+    def __init__(self, cache: MetadataCache, host: str, rng: random.Random) -> None:
+        self._cache = cache
+        self._host = host
+        self._rng = rng
+        self._chosen: dict[TopicPartition, str] = {}
+        self._turned_away: dict[TopicPartition, dict[str, int]] = {}
+        self._turns = 0
+        self._quiet: dict[TopicPartition, _Quiet] = {}
+
+    def address(self, tp: TopicPartition) -> str | None:
+        """Return whom to ask for a partition; None where no replica is known."""
+        nodes = self._cache.replicas(tp.topic, tp.partition)
+        chosen = self._chosen.get(tp)
+        if chosen is not None and any(node.address == chosen for node in nodes):
+            return chosen
+        if not nodes:
+            return None
+        turned_away = self._turned_away.get(tp, {})
+        rank = {
+            node.address: (turned_away.get(node.address, 0), not node.up, not self._host or node.host != self._host)
+            for node in nodes
+        }
+        best = min(rank.values())
+        self._chosen[tp] = self._rng.choice([address for address, its in rank.items() if its == best])
+        return self._chosen[tp]
+
+    def turn_from(self, tp: TopicPartition, address: str) -> bool:
+        """Leave the replica that did not give what was asked; returns whether there is another one that was not tried
+        since the last success."""
+        self._turns += 1
+        turned_away = self._turned_away.setdefault(tp, {})
+        turned_away[address] = self._turns
+        if self._chosen.get(tp) == address:
+            del self._chosen[tp]
+        return any(node.address not in turned_away for node in self._cache.replicas(tp.topic, tp.partition))
+
+    def turn_from_node(self, address: str) -> None:
+        """Leave a node that does not answer, for all that was to be read from it."""
+        for tp in [tp for tp, chosen in self._chosen.items() if chosen == address]:
+            self.turn_from(tp, address)
+
+    def served(self, tp: TopicPartition) -> None:
+        """The partition was read: what others refused before says nothing any more."""
+        self._turned_away.pop(tp, None)
+
+    def answered(self, tp: TopicPartition, now: float, *, with_records: bool) -> None:
+        """The chosen replica has answered a fetch."""
+        if with_records:
+            self._quiet.pop(tp, None)
+        elif tp not in self._quiet:
+            self._quiet[tp] = _Quiet(now, self._cache.leader(tp.topic, tp.partition))
+
+    def take_doubt(self, tp: TopicPartition, now: float) -> bool:
+        """Return whether the leader is to be asked this once, because the chosen replica has had nothing for long, or
+        nothing under this leader."""
+        quiet, leader = self._quiet.get(tp), self._cache.leader(tp.topic, tp.partition)
+        due = quiet is not None and (now - quiet.since >= QUIET_SECONDS or leader not in (None, quiet.leader))
+        if due:
+            self._quiet[tp] = _Quiet(now, leader)
+        return due
+
+    def forget(self, tp: TopicPartition) -> None:
+        """The partition is not read any more."""
+        self._chosen.pop(tp, None)
+        self._quiet.pop(tp, None)
+        self._turned_away.pop(tp, None)

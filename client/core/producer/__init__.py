@@ -1,0 +1,1 @@
+"""Producer logic: partitioning, batching and retries."""

@@ -1,0 +1,437 @@
+"""The sender of one partition: sequences, retries and what they prove. A plain class without time, threads or network
+of its own.
+
+A batch goes open -> queue -> in flight -> appended, or from in flight to retry and back, or is given up.
+
+The leader appends a batch of a producer only if its sequence continues what that producer has in the log (under the
+same epoch), or if it is 0 under a higher epoch; it remembers the last five batches and answers a repeated one with
+the offset it already has. From that follows everything here:
+
+- A batch is sent again with the sequence it had, so a repetition is recognised whatever became of the earlier attempt.
+- At most `MAX_IN_FLIGHT` batches are unresolved, counted from the oldest, so a repetition is never older than what
+  the leader remembers.
+- After a failure everything in flight is awaited, then what failed is sent again in its order: a gap is refused, not
+  filled.
+- A batch that is given up leaves a *hole*: nothing after it can be appended under this epoch. If the batch is
+  certainly not in the log, neither is anything after it. Once everything in flight has an answer, the rest starts
+  again under the next epoch from sequence 0.
+- If the batch given up may be in the log, what was sent after it and may be in the log as well keeps its sequence and
+  is sent again until it is settled; only what is certainly not in the log starts again under the next epoch.
+- A batch of several records that is over the topic's limit is sent as two halves instead: the same renumbering, and
+  no record is given up unless it is too large on its own.
+- A leader proves that it leads before it speaks of a gap. One in front of a batch is no wonder while a batch before it
+  is unsettled. Otherwise the log has lost what it had acknowledged, because an operator gave that up, or has forgotten
+  the producer. The batch then never gets there under this epoch: the same renumbering.
+"""
+
+import math
+import random
+from collections import deque
+from dataclasses import dataclass
+
+from quorumlog.core.producer.batch import PendingBatch
+from quorumlog.core.producer.send_plan import TOO_LARGE_HINT
+from quorumlog.errors import Fenced, Outcome, QuorumlogError, RecordTooLarge, TimedOut
+from quorumlog.util.backoff import full_jitter
+
+MAX_IN_FLIGHT = 5
+SEQUENCES = 1 << 31
+# A log may forget a producer that was silent for a day, and could not tell then what became of a batch that was lost.
+# After this time one begins under the next epoch: what has sequence 0 needs no memory of what came before. For the same
+# reason a batch with sequence 0 that may be in the log is not sent again after this time: it would be appended twice.
+SILENCE_SECONDS_MAX = 12 * 3600.0
+
+# Outcome rules need to tell these five from all others; everything else goes by the flags an error carries.
+DUPLICATE_SEQUENCE = "DUPLICATE_SEQUENCE"
+OUT_OF_ORDER_SEQUENCE = "OUT_OF_ORDER_SEQUENCE"
+UNKNOWN_PRODUCER = "UNKNOWN_PRODUCER"
+PRODUCER_FENCED = "PRODUCER_FENCED"
+RECORD_TOO_LARGE = "RECORD_TOO_LARGE"
+
+
+@dataclass(eq=False, slots=True)
+class Attempt:
+    """One sending of one batch; what the network reports its result for."""
+
+    sender: "PartitionSender"
+    batch: PendingBatch
+    number: int
+    round: int
+    first: bool
+    """When it was sent, every batch before it was settled."""
+    sent_at: float
+    """In monotonic seconds."""
+    held: bool = False
+    """It waits for its connection: nothing of it has left this program."""
+
+
+class PartitionSender:
+    """Batches of one partition.
+
+    Args:
+        topic: name of the topic.
+        topic_id: its id, 16 bytes; a topic created again under the same name is another one.
+        partition: number of the partition.
+        producer_id: id of the producer, handed out by the cluster.
+        epoch: the producer's first epoch.
+        rng: jitter.
+        batch_size_max: size in bytes beyond which several records do not travel together, as far as the topic's limit
+            is known; lowered when a leader refuses less.
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        topic_id: bytes,
+        partition: int,
+        producer_id: int,
+        epoch: int,
+        rng: random.Random,
+        batch_size_max: float = math.inf,
+    ) -> None:
+        self.topic = topic
+        self.topic_id = topic_id
+        self.partition = partition
+        self.producer_id = producer_id
+        self.epoch = epoch
+        self.batch_size_max = batch_size_max
+        self.open: PendingBatch | None = None
+        self.queue: deque[PendingBatch] = deque()
+        self.retry: list[PendingBatch] = []
+        self.in_flight: dict[int, Attempt] = {}
+        self.settled: list[PendingBatch] = []
+        """Batches that are done, for the core to collect."""
+        self.retry_at = 0.0
+        self.fenced: QuorumlogError | None = None
+        self.trouble: QuorumlogError | None = None
+        """Why records are late, as last heard; None since an attempt succeeded."""
+        self.trouble_since = 0.0
+        """Since when, in monotonic seconds."""
+        self._leader_epoch = 0
+        self._next_sequence = 0
+        self._next_order = 0
+        self._round = 0
+        self._sent_at = math.inf
+        self._failures = 0
+        self._hole: int | None = None
+        self._unknown_hole: int | None = None
+        self._rng = rng
+
+    @property
+    def unsettled(self) -> bool:
+        """Whether any record waits for its outcome."""
+        return self.open is not None or bool(self.queue or self.retry or self.in_flight)
+
+    @property
+    def last_sent_at(self) -> float:
+        """When its last attempt began, in monotonic seconds; minus infinity before the first."""
+        return self._sent_at if self._sent_at < math.inf else -math.inf
+
+    # -- sending
+
+    def led_in(self, leader_epoch: int) -> None:
+        """Take notice of who leads now: a new leader is not made to wait for what the one before failed to do."""
+        if leader_epoch > self._leader_epoch:
+            self._leader_epoch = leader_epoch
+            self._failures = 0
+            self.retry_at = 0.0
+
+    def next_attempt(self, now: float, *, linger: float, batch_size: int, idle: bool) -> Attempt | None:
+        """Return what may be sent now, or None; call it again until None.
+
+        Args:
+            now: monotonic seconds.
+            linger: seconds an open batch may wait for company.
+            batch_size: bytes at which an open batch does not wait any longer.
+            idle: nothing is in flight to the leader, so nothing is gained by waiting.
+        """
+        self._renumber_if_settled()
+        if self.retry or self._hole is not None or self._unknown_hole is not None:
+            batch = self._next_retry(now)
+        else:
+            batch = self._next_new(now, linger=linger, batch_size=batch_size, idle=idle)
+        if batch is None:
+            return None
+        attempt = Attempt(
+            self, batch, batch.attempts, self._round, first=not self._behind_unsettled(batch), sent_at=now
+        )
+        if not batch.maybe_appended:
+            batch.sent_at = now
+        batch.attempts += 1
+        self.in_flight[batch.order] = attempt
+        self._sent_at = now
+        return attempt
+
+    def _next_retry(self, now: float) -> PendingBatch | None:
+        if not self.retry or now < self.retry_at:
+            return None
+        if any(attempt.round != self._round for attempt in self.in_flight.values()):
+            return None  # an answer of before the failure is still out
+        if self.retry[0].order >= self._held_from():
+            return None
+        return self.retry.pop(0)
+
+    def _held_from(self) -> float:
+        """Return the order from which on batches are certainly not in the log and wait for the next epoch; infinity:
+        none do.
+
+        That is a hole that is certain, or the first batch after an uncertain one that every attempt refused: it is
+        not sent again under this epoch, so what follows it can never be appended either.
+        """
+        held = math.inf if self._hole is None else self._hole
+        unknown_hole = self._unknown_hole
+        if unknown_hole is not None:
+            refused = (b.order for b in self.retry if b.order > unknown_hole and not b.maybe_appended)
+            held = min(held, next(refused, math.inf))
+        return held
+
+    def _next_new(self, now: float, *, linger: float, batch_size: int, idle: bool) -> PendingBatch | None:
+        if len(self.in_flight) >= MAX_IN_FLIGHT or now < self.retry_at:
+            return None
+        if self.in_flight and self._next_order - min(self.in_flight) >= MAX_IN_FLIGHT:
+            return None
+        if not self.queue:
+            opened = self.open
+            if opened is None:
+                return None
+            if not (idle or opened.size_bytes >= batch_size or now - opened.created >= linger):
+                return None
+            self.seal()
+        while self.queue[0].size_bytes > self.batch_size_max and self.queue[0].count > 1:
+            self.queue.extendleft(reversed(self.queue.popleft().split()))
+        if not self.in_flight and now - self._sent_at > SILENCE_SECONDS_MAX:
+            self._begin_epoch()
+        batch = self.queue.popleft()
+        batch.order = self._next_order
+        batch.epoch = self.epoch
+        batch.base_sequence = self._next_sequence
+        self._next_order += 1
+        self._next_sequence = (self._next_sequence + batch.count) % SEQUENCES
+        return batch
+
+    def seal(self) -> None:
+        """Close the open batch: records from now on go into another one."""
+        if self.open is not None:
+            # In this order: a signal handler that raises comes when the call is over, and it would be sent twice.
+            batch, self.open = self.open, None
+            self.queue.append(batch)
+
+    # -- results
+
+    def appended(self, attempt: Attempt, base_offset: int, *, append_time_ms: int = 0, duplicate: bool = False) -> None:
+        """The attempt was acknowledged.
+
+        Args:
+            attempt: which one.
+            base_offset: where its records are in the log; -1: at an offset no longer known.
+            append_time_ms: the timestamp that the leader gave them; 0: they keep their own.
+            duplicate: the leader had them before.
+        """
+        batch = self._take(attempt)
+        if batch is None:
+            return
+        if duplicate and attempt.number == 0:
+            self._fence(batch, self._sent_by_another())
+            return
+        self._failures = 0
+        self.trouble = None
+        self.retry_at = 0.0
+        self.settled.append(batch)
+        batch.complete(base_offset, append_time_ms)
+
+    def refused(self, attempt: Attempt, error: QuorumlogError, now: float, *, at_once: bool = False) -> None:
+        """The attempt ended with an error.
+
+        Args:
+            attempt: which one.
+            error: why; its outcome speaks of this attempt alone.
+            now: monotonic seconds.
+            at_once: the error named a new leader, so nothing is gained by waiting.
+        """
+        if error.code == DUPLICATE_SEQUENCE:
+            self.appended(attempt, -1, duplicate=True)
+            return
+        batch = self._take(attempt)
+        if batch is None:
+            return
+        if self.trouble is None or error.code != OUT_OF_ORDER_SEQUENCE:  # which only follows from what came before
+            self.in_trouble(error, now)
+        if error.code in (OUT_OF_ORDER_SEQUENCE, UNKNOWN_PRODUCER):
+            self._behind_gap(attempt, error)
+            return
+        if error.outcome is not Outcome.NOT_APPENDED:
+            batch.maybe_appended = True
+        if error.code == RECORD_TOO_LARGE and not batch.maybe_appended:
+            self._too_large(batch, error)
+            return
+        if error.code == PRODUCER_FENCED:
+            self._fence(batch, error)
+        elif not error.retriable or now >= batch.deadline:
+            self._give_up(batch, error)
+        else:
+            self._failures += 1
+            wait = 0.0 if at_once else full_jitter(self._failures, self._rng)
+            self.retry_at = max(self.retry_at, now + max(wait, error.retry_after_seconds))
+            self._back_to_retry(batch)
+
+    def in_trouble(self, cause: QuorumlogError, now: float) -> None:
+        """Remember why records are late."""
+        if self.trouble is None:
+            self.trouble_since = now
+        self.trouble = cause
+
+    def _too_large(self, batch: PendingBatch, error: QuorumlogError) -> None:
+        if batch.count == 1:
+            self._give_up(batch, record_too_large(error))
+            return
+        # Half of what was refused is at least half of what is allowed.
+        self.batch_size_max = min(self.batch_size_max, batch.size_bytes // 2)
+        self._open_hole(batch.order, unknown=False)
+        for half in batch.split():
+            half.order = batch.order
+            self._back_to_retry(half)
+
+    def _behind_unsettled(self, batch: PendingBatch) -> bool:
+        return any(order < batch.order for order in self.in_flight) or any(b.order < batch.order for b in self.retry)
+
+    def _behind_gap(self, attempt: Attempt, error: QuorumlogError) -> None:
+        """The leader lacks what comes before the batch, and so has not appended it by this attempt."""
+        batch = attempt.batch
+        if attempt.first:
+            # What fills a hole that may or may not be in the log can still arrive, and after it an earlier attempt of
+            # this batch. And a log that has forgotten the producer may have forgotten this batch with it.
+            behind_hole = self._unknown_hole is not None and batch.order > self._unknown_hole
+            if batch.maybe_appended and (behind_hole or error.code == UNKNOWN_PRODUCER):
+                self._give_up(batch, error)
+                return
+            self._open_hole(batch.order, unknown=False)
+        self._back_to_retry(batch)
+
+    def slept(self, seconds: float) -> None:
+        """Take notice that the machine has slept: logs had that much more time to forget than monotonic time tells."""
+        self._sent_at -= seconds
+        for batch in (*self.retry, *(attempt.batch for attempt in self.in_flight.values())):
+            batch.sent_at -= seconds
+
+    def expire(self, now: float) -> None:
+        """Give up what is past its deadline, in flight or not, and what cannot be sent again any more."""
+        for attempt in list(self.in_flight.values()):
+            late = self._late(attempt.batch, "no answer came", now)
+            if late is not None:
+                batch = self._take(attempt)
+                assert batch is not None
+                batch.maybe_appended |= not attempt.held
+                self._give_up(batch, late)
+        for batch in list(self.retry):
+            late = self._late(batch, "every attempt failed", now)
+            if late is not None:
+                self.retry.remove(batch)
+                self._give_up(batch, late)
+        if self.open is not None and now >= self.open.deadline:
+            self.seal()
+        while self.queue and now >= self.queue[0].deadline:
+            self._drop(self.queue.popleft(), _too_late("it was never sent", self.trouble))
+
+    def _late(self, batch: PendingBatch, why: str, now: float) -> TimedOut | None:
+        if now >= batch.deadline:
+            return _too_late(why, self.trouble)
+        if batch.maybe_appended and batch.base_sequence == 0 and now - batch.sent_at > SILENCE_SECONDS_MAX:
+            return TimedOut(
+                f"{why} for {SILENCE_SECONDS_MAX / 3600:g} hours: the log may have forgotten by now whether it has the "
+                "records, and would append them again",
+                hint="look for them in the topic before you send them again",
+            )
+        return None
+
+    def abandon(self, error: QuorumlogError) -> None:
+        """Give up everything because of `error`; what is in flight may have been appended."""
+        for attempt in list(self.in_flight.values()):
+            batch = self._take(attempt)
+            assert batch is not None
+            batch.maybe_appended |= not attempt.held
+            self._give_up(batch, error)
+        for batch in self.retry:
+            self._give_up(batch, error)
+        self.retry.clear()
+        self.seal()
+        while self.queue:
+            self._drop(self.queue.popleft(), error)
+
+    def _take(self, attempt: Attempt) -> PendingBatch | None:
+        """Remove the attempt from what is in flight; None if its batch was settled before (a late answer)."""
+        if self.in_flight.get(attempt.batch.order) is not attempt:
+            return None
+        del self.in_flight[attempt.batch.order]
+        return attempt.batch
+
+    def _back_to_retry(self, batch: PendingBatch) -> None:
+        self._round += 1
+        self.retry.append(batch)
+        self.retry.sort(key=lambda b: b.order)
+
+    def _give_up(self, batch: PendingBatch, error: QuorumlogError) -> None:
+        self._open_hole(batch.order, unknown=batch.maybe_appended)
+        self._drop(batch, error)
+
+    def _drop(self, batch: PendingBatch, error: QuorumlogError) -> None:
+        self.settled.append(batch)
+        batch.fail(error)
+
+    def _fence(self, batch: PendingBatch, error: QuorumlogError) -> None:
+        self.fenced = Fenced(error.message, hint=error.hint, code=error.code, outcome=error.outcome)
+        self._drop(batch, self.fenced)
+        self.abandon(self.fenced)
+
+    def _sent_by_another(self) -> Fenced:
+        return Fenced(
+            f"the leader of {self.topic}[{self.partition}] has other records under the sequence of a batch that was "
+            "never sent before: somebody else sends as the same producer",
+            hint="open another producer in each process, also after a fork or from a copied image",
+            code=PRODUCER_FENCED,
+            outcome=Outcome.NOT_APPENDED,
+        )
+
+    def _open_hole(self, order: int, *, unknown: bool) -> None:
+        if unknown:
+            self._unknown_hole = order if self._unknown_hole is None else min(self._unknown_hole, order)
+        else:
+            self._hole = order if self._hole is None else min(self._hole, order)
+
+    def _renumber_if_settled(self) -> None:
+        """Start again under the next epoch once nothing that was sent under this one can still change what is known."""
+        if (self._hole is None and self._unknown_hole is None) or self.in_flight:
+            return
+        if self.retry and self.retry[0].order < self._held_from():
+            return
+        for batch in reversed(self.retry):
+            batch.order = -1
+            batch.attempts = 0
+            batch.maybe_appended = False
+            self.queue.appendleft(batch)
+        self.retry.clear()
+        self._hole = None
+        self._unknown_hole = None
+        self._begin_epoch()
+
+    def _begin_epoch(self) -> None:
+        self.epoch += 1
+        self._next_sequence = 0
+
+
+def _too_late(why: str, trouble: QuorumlogError | None) -> TimedOut:
+    late = TimedOut(
+        f"not delivered within delivery_timeout: {why}" + (f"; last heard: {trouble.message}" if trouble else ""),
+        hint="see quorumlog doctor for what is slow; raise delivery_timeout to wait longer",
+    )
+    late.__cause__ = trouble
+    return late
+
+
+def record_too_large(refusal: QuorumlogError) -> RecordTooLarge:
+    """Return the error for a record that was refused alone; the refusal names its size and the limit."""
+    return RecordTooLarge(
+        f"one record alone is over the topic's limit: {refusal.message}",
+        hint=TOO_LARGE_HINT,
+        code=refusal.code,
+        outcome=Outcome.NOT_APPENDED,
+    )

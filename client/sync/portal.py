@@ -1,0 +1,153 @@
+"""A bridge from threads to one event loop that runs in a thread of its own."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any, Generic, TypeVar
+
+from quorumlog.errors import InvalidRequest, Outcome, client_closed
+from quorumlog.util.clock import SIGNAL_SECONDS
+from quorumlog.util.locks import Latch, check_uninterrupted
+from quorumlog.util.process import PROCESS, check_process
+
+_T = TypeVar("_T")
+
+
+class Portal:
+    """An event loop in a daemon thread, and a way to call into it.
+
+    Waiting happens in the calling thread on a lock that signals interrupt, so Ctrl-C ends every wait; what was waited
+    for is cancelled.
+    """
+
+    def __init__(self) -> None:
+        self._process = PROCESS.generation
+        self.loop = asyncio.new_event_loop()
+        self._closed = False
+        self._ended = False
+        self._calls: set[_Call[Any]] = set()
+        self._thread = threading.Thread(target=self._run, name="quorumlog", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        asyncio.set_event_loop(self.loop)
+        try:
+            self.loop.run_forever()
+        finally:
+            self._closed = True
+            self._cut_off()
+            self.loop.run_until_complete(self.loop.shutdown_asyncgens())
+            self._cut_off()  # what has begun meanwhile
+            self.loop.close()
+            # Whoever handed something over in the last moment is either seen here or sees this himself: no lock, which
+            # a signal handler that closes could meet held by the very call it interrupted.
+            self._ended = True
+            for call in list(self._calls):
+                call.ended.open()
+
+    def _cut_off(self) -> None:
+        while True:
+            self.loop.run_until_complete(asyncio.sleep(0))  # what was handed over before begins, to be cancelled
+            pending = asyncio.all_tasks(self.loop)
+            if not pending:
+                return
+            for task in pending:
+                task.cancel()
+            self.loop.run_until_complete(asyncio.gather(*pending, return_exceptions=True))
+
+    def call(self, work: Coroutine[Any, Any, _T], *, patience_seconds: float | None = None) -> _T:
+        """Run `work` in the loop and return its result; whatever it raises is raised here.
+
+        Raises:
+            TimeoutError: not within `patience_seconds`, whatever the loop is held by; None waits without limit.
+            ForkedProcess: the loop belongs to the process that forked this one.
+            Closed: the portal is, or was before the work ended.
+            InvalidRequest: called from the loop's own thread, which would then wait for itself, or by a signal handler
+                for which the loop would have to wait.
+        """
+        call = _Call(work)
+        try:
+            self.check_thread()
+            if self._closed:
+                raise client_closed()
+        except Exception:
+            work.close()
+            raise
+        self._calls.add(call)
+        try:
+            self._hand_over(call.begin)
+            if not self._ended and not call.ended.wait(patience_seconds):
+                raise TimeoutError
+        except BaseException:
+            self._hand_over(call.give_up)
+            raise
+        finally:
+            self._calls.discard(call)
+        return call.result()
+
+    def _hand_over(self, step: Callable[[], None]) -> None:
+        """Let the loop take a step, unless it is closed."""
+        try:
+            self.loop.call_soon_threadsafe(step)
+        except RuntimeError:
+            if not self.loop.is_closed():
+                raise  # by a signal handler
+
+    def check_thread(self) -> None:
+        """Raise unless this thread may wait for the loop: ForkedProcess and InvalidRequest, as `call` does."""
+        check_process(self._process, "client")
+        if threading.current_thread() is self._thread:
+            raise InvalidRequest(
+                "a callback of the client's own thread cannot wait for the client",
+                hint="do it in another thread, or use quorumlog.aio",
+            )
+        check_uninterrupted()
+
+    def close(self) -> None:
+        """Stop the loop and end its thread; calls that are under way raise Closed."""
+        if self._process != PROCESS.generation:
+            return
+        self._hand_over(self._stop)
+        while self._thread.is_alive():
+            self._thread.join(SIGNAL_SECONDS)
+
+    def _stop(self) -> None:
+        if not self._closed:  # a second stop would end what the first has begun
+            self.loop.stop()
+
+
+class _Call(Generic[_T]):
+    """Work on its way into the loop, and what comes of it on its way back."""
+
+    def __init__(self, work: Coroutine[Any, Any, _T]) -> None:
+        self.ended = Latch()
+        self._work = work
+        self._task: asyncio.Task[_T] | None = None
+
+    def begin(self) -> None:
+        """Begin the work. In the loop, as `give_up`."""
+        self._task = asyncio.get_running_loop().create_task(self._work)
+        self._task.add_done_callback(self._end)
+
+    def _end(self, task: asyncio.Task[_T]) -> None:
+        if not task.cancelled():
+            task.exception()  # else asyncio logs it where nobody waits any more
+        self.ended.open()
+
+    def give_up(self) -> None:
+        """Cancel the work, begun or not; nothing where it is done."""
+        if self._task is None:
+            self._work.close()
+        else:
+            self._task.cancel()
+
+    def result(self) -> _T:
+        """Return what came of the work, which has ended.
+
+        Raises:
+            Closed: the portal was, before that or before it began.
+        """
+        if self._task is None or self._task.cancelled():
+            self._work.close()
+            raise client_closed(Outcome.NONE if self._task is None else Outcome.UNKNOWN)
+        return self._task.result()

@@ -1,0 +1,72 @@
+"""Which nodes a cluster is founded from where the operator names none: those that wait at `peers`."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from quorumlog.node.config.settings import split_address
+from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.bootstrap_calls import ask_who, descriptor_of
+from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
+from quorumlog.proto.errors import make_error
+
+ANSWER_SECONDS: Final = 1.5
+
+Sight = Mapping[str, peer_pb2.IdentifyResponse | str]
+"""By address: who answers there, or why nobody does."""
+
+
+async def look_around(transport: Transport, peers: Sequence[str]) -> Sight:
+    """Ask all addresses that these have, each `host:port`."""
+    sights = await asyncio.gather(*(_look_at(transport, peer) for peer in peers))
+    return {address: seen for sight in sights for address, seen in sight.items()}
+
+
+async def _look_at(transport: Transport, peer: str) -> Sight:
+    host, port = split_address(peer, "peers")
+    try:
+        async with asyncio.timeout(ANSWER_SECONDS):
+            found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return {peer: "its name cannot be resolved"}
+    addresses = sorted({("[{}]:{}" if kind == socket.AF_INET6 else "{}:{}").format(*one) for kind, *_, one in found})
+    answers = await asyncio.gather(*(ask_who(transport, address, ANSWER_SECONDS) for address in addresses))
+    return dict(zip(addresses, answers, strict=True))
+
+
+def founders_in(
+    sight: Sight, me: internal_pb2.NodeDescriptor, expected: int
+) -> list[client_pb2.FoundingNode] | client_pb2.Error:
+    """The nodes that wait, this one among them, if they are exactly as many as expected and nobody is silent.
+
+    Nothing but that number can tell that all are there: a name has only the addresses of those that have started. And
+    whoever is silent may be a member of a cluster that there is.
+    """
+    waiting = {me.node_id: (me.peer_address, me)}
+    for address, seen in sight.items():
+        if isinstance(seen, str):
+            continue
+        if seen.cluster_id:
+            message = f"node {seen.node_id} at {address} belongs to cluster {seen.cluster_id.hex()}"
+            hint = f"have each that waits added to it: quorumlog cluster add PEER_ADDRESS -b {seen.client_address}"
+            return make_error(client_pb2.ALREADY_FOUNDED, message, hint=hint)
+        known_at, known = waiting.setdefault(seen.node_id, (address, descriptor_of(seen)))
+        if known != descriptor_of(seen):  # one on a copy of the other's folder differs by its addresses alone
+            message = f"two nodes have node_id = {seen.node_id}: one at {known_at}, and one at {address}"
+            hint = "give every node a node_id of its own, and the one that gets another an empty data folder"
+            return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)
+    founders = [client_pb2.FoundingNode(node_id=node_id, address=at) for node_id, (at, _) in sorted(waiting.items())]
+    silent = "".join(f"; {address}: {seen}" for address, seen in sight.items() if isinstance(seen, str))
+    if len(founders) == expected and not silent:
+        return founders
+    named = ", ".join(f"node {one.node_id} at {one.address}" for one in founders)
+    message = f"{expected} nodes are expected, and node {me.node_id} sees {len(founders)} that wait: {named}"
+    if len(founders) > expected:
+        return make_error(client_pb2.INVALID_REQUEST, message, hint="expect them all, or name those that are meant")
+    hint = f"start the others, and name them in the setting `peers` of node {me.node_id}"
+    if silent:
+        hint = "all addresses of `peers` have to answer, with the same TLS; to do without some, name nodes by --node"
+    return make_error(client_pb2.NOT_YET_AVAILABLE, message + silent, hint=hint)

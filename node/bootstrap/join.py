@@ -1,0 +1,103 @@
+"""Joins an uninitialized node to this cluster: on an operator's order, or automatically after it lost its data.
+
+A link that is turned away because its peer waits offers it the founding record, and asks it who it is. The rules for
+both are in broker/controller/node_admission.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
+from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.bootstrap_calls import CALL_SECONDS, descriptor_of, hand_over, identify, identify_through
+from quorumlog.node.peer.links import PeerLink
+from quorumlog.proto import client_pb2, internal_pb2
+from quorumlog.proto.errors import make_error
+
+
+class NodeJoin:
+    """Takes nodes in, on a member.
+
+    Args:
+        broker: of this node.
+        transport: reaches other nodes.
+        wake: has the broker pumped soon.
+        meet: hears of members that were found where an operator said, with their present address.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        transport: Transport,
+        wake: Callable[[], None],
+        meet: Callable[[internal_pb2.NodeDescriptor], None],
+    ) -> None:
+        self._broker = broker
+        self._transport = transport
+        self._wake = wake
+        self._meet = meet
+
+    async def add(self, request: client_pb2.AddNodeRequest) -> client_pb2.AddNodeResponse:
+        """Have the node at a peer address admitted, as an operator wants it.
+
+        One that is a member is spoken to at that address from now on. Where all nodes have moved, none finds another by
+        itself, and there is no leader until this has brought a majority together: so any node does it then.
+        """
+        broker = self._broker
+        if not broker.cluster.takes_requests and broker.router.leader_of(CLUSTER_GROUP_ID) is not None:
+            return client_pb2.AddNodeResponse(error=broker.cluster.not_leader())
+        seconds = min(request.max_wait_ms / 1000, CALL_SECONDS) or CALL_SECONDS
+        answer = await identify(self._transport, request.address, "the node", seconds)
+        if isinstance(answer, client_pb2.Error):
+            if not broker.cluster.takes_requests:  # it may be this node that reaches nobody: let another one try
+                answer = make_error(client_pb2.NOT_YET_AVAILABLE, answer.message, hint=answer.hint)
+            return client_pb2.AddNodeResponse(error=answer)
+        if answer.cluster_id not in (b"", broker.founding.cluster_id):
+            error = make_error(
+                client_pb2.INVALID_REQUEST,
+                f"node {answer.node_id} at {request.address} belongs to cluster {answer.cluster_id.hex()}",
+                hint="start it with an empty data folder",
+            )
+            return client_pb2.AddNodeResponse(error=error)
+        found = descriptor_of(answer)
+        here = found.node_id, found.incarnation
+        known = next((peer for peer in broker.peers() if (peer.node_id, peer.incarnation) == here), None)
+        done: asyncio.Future[client_pb2.AddNodeResponse] = asyncio.get_running_loop().create_future()
+
+        def reply(response: client_pb2.AddNodeResponse) -> None:
+            if not done.done():
+                done.set_result(response)
+
+        if answer.cluster_id and known is None and found.node_id != broker.node_id:
+            # Its replicas count themselves whole, and would vote in the place of those that acknowledged more since.
+            error = make_error(
+                client_pb2.INVALID_REQUEST,
+                f"node {answer.node_id} at {request.address} runs on the data folder of a former member",
+                hint="start it with an empty data folder, or with that of the present member",
+            )
+            if not broker.cluster.takes_requests:  # it may have been admitted, and this node has not heard of it
+                return client_pb2.AddNodeResponse(error=broker.cluster.not_leader())
+            broker.cluster.refuse(error, lambda certain: reply(client_pb2.AddNodeResponse(error=certain)))
+        else:
+            if known is not None and not request.validate_only:
+                found.admitted_at_version = known.admitted_at_version
+                self._meet(found)
+            broker.members.add_node(found, reply, validate_only=request.validate_only)
+        self._wake()
+        return await done
+
+    async def on_waiting_peer(self, link: PeerLink) -> None:
+        """A peer waits: hand it the founding record, or have it admitted."""
+        node_admission = self._broker.node_admission
+        if node_admission.may_hand_over(link.node_id):
+            refusal = await hand_over(link.channel(), self._broker.founding, node_admission.admission_of(link.node_id))
+            if refusal is None:
+                return
+            link.on_record_refused(refusal)
+        answer = await identify_through(link.channel())
+        if answer is not None and answer.node_id == link.node_id and not answer.cluster_id:
+            node_admission.on_still_waiting(descriptor_of(answer))
+            self._wake()

@@ -1,0 +1,202 @@
+"""What a log may forget: decided by each group's leader, written into the log, carried out by every replica.
+
+For readers a partition begins at `log_start_offset`. The entries below it are dropped as far as every living replica
+holds them, so that one that is merely behind is not sent a snapshot for want of entries that were just there. A dead
+one is not waited for: it will be sent a snapshot when it comes back. Nor is one that has long taken nothing although
+its node is heard, as behind a link that works one way: for its sake the disks of all others would fill up.
+
+How long records are kept may have been changed while this node was cut off from the leader of `__cluster`. So none is
+taken from readers before the catalogue here has caught up, and where nobody says how far it should be they stay.
+
+Age is counted by a clock and not by later entries, because a time to keep records is a promise about real time, also
+where nothing is written. One machine's clock would not do: what it drops by mistake is gone (see `ClusterClock`). So a
+node of several that has started and heard no other drops nothing for its age.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final, NamedTuple
+
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.replica_progress import ReplicaProgress
+from quorumlog.node.broker.repair.snapshot_transfer import SnapshotTransfer
+from quorumlog.node.clock import ClusterClock
+from quorumlog.node.errors import EntryDamaged, ReplicaStopped
+from quorumlog.node.groups.freshness import CatchUp
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.configs import TopicConfig, effective
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.replica import Replica
+from quorumlog.proto import internal_pb2
+from quorumlog.raft import EntryKind, LogIndex, NotLeader, ProposalRefused
+
+GROUPS_PER_TICK_MAX: Final = 128
+"""Looking at one reads a few rows, on the loop: a tenth of a millisecond."""
+
+PATIENCE_SECONDS: Final = 60.0
+"""A replica that is behind and has come no further for as long counts as dead."""
+
+
+class Held(NamedTuple):
+    """A replica for whose sake a log keeps entries that nobody else needs."""
+
+    group_id: int
+    node_id: int
+    match_index: int
+    size_bytes: int
+
+
+class Retention:
+    """Trims the groups that this node leads."""
+
+    def __init__(
+        self,
+        *,
+        snapshots: SnapshotTransfer,
+        multi: MultiRaft,
+        catalogue: Catalogue,
+        liveness: Liveness,
+        clock: ClusterClock,
+        catch_up: CatchUp,
+        check_seconds: float,
+    ) -> None:
+        self._snapshots = snapshots
+        self._multi = multi
+        self._liveness = liveness
+        self._catalogue = catalogue
+        self._clock = clock
+        self._catch_up = catch_up
+        self._check_seconds = check_seconds
+        self._next_check = 0.0
+        self._unchecked: list[int] = []  # groups that this round has still to come to
+        self._expired: dict[int, None] = {}  # those that wait for the catalogue, in that order
+        self._catching_up = False
+        self._trimming: set[int] = set()
+        self._standings: dict[int, dict[int, ReplicaProgress]] = {}  # by group and node
+        self.held: dict[int, Held] = {}
+        self.groups_per_tick_max = GROUPS_PER_TICK_MAX
+        self.patience_seconds = PATIENCE_SECONDS
+
+    def tick(self, now: float) -> None:
+        """Look through the groups, now and then."""
+        if not self._unchecked and now >= self._next_check:
+            self._next_check = now + self._check_seconds
+            led = {group_id for group_id, replica in self._multi.replicas.items() if replica.ready_to_decide}
+            self.held = {group_id: one for group_id, one in self.held.items() if group_id in led}
+            self._standings = {group_id: one for group_id, one in self._standings.items() if group_id in led}
+            self._unchecked = sorted(led)
+        groups = self._unchecked[: self.groups_per_tick_max]
+        del self._unchecked[: len(groups)]
+        self._expired |= {group_id: None for group_id in groups if self._check(group_id, up_to_date=False)}
+        if self._expired and not self._catching_up:
+            self._trim_expired(list(islice(self._expired, self.groups_per_tick_max)))
+
+    def _trim_expired(self, groups: list[int]) -> None:
+        def on_caught_up(up_to_date: bool) -> None:
+            self._catching_up = False
+            for group_id in groups:
+                del self._expired[group_id]
+                if up_to_date:
+                    self._check(group_id, up_to_date=True)
+
+        self._catching_up = True
+        self._catch_up(on_caught_up)
+
+    def _check(self, group_id: int, *, up_to_date: bool) -> bool:
+        """Trim a group that is led here. Returns whether it has records to lose that wait for the catalogue."""
+        replica = self._multi.replicas.get(group_id)
+        if replica is None or not replica.ready_to_decide or group_id in self._trimming:
+            return False
+        try:
+            return self._trim_as_wanted(replica, up_to_date)
+        except EntryDamaged as damage:
+            replica.note_damage(damage.index)
+            return False
+
+    def _trim_as_wanted(self, replica: Replica, up_to_date: bool) -> bool:
+        slowest, match_index = self._slowest(replica)
+        if replica.partition is None:
+            # Its log is only the way to its state: all that a fold stands for may go.
+            wanted = replica.snapshots.newest_index
+            if self._droppable_snapshot(replica, min(match_index, wanted)):
+                self._trim(replica, 0, min(match_index, wanted))
+            self._note_held(replica, slowest, match_index, wanted)
+            return False
+        group = self._catalogue.group(replica.group_id)
+        topic = self._catalogue.topic(group.topic) if group is not None else None
+        if topic is None:
+            return False
+        upto = min(self._expired_upto(replica, effective(topic.configs)), replica.applied)
+        start = replica.partition.log_start_offset
+        if upto >= replica.log.first_index():
+            start = max(start, replica.log.next_offset_before(LogIndex(upto + 1)))
+        self._note_held(replica, slowest, match_index, upto)
+        droppable = min(match_index, upto)
+        expired = start > replica.partition.log_start_offset
+        if expired and not up_to_date:
+            return True
+        if expired or self._droppable_snapshot(replica, droppable):
+            self._trim(replica, start, droppable)
+        return False
+
+    def _expired_upto(self, replica: Replica, config: TopicConfig) -> int:
+        upto = replica.log.first_index() - 1
+        if config.retention_bytes is not None:
+            upto = max(upto, replica.log.upto_for_size(config.retention_bytes))
+        if config.retention_ms is not None and (self._clock.corroborated or len(self._catalogue.nodes) == 1):
+            upto = max(upto, replica.log.upto_for_time(self._clock.earlier_wall_ms() - config.retention_ms))
+        return upto
+
+    def _droppable_snapshot(self, replica: Replica, upto: int) -> bool:
+        """Whether there is a fold at which a prefix could be cut now."""
+        return any(replica.log.first_index() <= snapshot <= upto for snapshot in replica.snapshots.indexes)
+
+    def _trim(self, replica: Replica, start: int, upto: int) -> None:
+        control = internal_pb2.ControlRecord(
+            log_start=internal_pb2.LogStart(log_start_offset=start, upto_index=max(upto, 0))
+        )
+        group_id = replica.group_id
+        try:
+            replica.propose(
+                EntryKind.CONTROL,
+                control.SerializeToString(),
+                wall_ms=self._clock.wall_ms(),
+                reply=lambda _: self._trimming.discard(group_id),
+            )
+        except (NotLeader, ProposalRefused, ReplicaStopped):
+            return
+        self._trimming.add(group_id)
+        self._multi.touch(replica)
+
+    def _note_held(self, replica: Replica, slowest: int, match_index: int, wanted: int) -> None:
+        self.held.pop(replica.group_id, None)
+        # Where there is no fold to cut at, as in a log that has never had a record, nothing would go anyway.
+        since = max(match_index + 1, replica.log.first_index())
+        if slowest and any(since <= snapshot <= wanted for snapshot in replica.snapshots.indexes):
+            self.held[replica.group_id] = Held(replica.group_id, slowest, match_index, replica.log.size_bytes)
+
+    def _slowest(self, replica: Replica) -> tuple[int, int]:
+        """(node id, match index) of the living replica that holds least and that entries can help, now or once the
+        snapshot has come that it is being sent; (0, last index) when there is no other.
+        """
+        now, last = self._clock.now(), int(replica.raft.stable_index)
+        slowest = (0, last)
+        before = self._standings.pop(replica.group_id, {})
+        for member in replica.members:
+            progress = replica.raft.progress(member)
+            if progress is None or not self._liveness.is_alive(member):
+                continue
+            held: int | None = progress.match_index
+            if progress.needs_snapshot:
+                held = self._snapshots.under_way(replica.group_id, member)  # or that is of no help once it has come
+            elif replica.log.is_damaged(progress.next_index):
+                held = None  # nothing that is kept can be sent to it; once that is cut it gets a snapshot
+            if held is None or held >= last:
+                continue
+            position, _ = self._snapshots.progress(replica.group_id, member) or (0, 0)
+            standing = ReplicaProgress(held, position, now).after(before.get(member))
+            self._standings.setdefault(replica.group_id, {})[member] = standing
+            if held < slowest[1] and now < standing.since + self.patience_seconds:
+                slowest = (member, held)
+        return slowest

@@ -1,0 +1,1 @@
+"""Partition reassignment and node admission."""

@@ -1,0 +1,173 @@
+"""Reassignment scheduler: the leader of `__cluster` updates target assignments, a few Raft groups at a time.
+
+It writes wishes only. The leaders of the groups carry them out and report (movements.py), which is how this hears that
+there is room for the next ones. What to wish is decided in metadata/reassigning.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+from quorumlog.node.broker.core.metadata_group import MetadataGroup, Outcome
+from quorumlog.node.clock import Clock
+from quorumlog.node.metadata import reassigning
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.topics import HostedGroup, Partition, PlacedReplica
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.timers import Timers
+from quorumlog.proto import client_pb2, internal_pb2
+
+log = logging.getLogger(__name__)
+
+ROUND_SECONDS: Final = 0.25
+"""To look through 3,000 groups takes 20 ms, and happens only when something has changed."""
+
+REFILL_SECONDS: Final = 0.005
+REFILL_PER_GROUP_SECONDS: Final = 30e-6
+"""Before the place of a group that has arrived is given to another. The more there are, the dearer is a decision."""
+
+LEADERLESS_SECONDS: Final = 10.0
+"""A group on its way of which no leader is known for so long gives up its place: its replicas may wait for an operator
+on nodes that are well. Without a coordination plane that goes for all that have no replica here."""
+
+
+class ReassignmentScheduler:
+    """Heals, drains and chooses voters while this node leads `__cluster`.
+
+    Args:
+        unfit: nodes that are given neither replicas nor votes, as the leader of `__cluster` sees them.
+        full: nodes that are given no replicas, because their disks are full; all else goes on with them.
+        is_led: whether a leader of a group is known, if only from a hint.
+        may_hand_over: whether a node that waits is taken in; one that was wiped is not while it has a vote.
+        groups_max: groups that are on their way at once. Those that cannot get on are not counted: they would hold up
+            all others for as long, which may be for good.
+    """
+
+    def __init__(
+        self,
+        *,
+        catalogue: Catalogue,
+        cluster: MetadataGroup,
+        clock: Clock,
+        timers: Timers,
+        unfit: Callable[[], Collection[int]],
+        full: Callable[[], Collection[int]],
+        is_led: Callable[[int], bool],
+        may_hand_over: Callable[[int], bool],
+        groups_max: int,
+    ) -> None:
+        self._catalogue = catalogue
+        self._cluster = cluster
+        self._clock = clock
+        self._timers = timers
+        self._unfit = unfit
+        self._full = full
+        self._is_led = is_led
+        self._may_hand_over = may_hand_over
+        self._groups_max = groups_max
+        self._next_round = 0.0
+        self._proposed = False
+        self._refilling = False
+        self._idle_at: tuple[int, frozenset[int], frozenset[int], frozenset[int]] | None = None
+        """What there was nothing to do for: the index applied, unfit nodes, full ones, and groups that are stranded."""
+        self._moving: set[int] = set()
+        """Groups on their way whose nodes are there, as of the last decision."""
+        self._leaderless_since: dict[int, float] = {}
+
+    def tick(self, now: float) -> None:
+        """Look, now and then, whether something is to be done; propose one thing at a time."""
+        if now >= self._next_round:
+            self._look(now)
+
+    def on_moved(self, groups: Iterable[HostedGroup]) -> None:
+        """Take notice of groups whose wish has changed, or is reached: the next ones need not wait for a round."""
+        if self._refilling or not any(group.settled for group in groups) or not self._cluster.takes_requests:
+            return
+        self._refilling = True
+
+        def refill() -> None:
+            self._refilling = False
+            self._look(self._clock.now())
+
+        count = sum(len(topic.partitions) for topic in self._catalogue.topics.values())
+        self._timers.at(self._clock.now() + REFILL_SECONDS + count * REFILL_PER_GROUP_SECONDS, refill)
+
+    def _look(self, now: float) -> None:
+        if self._proposed or not self._cluster.takes_requests:
+            return
+        self._next_round = now + ROUND_SECONDS
+        replica = self._cluster.replica
+        assert replica is not None
+        unfit, full, stranded = frozenset(self._unfit()), frozenset(self._full()), self._stranded(now)
+        seen = (replica.applied, unfit, full, stranded)
+        if seen == self._idle_at:
+            return
+        command = self._decide(replica, unfit, full, stranded)
+        if command is None:
+            self._idle_at = seen
+            return
+        self._proposed = True
+        self._cluster.propose(command, self._on_outcome)
+
+    def _stranded(self, now: float) -> frozenset[int]:
+        before = self._leaderless_since
+        self._leaderless_since = {one: before.get(one, now) for one in self._moving if not self._is_led(one)}
+        return frozenset(one for one, since in self._leaderless_since.items() if now - since >= LEADERLESS_SECONDS)
+
+    def _decide(
+        self, replica: Replica, unfit: frozenset[int], full: frozenset[int], stranded: frozenset[int]
+    ) -> internal_pb2.ClusterCommand | None:
+        raft, now = replica.raft, replica.configuration
+        if not now.joint and raft.configuration_index <= raft.commit_index:
+            wiped = [voter for voter in now.voters if voter in unfit and not self._may_hand_over(voter)]
+            voters = reassigning.voters(self._catalogue, now.voters, replica.node_id, unfit, wiped)
+            if voters is not None:
+                log.info("the metadata group shall have the voters %s", list(voters.voters))
+                return internal_pb2.ClusterCommand(change_voters=voters)
+        self._moving = self._on_their_way(unfit, full)
+        room = self._groups_max - len(self._moving - stranded)
+        if room <= 0:
+            return None
+        plan = reassigning.heal(self._catalogue, unfit | full, only_full=full - unfit, groups_max=room)
+        for change in plan.changes:
+            log.info(
+                "%s partition %d shall move from nodes %s to %s",
+                change.topic,
+                change.partition,
+                list(change.before),
+                list(change.after),
+            )
+        return plan.command if plan.groups else None
+
+    def _on_their_way(self, unfit: Collection[int], full: Collection[int]) -> set[int]:
+        return {
+            partition.group_id
+            for topic in self._catalogue.topics.values()
+            for partition in topic.partitions
+            if partition.placement_version > 0 and not partition.settled and self._gets_on(partition, unfit, full)
+        }
+
+    def _gets_on(self, partition: Partition, unfit: Collection[int], full: Collection[int]) -> bool:
+        """Whether the nodes that are new to a group are fit and have room, and a majority is there both of those that
+        it comes from and of those that it goes to.
+        """
+
+        def gone(replicas: Iterable[PlacedReplica]) -> int:
+            nodes = self._catalogue.nodes
+            return sum(one.node_id in unfit or one.is_wiped(nodes) for one in replicas)
+
+        if partition.in_doubt and not partition.leaving:
+            return False  # most have nothing to copy, and of the others nobody knows where they come from
+        voted = partition.voted
+        new = [one for one in partition.placed if partition.in_doubt or one not in voted]
+        if gone(new) or any(one.node_id in full for one in new):
+            return False
+        return 2 * gone(voted) < len(voted) and 2 * gone(partition.placed) < len(partition.placed)
+
+    def _on_outcome(self, outcome: Outcome) -> None:
+        self._proposed = False
+        if isinstance(outcome, client_pb2.Error) and not outcome.retriable:
+            # Decided on this very state, so it should have fitted; the next round decides anew.
+            log.warning("a change of placement was refused: %s", outcome.message)

@@ -1,0 +1,83 @@
+"""Reads of old records, off the loop; and how long they keep their readers waiting."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final, Protocol, TypeVar
+
+from quorumlog.node.broker.core.request_memory import Account, Reservation
+from quorumlog.node.clock import Clock
+from quorumlog.node.storage.kv.interface import Storage
+
+HANGING_SECONDS: Final = 10.0
+"""A read that takes longer is told of. Nothing else would: the node leads on, and takes records."""
+
+UNDER_WAY_MAX: Final = 3
+"""One for each thread, and the next. Threads would read on while the loop is busy, into memory that no tab holds."""
+
+T = TypeVar("T")
+
+
+class ColdReader(Protocol):
+    """Reads off the loop: threads in the server, virtual time in a simulator."""
+
+    def submit(self, read: Callable[[Storage], T], done: Callable[[T], None]) -> None:
+        """Call `read`, then `done` with what it gave from the driving thread. Whatever `read` raises ends the node."""
+
+
+class TimedReads:
+    """The reads of clients: a few at a time, connections in turns. It knows since when they are under way."""
+
+    def __init__(self, cold: ColdReader, clock: Clock) -> None:
+        self._cold = cold
+        self._clock = clock
+        self._began: dict[object, float] = {}  # the oldest first
+        self._waiting: dict[Account, deque[Callable[[], None]]] = {}
+        self._going = False
+
+    def submit(
+        self,
+        read: Callable[[Storage], T],
+        done: Callable[[T], None],
+        reservation: Reservation,
+        refused: Callable[[], None],
+    ) -> None:
+        """As a ColdReader does; but only `refused` is called where the tab has no room when its turn has come."""
+
+        def on_read(token: object, result: T) -> None:
+            del self._began[token]
+            done(result)
+            self._go_on()
+
+        def begin() -> None:
+            if reservation.has_room:
+                self._began[token := object()] = self._clock.now()
+                self._cold.submit(read, partial(on_read, token))
+            else:
+                refused()
+
+        self._waiting.setdefault(reservation.account, deque()).append(begin)
+        self._go_on()
+
+    def _go_on(self) -> None:
+        if self._going:
+            return  # thousands may be refused at once, which is too deep for a recursion
+        self._going = True
+        try:
+            while self._waiting and len(self._began) < UNDER_WAY_MAX:
+                account = next(iter(self._waiting))
+                reads, under_way = self._waiting[account], len(self._began)
+                while reads and len(self._began) == under_way:
+                    reads.popleft()()
+                del self._waiting[account]
+                if reads:
+                    self._waiting[account] = reads
+        finally:
+            self._going = False
+
+    def waited_seconds(self) -> float:
+        """For how long the oldest read has been under way; 0 without any."""
+        now = self._clock.now()
+        return now - next(iter(self._began.values()), now)

@@ -1,0 +1,13 @@
+"""The conditions under which a node rejects writes."""
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class ProduceGate:
+    """Reasons for this node not to take records."""
+
+    stopping: bool = False
+    disk_full: str | None = None
+    pressure: float = 0.0
+    """Of the database, as of the last tick: asking it costs more than checking a small batch."""

@@ -1,0 +1,486 @@
+"""Replica manager: opens this node's replicas at startup, and creates and removes them as `__cluster` changes.
+
+A replica is born only by applying `__cluster`. Its first row is written in the same batch as the index up to which
+births have been carried out here (`BORN_UPTO`). The catalogue says of each replica at which index it was placed, so two
+cases can be told apart: one placed above `BORN_UPTO` was never here; one placed at or below it must be here, and if the
+database does not have it, it was lost. While this node's own replica of `__cluster` is in REPAIR, that index may itself
+have been forgotten; when it leaves REPAIR, everything up to its last entry counts as carried out before.
+
+A replica that was here, or may have been, is made again as one that does not count (REPAIR), never as a new voter - but
+for one that has never promised anything: this node knows every group in which it was ever in a term (`_hard_state`),
+those that it has no more among them.
+
+A replica that comes with its group votes from birth. One that is placed later is born empty and in REPAIR, and learns
+from the group's own log whether it votes. It may stand in for a former replica of this node, which was removed or lost
+with the node's folder and had promised something: by the first configurations that it reads it would vote for that one,
+with the beginning of a log.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+from quorumlog.node.errors import EntryDamaged, LogLost
+from quorumlog.node.groups.state import GroupsState
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, GROUPS_TOPIC, HostedGroup
+from quorumlog.node.replica.hooks import ReplicaHooks
+from quorumlog.node.replica.machine import CommandMachine, Machine
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.partition import PartitionMachine
+from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
+from quorumlog.node.storage.datadir.identity import FormatTooNew
+from quorumlog.node.storage.datadir.opened import Opened
+from quorumlog.node.storage.datadir.repair_flags import is_whole, mark_whole
+from quorumlog.node.storage.datadir.votes import get_hard_state, merge_hard_states, put_hard_state
+from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
+from quorumlog.node.storage.kv.keys import (
+    NODE_WIDE,
+    MetaRow,
+    all_groups_range,
+    group_and_row_of_meta_key,
+    meta_key,
+)
+from quorumlog.node.storage.log import configurations
+from quorumlog.node.storage.log.entry import payload_of
+from quorumlog.node.storage.log.raft_log import StoredRaftLog, delete_group, forget_log
+from quorumlog.node.storage.log.reads import survey
+from quorumlog.proto import internal_pb2
+from quorumlog.raft import NO_NODE, Config, EntryKind, HardState, NodeId, Term
+
+log = logging.getLogger(__name__)
+
+
+def era_of(replica: Replica) -> int:
+    """0 until the group is recovered, and higher after each recovery: no number of elections leads to the next one."""
+    return replica.raft.term // RECOVERED_TERMS
+
+
+class ReplicaManager:
+    """Makes, keeps and removes the replicas of one node.
+
+    Args:
+        hooks: of every replica.
+        on_removed: hears of a replica that was removed.
+    """
+
+    def __init__(
+        self,
+        *,
+        opened: Opened,
+        multi: MultiRaft,
+        catalogue: Catalogue,
+        raft_config: Config,
+        rng: random.Random,
+        hooks: ReplicaHooks,
+        on_removed: Callable[[Replica], None],
+    ) -> None:
+        self._opened = opened
+        self._storage = opened.storage
+        self._multi = multi
+        self._catalogue = catalogue
+        self._raft_config = raft_config
+        self._rng = rng
+        self._hooks = hooks
+        self._on_removed = on_removed
+        self.node_id = opened.identity.node_id
+        self.incarnation = opened.identity.incarnation
+        self.lost: dict[int, str] = {}
+        """Groups that should have been in the database and were not, with their names."""
+        stored = self._storage.get(Family.META, meta_key(NODE_WIDE, MetaRow.BORN_UPTO))
+        self._born_upto = int.from_bytes(stored or b"", "big")
+        self._cluster_whole = True
+        self._recovered: dict[int, internal_pb2.ReplicaDescriptor] = {}
+        """Replicas that are to make up their groups alone, once that is durable. Otherwise the votes file might
+        remember their new terms, and the database the logs of before, like those of replicas left behind.
+        """
+        self._recovered_sequence: int | None = None
+        """What has to be durable for that, once it is written."""
+        self._anew: dict[int, internal_pb2.ReplicaDescriptor] = {}
+        """Replicas that begin anew, in REPAIR, once the deletion of what was there is written."""
+        self._arriving: set[int] = set()
+        """Groups whose rows are being copied from quarantine: nothing else may be born in their place meanwhile."""
+        self._deleted: set[int] = set()
+        """Groups whose deletion may not be written yet, or whose last vote may not be durable: a replica that was born
+        now would take for its own what storage still shows, and would speak by a vote that may yet be forgotten."""
+
+    # ------------------------------------------------------------------------------------------------------ at start
+
+    def open_stored(self) -> None:
+        """Open every replica that the database has, `__cluster` last: applying it needs to know which the others
+        are. Then remove those that should not be here, and make those that should be here and are not.
+
+        Raises FormatTooNew when a later release has written what says which topics the replicas belong to.
+        """
+        descriptors = []
+        for key, value in self._storage.scan(Family.META, *all_groups_range()):
+            group_id, row = group_and_row_of_meta_key(key)
+            if row == MetaRow.REPLICA:
+                descriptor = internal_pb2.ReplicaDescriptor.FromString(value)
+                assert descriptor.group_id == group_id, f"the row of group {group_id} describes {descriptor.group_id}"
+                descriptors.append(descriptor)
+        for descriptor in sorted(descriptors, key=lambda one: one.group_id, reverse=True):
+            if descriptor.arriving:
+                self._delete(descriptor.group_id)
+                continue
+            try:
+                self._multi.add(self._open(descriptor))
+            except LogLost as error:
+                self._begin_anew(descriptor, str(error))
+        cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)
+        if cluster is not None:
+            if cluster.stopped is not None and not all(map(self._catalogue.allotted, self._multi.replicas)):
+                # It would lead groups that it cannot serve, and get them back from whoever took them over.
+                raise FormatTooNew(f"{cluster.stopped}; without it this node does not know the topics that it holds")
+            # What a snapshot of __cluster has removed, if the node stopped before it could do so.
+            self._remove_all(list(self._multi.replicas), "it is placed here no more")
+        for group in self._catalogue.assignments_for(self.node_id, self.incarnation):
+            self._bear_placed(group)
+
+    def found(self, founding: internal_pb2.Founding) -> None:
+        """Make this node's replica of `__cluster`, once: as the founding record says, or, on a node that was admitted
+        later, empty and without a configuration.
+        """
+        if CLUSTER_GROUP_ID in self._multi.replicas or CLUSTER_GROUP_ID in self._anew:
+            return
+        # Whoever has borne other groups has had this one: its rows are lost, and with them what it promised.
+        forgotten = self._opened.repair_id != bytes(16) or self._born_upto > 0
+        lost = forgotten and self._hard_state(CLUSTER_GROUP_ID) is not None
+        descriptor = internal_pb2.ReplicaDescriptor(group_id=CLUSTER_GROUP_ID, topic=CLUSTER_TOPIC)
+        if not self._opened.identity.admitted_at_version:
+            descriptor.voters.extend(sorted(founding.voters))
+            descriptor.learners.extend(sorted({node.node_id for node in founding.nodes} - set(founding.voters)))
+        self._bear(descriptor, whole=not lost and not self._opened.identity.admitted_at_version)
+
+    def renew(self) -> None:
+        """Let replicas whose logs are lost begin anew, in REPAIR; called between turns. First their rows go, then, when
+        that is written, they are made again.
+        """
+        if not self._multi.stalled and self._multi.next_batch.is_empty() and self._multi.votes_durable:
+            if self._recovered:
+                self._open_recovered()
+            self._deleted.clear()
+            for group_id in list(self._anew):
+                descriptor = self._anew.pop(group_id)
+                if self._keeps(group_id):
+                    self._bear(descriptor, whole=False)
+                else:
+                    self.lost.pop(group_id, None)
+                    delete_group(self._multi.next_batch, group_id)
+        for replica in [replica for replica in self._multi.replicas.values() if replica.log_lost]:
+            assert replica.stopped is not None
+            self._multi.remove(replica.group_id)
+            self._begin_anew(replica.descriptor, replica.stopped)
+            self._on_removed(replica)
+
+    def _open_recovered(self) -> None:
+        if self._recovered_sequence is None:
+            self._recovered_sequence = self._storage.sequence_number()
+        if not self._multi.is_durable(self._recovered_sequence):
+            return
+        # __cluster last, as at start: applying it would bear those that are not open yet.
+        for _, descriptor in sorted(self._recovered.items(), reverse=True):
+            replica = self._open(descriptor)
+            self._multi.add(replica)
+            replica.raft.campaign()
+        self._recovered.clear()
+
+    def recover(self, replica: Replica, term: Term, kind: EntryKind, payload: bytes) -> None:
+        """Let a group go on from this replica alone, because an operator says so. Whatever the other voters remember,
+        this replica is whole and the only voter from now on. Its log ends where it cannot be applied further, with an
+        entry of `kind` that says what has happened, in `term`: its `recovered_term`.
+        """
+        batch, group_id = self._multi.next_batch, replica.group_id
+        self._multi.remove(group_id)
+        replica.stop("its group is recovered from it")
+        self._on_removed(replica)
+        replica.drop_unsound(batch)
+        replica.take_snapshot(batch)  # its newest fold may be older than damage among what was applied since
+        if group_id == CLUSTER_GROUP_ID:
+            # What was carried out behind its end is no more; and all before it may have been, where that was forgotten.
+            last = replica.log.last_index()
+            self._put_born_upto(min(self._born_upto, last) if replica.counting else last, batch)
+        mark_whole(batch, group_id, self._opened.repair_id)
+        # The other voters may come back, and agree on a leader among themselves: it must be one of an earlier term.
+        put_hard_state(batch, group_id, HardState(term, NO_NODE))
+        # In this very batch: the group may lead as soon as that is written, and must not do so without these entries.
+        # Who votes comes first: others that have one entry of the new term believe that they may elect in it.
+        version = replica.configuration.version
+        alone = internal_pb2.GroupConfiguration(voters=[self.node_id], placement_version=version)
+        since = replica.append_unled(batch, term, EntryKind.CONFIGURATION, alone.SerializeToString(deterministic=True))
+        configurations.write(batch, group_id, [(replica.log.first_index() - 1, alone), (since, alone)])
+        replica.append_unled(batch, term, kind, payload)
+        self.lost.pop(group_id, None)
+        self._recovered[group_id] = replica.descriptor
+        self._recovered_sequence = None
+
+    def _begin_anew(self, descriptor: internal_pb2.ReplicaDescriptor, reason: str) -> None:
+        log.error("%s", reason)
+        self.lost[descriptor.group_id] = f"{descriptor.topic} partition {descriptor.partition}"
+        forget_log(self._multi.next_batch, descriptor.group_id)
+        if self._hard_state(descriptor.group_id) is None:  # that is lost as well: it must not pass for a new voter
+            put_hard_state(self._multi.next_batch, descriptor.group_id, HardState(Term(1), NO_NODE))
+        if descriptor.group_id == CLUSTER_GROUP_ID:
+            # After a recovery the log that comes may be another one, and shorter. Not 0: see `found`.
+            self._put_born_upto(1, self._multi.next_batch)
+        self._anew[descriptor.group_id] = descriptor
+
+    # ----------------------------------------------------------------------------------------------- from quarantine
+
+    def remembers(self, group_id: int) -> bool:
+        """Whether this node has a replica of the group that has forgotten nothing, or is about to go on from one."""
+        replica = self._multi.replicas.get(group_id)
+        return group_id in self._recovered or (replica is not None and replica.counting)
+
+    def look_at(self, group: HostedGroup, storage: Storage) -> Replica:
+        """The replica that `storage` holds, of which nobody hears. Raises StorageCorrupt."""
+        stored, promised = StoredRaftLog(storage, group.group_id), self._hard_state(group.group_id)
+        term = max(stored.term(stored.last_index()) or 0, promised.term if promised is not None else 0)
+        hard_state = HardState(Term(term), NO_NODE)
+        return self._replica(self._describe(group), storage, stored, hard_state, ReplicaHooks(), whole=False)
+
+    def make_way(self, group: HostedGroup) -> None:
+        """The rows of another replica of this group are about to be written; `take_in` or `give_up` ends that."""
+        self._remove(group.group_id, "one from quarantine takes its place")
+        self._put_descriptor(self._describe(group, arriving=True))
+        self._arriving.add(group.group_id)
+
+    def take_in(self, group: HostedGroup) -> Replica:
+        """They are all written. Returns their replica, to `recover` from before the next turn."""
+        self._arriving.remove(group.group_id)
+        replica = self.look_at(group, self._storage)
+        self._put_descriptor(replica.descriptor)
+        self._multi.add(replica)
+        return replica
+
+    def give_up(self, group_id: int) -> None:
+        """Delete what has arrived and was not taken in, if anything has."""
+        if group_id in self._arriving:
+            self._arriving.remove(group_id)
+            self._delete(group_id)
+            if (group := self._catalogue.group(group_id)) is not None:
+                self._bear_placed(group)
+
+    # ------------------------------------------------------------------------------------------- as __cluster goes on
+
+    def on_applied(self, index: int, groups: Iterable[HostedGroup]) -> list[Replica]:
+        """The entry of `__cluster` at `index` has placed these groups; make those that are placed here. Returns the new
+        ones.
+        """
+        born = [replica for group in groups if (replica := self._bear_placed(group)) is not None]
+        self._raise_born_upto(index, self._multi.next_batch)
+        return born
+
+    def on_installed(self, index: int) -> tuple[list[Replica], list[int]]:
+        """The catalogue is that of a snapshot at `index` now: carry out at once what the entries before it have done.
+        Returns the new replicas, and the ids of the groups that were removed.
+        """
+        here = [*self._multi.replicas, *self._recovered, *self._anew]
+        removed = self._remove_all(here, "it is placed here no more")
+        return self.on_applied(index, self._catalogue.assignments_for(self.node_id, self.incarnation)), removed
+
+    def on_removed(self, groups: Iterable[HostedGroup]) -> list[int]:
+        """An entry of `__cluster` has ended these groups, or settled them on other nodes: delete what this
+        node is not to keep. Returns the ids of those it had.
+        """
+        group_ids = [group.group_id for group in groups]
+        return self._remove_all(group_ids, "its topic was deleted, or it has moved to other nodes")
+
+    def _remove_all(self, group_ids: Iterable[int], reason: str) -> list[int]:
+        removed = []
+        for group_id in group_ids:
+            replica = self._multi.replicas.get(group_id)
+            unopened = self._recovered.get(group_id) or self._anew.get(group_id)
+            descriptor = replica.descriptor if replica is not None else unopened
+            if descriptor is None or self._keeps(group_id):
+                continue
+            # An entry may be applied again after a restart. What was born later is none of its business.
+            if descriptor.born_at_version > self._catalogue.catalogue_version:
+                continue
+            if replica is not None and self._is_back(replica):
+                continue
+            if group_id in self._recovered and self._catalogue.group(group_id) is not None:
+                continue  # it is back as soon as it is open
+            self._remove(group_id, reason)
+            removed.append(group_id)
+        return removed
+
+    def _remove(self, group_id: int, reason: str) -> None:
+        self._recovered.pop(group_id, None)
+        self._anew.pop(group_id, None)
+        self._delete(group_id)
+        self.lost.pop(group_id, None)
+        if group_id in self._multi.replicas:
+            replica = self._multi.remove(group_id)
+            replica.stop(reason)
+            self._on_removed(replica)
+
+    def _delete(self, group_id: int) -> None:
+        self._deleted.add(group_id)
+        delete_group(self._multi.next_batch, group_id)
+
+    def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
+        """A replica leaves REPAIR with `batch`."""
+        self.lost.pop(replica.group_id, None)
+        if replica.group_id == CLUSTER_GROUP_ID:
+            # Whatever it has learnt by now may be what it had known, and carried out, before.
+            self._raise_born_upto(replica.raft.last_index, batch)
+
+    def _keeps(self, group_id: int) -> bool:
+        """Whether this node is to have the group, or the catalogue does not know of it yet. While a group is not
+        settled, it may live here although no wish has named this node: the catalogue may have been recovered from a
+        replica that had missed that. What was recovered from quarantine, the wish names under an earlier incarnation.
+        """
+        group = self._catalogue.group(group_id)
+        if group is None:
+            return not self._catalogue.has_ended(group_id)
+        return not group.settled or self.node_id in group.replicas
+
+    def _is_back(self, replica: Replica) -> bool:
+        """Whether a later wish or a later recovery than the catalogue knows here has it in its group again, which
+        counts on what it has.
+        """
+        group, now = self._catalogue.group(replica.group_id), replica.configuration
+        later = group is not None and (now.version > group.placement_version or era_of(replica) > group.settled_era)
+        return later and self.node_id in now.replicas and not replica.left_behind
+
+    def _hard_state(self, group_id: int) -> HardState | None:
+        """The last term that this node was in, and its vote; None where it has never promised anything to the group:
+        before it answers anybody in a term, that is durable both in the votes file and in the database.
+        """
+        return merge_hard_states(self._opened.votes.get(group_id), get_hard_state(self._storage, group_id))
+
+    def _raise_born_upto(self, index: int, batch: WriteBatch) -> None:
+        if index > self._born_upto:
+            self._put_born_upto(index, batch)
+
+    def _put_born_upto(self, index: int, batch: WriteBatch) -> None:
+        self._born_upto = index
+        batch.put(Family.META, meta_key(NODE_WIDE, MetaRow.BORN_UPTO), index.to_bytes(8, "big"))
+
+    def _bear_placed(self, group: HostedGroup) -> Replica | None:
+        placed = group.placed_on(self.node_id, self.incarnation)
+        here = self._multi.replicas, self._recovered, self._anew, self._arriving
+        there = any(group.group_id in groups for groups in here)
+        if placed is None or there or self._catalogue.group(group.group_id) is None:
+            return None
+        promised = self._hard_state(group.group_id) is not None
+        lost = promised and placed.placed_at_index <= self._born_upto
+        if lost:
+            self.lost[group.group_id] = f"{group.topic} partition {group.partition}"
+        descriptor = self._describe(group)
+        if group.group_id in self._deleted:
+            self._put_descriptor(descriptor)
+            self._anew[group.group_id] = descriptor
+            return None
+        cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)  # None while it is being opened, and applies already
+        cluster_counts = cluster.counting if cluster is not None else self._cluster_whole
+        new = not promised or (cluster_counts and not lost)
+        return self._bear(descriptor, whole=new and group.votes_from_birth)
+
+    # -------------------------------------------------------------------------------------------------------- inside
+
+    def _describe(self, group: HostedGroup, *, arriving: bool = False) -> internal_pb2.ReplicaDescriptor:
+        return internal_pb2.ReplicaDescriptor(
+            group_id=group.group_id,
+            topic=group.topic,
+            topic_id=group.topic_id,
+            partition=group.partition,
+            voters=sorted(group.replicas) if group.votes_from_birth else (),
+            born_at_version=self._catalogue.catalogue_version,
+            arriving=arriving,
+        )
+
+    def _bear(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool) -> Replica | None:
+        """Make a replica; None where the rest of a lost one is in its way, which is seen to first."""
+        self._put_descriptor(descriptor)
+        if whole:
+            mark_whole(self._multi.next_batch, descriptor.group_id, self._opened.repair_id)
+        try:
+            if not whole and self._restore_configurations(descriptor):
+                self._anew[descriptor.group_id] = descriptor  # once that is written
+                return None
+            replica = self._open(descriptor, whole=whole)
+        except LogLost as error:
+            self._begin_anew(descriptor, str(error))
+            return None
+        self._multi.add(replica)
+        return replica
+
+    def _restore_configurations(self, descriptor: internal_pb2.ReplicaDescriptor) -> bool:
+        """Where the entries of a lost replica are left and not the row of who votes, make that from them: no leader
+        sends again what is there. Returns whether that was so. Raises LogLost.
+        """
+        group_id = descriptor.group_id
+        if self._hard_state(group_id) is None or configurations.read(self._storage, group_id):
+            return False
+        left = StoredRaftLog(self._storage, group_id)
+        found = survey(self._storage, group_id, 1, left.last_index() if left.first_index() == 1 else 0)
+        entries = (item[1] for item in found if not isinstance(item, EntryDamaged))  # these tell once they are mended
+        rows = [
+            (entry.index, internal_pb2.GroupConfiguration.FromString(payload_of(entry.data)))
+            for entry in entries
+            if entry.kind is EntryKind.CONFIGURATION
+        ]
+        if rows:
+            born = internal_pb2.GroupConfiguration(voters=descriptor.voters, learners=descriptor.learners)
+            configurations.write(self._multi.next_batch, group_id, [(0, born), *rows])
+        return bool(rows)
+
+    def _put_descriptor(self, descriptor: internal_pb2.ReplicaDescriptor) -> None:
+        key = meta_key(descriptor.group_id, MetaRow.REPLICA)
+        self._multi.next_batch.put(Family.META, key, descriptor.SerializeToString(deterministic=True))
+
+    def _open(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool | None = None) -> Replica:
+        group_id = descriptor.group_id
+        stored, hard_state = StoredRaftLog(self._storage, group_id), self._hard_state(group_id)
+        last_term = stored.term(stored.last_index()) or 0
+        if last_term > (hard_state.term if hard_state is not None else 0):
+            raise LogLost(group_id, f"it ends in term {last_term}, and what this node promised in that is forgotten")
+        if whole is None:
+            whole = is_whole(self._storage, group_id, self._opened.repair_id)
+            if not whole and descriptor.voters and hard_state is None:
+                mark_whole(self._multi.next_batch, group_id, self._opened.repair_id)
+                whole = True
+        if group_id == CLUSTER_GROUP_ID:
+            self._cluster_whole = whole
+        hard_state = hard_state or HardState(Term(0), NO_NODE)
+        return self._replica(descriptor, self._storage, stored, hard_state, self._hooks, whole=whole)
+
+    def _replica(
+        self,
+        descriptor: internal_pb2.ReplicaDescriptor,
+        storage: Storage,
+        stored: StoredRaftLog,
+        hard_state: HardState,
+        hooks: ReplicaHooks,
+        *,
+        whole: bool,
+    ) -> Replica:
+        return Replica(
+            descriptor,
+            node_id=NodeId(self.node_id),
+            storage=storage,
+            log=stored,
+            machine=self._machine(descriptor),
+            hard_state=hard_state,
+            # Replicas are born by applying __cluster, so there every node wants to know at once.
+            config=replace(self._raft_config, prompt_commit=descriptor.group_id == CLUSTER_GROUP_ID),
+            # Each group draws its own timeouts, and the same ones in every run of one seed.
+            rng=random.Random(self._rng.getrandbits(64)),
+            repair_id=self._opened.repair_id,
+            whole=whole,
+            hooks=hooks,
+        )
+
+    def _machine(self, descriptor: internal_pb2.ReplicaDescriptor) -> Machine:
+        if descriptor.group_id == CLUSTER_GROUP_ID:
+            # Where the group begins anew or is recovered, its entries are applied again, and some count.
+            self._catalogue.restore(Catalogue().snapshot())
+            return CommandMachine(self._catalogue)
+        if descriptor.topic == GROUPS_TOPIC:
+            return CommandMachine(GroupsState())
+        return PartitionMachine()

@@ -1,0 +1,141 @@
+"""Memory accounting for requests: per call, per connection and per pool.
+
+What something takes is mostly known only once it is there. So room is asked for before, and the size is told after: the
+limit is overdrawn by one request, or by the reads that are under way.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Container
+from dataclasses import dataclass
+from typing import Final
+
+from quorumlog.proto import client_pb2
+from quorumlog.proto.errors import make_error
+
+CALL_BYTES: Final = 48 << 10
+"""What gRPC and asyncio keep for a call, with its metadata."""
+ITEM_BYTES: Final = 1 << 10
+"""For a batch, a partition or a name in a request, with its answer."""
+COPIES: Final = 2
+"""A message is there parsed and as bytes."""
+MODEST_SHARE: Final = 1 / 64
+"""The second half of the limit is kept for connections that hold less than this of it."""
+NO_ROOM_RETRY_MS: Final = 50
+FRAMING_BYTES: Final = 512
+FRAMING_SHARE: Final = 1 / 128
+"""Together more than HTTP/2 and TLS add to a request."""
+
+
+@dataclass(slots=True, eq=False)
+class Account:
+    """One connection."""
+
+    held_bytes: int = 0
+    read_bytes: int = 0
+    """Of all requests that were let in, with an allowance for their framing."""
+    unused_bytes: int = 0
+    """Of that allowance. It lapses, or it could be saved up to hide unfinished messages."""
+    trusted_calls: int = 0
+    rounds_without_room: int = 0
+    costly_until: float = 0.0
+    hung_up: bool = False
+    """Its calls may not have heard of that yet; nothing more is done for them."""
+
+    def on_read(self, size_bytes: int) -> None:
+        """A request was let in."""
+        self.read_bytes += size_bytes + FRAMING_BYTES + int(size_bytes * FRAMING_SHARE)
+
+    def unread_bytes(self, received_bytes: int) -> int:
+        """Take what its socket has received in all; return how much of that may still be in gRPC."""
+        ahead_bytes = self.read_bytes - received_bytes
+        self.unused_bytes = max(self.unused_bytes, ahead_bytes)
+        return self.unused_bytes - ahead_bytes
+
+
+class MemoryPool:
+    """The accounts of one port, by the addresses of their other ends."""
+
+    def __init__(self, size_bytes_max: int) -> None:
+        self.size_bytes_max = size_bytes_max
+        self.held_bytes = 0
+        self.accounts: dict[str, Account] = {}
+
+    def open(self, address: str) -> Reservation:
+        """Begin a call, with or without room."""
+        return Reservation(self, self.accounts.setdefault(address, Account()))
+
+    def has_room(self, account: Account) -> bool:
+        """Whether it may hold more."""
+        modest = account.held_bytes < self.size_bytes_max * MODEST_SHARE
+        return self.held_bytes < (self.size_bytes_max if modest else self.size_bytes_max // 2)
+
+    def end_round(self, disconnected: Container[str]) -> None:
+        """Forget connections that are gone, and note who lacks room."""
+        for address, account in self.accounts.copy().items():
+            if account.hung_up or (address in disconnected and not account.held_bytes):
+                del self.accounts[address]
+            account.rounds_without_room = 0 if self.has_room(account) else account.rounds_without_room + 1
+
+
+class Reservation:
+    """One call. Whatever it still holds is released when it is closed."""
+
+    def __init__(self, pool: MemoryPool, account: Account) -> None:
+        self._pool = pool
+        self.account = account
+        self._held_bytes = 0
+        self._closed = False
+        self.trusted = False
+        self.request_bytes = 0
+        """Held for its latest request, and released when the next one comes."""
+        self.hold(CALL_BYTES)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether nobody waits for its answer."""
+        return self._closed or self.account.hung_up
+
+    @property
+    def has_room(self) -> bool:
+        """Whether it may hold more; never once it is over."""
+        return not self.is_over and self._pool.has_room(self.account)
+
+    def hold(self, size_bytes: int) -> None:
+        """So much more is kept for it."""
+        if not self._closed:
+            self._held_bytes += size_bytes
+            self.account.held_bytes += size_bytes
+            self._pool.held_bytes += size_bytes
+
+    def release(self, size_bytes: int) -> None:
+        """So much less."""
+        self.hold(-size_bytes)
+        if self.account.rounds_without_room and self.has_room:
+            self.account.rounds_without_room = 0
+
+    def trust(self) -> None:
+        """It is the stream of a member: Raft bounds that, and no limit of this node may keep an entry from it."""
+        self.trusted = True
+        self.account.trusted_calls += 1
+
+    def close(self) -> None:
+        """The call has ended."""
+        self.release(self._held_bytes)
+        self.account.trusted_calls -= self.trusted
+        self._closed = True
+
+
+UNLIMITED: Final = MemoryPool(sys.maxsize).open("")
+"""For what is asked through no port."""
+
+
+def no_room() -> client_pb2.Error:
+    """What one is told who has none."""
+    return make_error(
+        client_pb2.THROTTLED,
+        "requests and unread answers fill the node's memory for clients",
+        hint="ask again, and for less at a time; if it lasts, raise memory_bytes of the node",
+        retry_after_ms=NO_ROOM_RETRY_MS,
+    )

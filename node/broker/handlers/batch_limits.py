@@ -1,0 +1,30 @@
+"""Limits for decoding a batch: when it is produced, and later to unpack rows or search by time."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.config.settings import INFLATED_SIZE_BYTES_MAX, NodeConfig
+from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.proto.batch import BatchLimits
+from quorumlog.proto.compression import INFLATED_RATIO_MAX
+
+OPEN_LIMITS: Final = BatchLimits(MESSAGE_BYTES_MAX, INFLATED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)
+"""For batches that have passed the door. It may have been another node's, so no setting has a say."""
+
+BATCH_HEADERS_MAX: Final = 1 << 17
+"""Each takes some hundred bytes whenever its batch is read as rows."""
+
+BATCH_ITEMS_MAX: Final = 1 << 19
+"""As many as 1 MiB can hold, so batches of the usual sizes need not be counted."""
+
+
+def produce_limits(config: NodeConfig) -> BatchLimits:
+    """For new batches; their topic has the say about their size as sent."""
+    return OPEN_LIMITS._replace(
+        inflated_size_bytes_max=budgets_of(config).inflated_bytes,
+        records_max=config.batch_records_max,
+        headers_max=BATCH_HEADERS_MAX,
+        items_max=BATCH_ITEMS_MAX,
+    )

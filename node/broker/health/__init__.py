@@ -1,0 +1,1 @@
+"""The health findings that `quorumlog doctor` shows."""

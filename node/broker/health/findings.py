@@ -1,0 +1,390 @@
+"""What a node finds wrong, one finding for each cause: a dead majority is one, however many groups stand still for it.
+
+A finding that is about other nodes has them as its subject, `node 3` or `nodes 2, 3`, and a finding about this node has
+`node 1`: whoever asks several nodes can lay together what is about the same.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final
+
+from quorumlog.node.broker.cleanup.retention import Held, Retention
+from quorumlog.node.broker.core.cold_reads import HANGING_SECONDS, TimedReads
+from quorumlog.node.broker.core.gate import ProduceGate
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.loop_lag import LAGGING_MS, LoopLag
+from quorumlog.node.broker.core.replica_manager import ReplicaManager, era_of
+from quorumlog.node.broker.health.placement_findings import nodes_named, placement_findings, some
+from quorumlog.node.broker.repair.entry_repair import EntryRepair
+from quorumlog.node.clock import ClusterClock
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.datadir.opened import NodeState, Opened, Severity
+from quorumlog.node.storage.startup.open import REPAIR_FIX
+from quorumlog.proto import client_pb2
+
+LEADERLESS_SECONDS: Final = 3.0
+"""A group that can elect is told of when it has had no leader for as long: an election takes less."""
+
+CLOCK_DIFFERENCE_SECONDS_MAX: Final = 5.0
+"""Between a node's clock and those of the others; any time service keeps it far smaller."""
+
+HEARD_LATE_SECONDS_PER_LAG_MS: Final = 0.1
+"""At most. A node that lags hears what the others' clocks say long after they have said it, and seems ahead."""
+
+LOG_AHEAD_MS_MAX: Final = 3_600_000
+"""Between the time that a log ends with and that of the cluster."""
+
+CHECK_DISK: Final = "check the disk (dmesg, smartctl)"
+KEEP_QUARANTINE: Final = "keep quarantine/ until every partition has all its replicas"
+
+_SEVERITIES: Final = {
+    Severity.INFO: client_pb2.INFO,
+    Severity.WARNING: client_pb2.WARNING,
+    Severity.ERROR: client_pb2.PROBLEM,
+}
+
+
+def findings_of_opening(opened: Opened, subject: str) -> Iterator[client_pb2.Finding]:
+    """What opening the data folder has found, as it is told to operators."""
+    for finding in opened.findings:
+        # How a wiped node gets back in is not for storage to say: see `wiped_fix`.
+        fix = KEEP_QUARANTINE if opened.state is NodeState.WIPED else finding.fix
+        severity = _SEVERITIES[finding.severity]
+        yield client_pb2.Finding(severity=severity, subject=subject, message=finding.message, fix=fix)
+
+
+def has_forgotten(replica: Replica, opened: Opened, catalogue: Catalogue) -> bool:
+    """Whether a replica is in REPAIR for what it has forgotten, and not only because it is new here and fills up."""
+    if replica.counting:
+        return False
+    if replica.descriptor.voters:  # it came with its group
+        return True
+    if opened.state is not NodeState.REPAIR:
+        return False
+    # That is what the start has found, and stays so when the repair is long over.
+    found = catalogue.partition_of(replica.group_id)
+    return found is None or any(one.node_id == replica.node_id for one in found[1].voted)
+
+
+class Findings:
+    """Looks at everything, changes nothing of it.
+
+    Args:
+        full: the nodes whose disks are full.
+        stalled: the nodes that store nothing, as far as this one knows.
+    """
+
+    def __init__(
+        self,
+        *,
+        opened: Opened,
+        catalogue: Catalogue,
+        multi: MultiRaft,
+        replica_manager: ReplicaManager,
+        liveness: Liveness,
+        retention: Retention,
+        gate: ProduceGate,
+        full: Callable[[], Collection[int]],
+        stalled: Callable[[], Collection[int]],
+        reads: TimedReads,
+        lag: LoopLag,
+        entry_repair: EntryRepair,
+        clock: ClusterClock,
+    ) -> None:
+        self._opened = opened
+        self._catalogue = catalogue
+        self._multi = multi
+        self._replica_manager = replica_manager
+        self._liveness = liveness
+        self._retention = retention
+        self._gate = gate
+        self._full = full
+        self._stalled = stalled
+        self._reads = reads
+        self._lag = lag
+        self._entry_repair = entry_repair
+        self._clock = clock
+        self._node_id = replica_manager.node_id
+        self._me = f"node {replica_manager.node_id}"
+        self._looked_at = 0.0
+        self._leaderless_since: dict[int, float] = {}
+
+    def tick(self, now: float) -> None:
+        """Remember since when each group has had no leader."""
+        if now < self._looked_at + 1.0:
+            return
+        self._looked_at = now
+        leaderless = [group_id for group_id, one in self._multi.replicas.items() if not one.raft.leader_id]
+        self._leaderless_since = {group_id: self._leaderless_since.get(group_id, now) for group_id in leaderless}
+
+    def look(self, speaking: Collection[int] = ()) -> Iterator[client_pb2.Finding]:
+        """What is wrong, as far as this node can see, and what to do.
+
+        Args:
+            speaking: nodes that are not silent, although no member is heard from them.
+        """
+        in_repair = any(has_forgotten(one, self._opened, self._catalogue) for one in self._multi.replicas.values())
+        for finding in findings_of_opening(self._opened, self._me):
+            if self._opened.state is NodeState.WIPED:
+                # It is about who this node was. As a member, which it is if anybody looks here, it was admitted anew.
+                finding.severity = client_pb2.INFO
+                finding.message += "; it has been admitted since"
+            elif finding.fix == REPAIR_FIX and not in_repair:
+                finding.severity = client_pb2.INFO
+                finding.message += "; it has everything again since"
+                finding.fix = CHECK_DISK
+            yield finding
+        if self._gate.disk_full is not None:
+            yield _problem(self._me, self._gate.disk_full, "free disk space, or shorten the retention of topics")
+        if (seconds := self._reads.waited_seconds()) >= HANGING_SECONDS:
+            message = f"a read of old records has not returned for {seconds:.0f} s: consumers that are behind wait here"
+            yield _problem(self._me, message, f"{CHECK_DISK}; stop the node, and others lead its partitions")
+        if self._lag.ms > LAGGING_MS:
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=self._me,
+                message=f"gets round to its work {self._lag.ms} ms late; if others are much quicker, they lead for it",
+                fix="see that it has a core to itself (limits of its container, other processes) and does not swap; "
+                "if it uses a whole one, add nodes",
+            )
+        yield from self._forgotten()
+        yield from self._stopped()
+        yield from self._damaged()
+        yield from self._few_voters()
+        yield from self._wrong_times()
+        silent = {
+            node_id
+            for node_id in self._catalogue.nodes
+            if node_id != self._node_id and not self._liveness.is_alive(node_id)
+        }
+        guilty: set[int] = set()
+        yield from self._leaderless(guilty)
+        yield from self._never_led(silent, guilty)
+        for node_id in sorted(silent - guilty - set(speaking)):
+            address = self._catalogue.nodes[node_id].peer_address
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=f"node {node_id}",
+                message=f"not heard of by {self._me}; its peer address is {address}",
+                fix="start it again, or check the network between the two",
+            )
+        yield from self._held()
+        yield from placement_findings(
+            self._catalogue,
+            lambda node_id: node_id == self._node_id or self._liveness.is_alive(node_id),
+            self._full(),
+            self._stalled(),
+        )
+
+    def _forgotten(self) -> Iterator[client_pb2.Finding]:
+        replicas = self._multi.replicas.values()
+        if lost := sorted(self._replica_manager.lost.values()):
+            yield _problem(
+                self._me,
+                f"{_count(len(lost), 'replica was', 'replicas were')} here and gone from the database: {some(lost)}; "
+                "made again in repair, without voting or leading",
+                REPAIR_FIX,
+            )
+        # One that was placed after its group began is merely not full yet.
+        forgetful = [one for one in replicas if has_forgotten(one, self._opened, self._catalogue)]
+        repaired = [one for one in forgetful if one.group_id not in self._replica_manager.lost]
+        if repaired:
+            yield _problem(
+                self._me,
+                f"{len(repaired)} of its {len(replicas)} replicas are in repair (they have forgotten something, so "
+                f"they follow without voting or leading): {some(_names(repaired))}",
+                REPAIR_FIX,
+            )
+
+    def _stopped(self) -> Iterator[client_pb2.Finding]:
+        stopped = {_name(one): one.stopped for one in self._multi.replicas.values() if one.stopped is not None}
+        if stopped:
+            reasons = [f"{name} ({reason})" for name, reason in sorted(stopped.items())]
+            yield _problem(
+                self._me,
+                f"{_count(len(stopped), 'replica has', 'replicas have')} stopped: {some(reasons)}",
+                "start the release that wrote the entry, or a newer one",
+            )
+
+    def _damaged(self) -> Iterator[client_pb2.Finding]:
+        damaged = [one for one in self._multi.replicas.values() if one.stopped is None and one.log.has_damage]
+        alone = [one for one in damaged if len(one.members) == 1]
+        if alone:
+            entries = _count(sum(len(one.log.damaged) for one in alone), "entry is", "entries are")
+            yield _problem(
+                self._me,
+                f"{entries} damaged of which no other node has a replica: {some(_names(alone))}",
+                f"{CHECK_DISK}; quorumlog cluster reassign gives a topic more replicas",
+            )
+        elsewhere = [one for one in damaged if len(one.members) > 1]
+        if elsewhere:
+            entries = _count(sum(len(one.log.damaged) for one in elsewhere), "entry is", "entries are")
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=self._me,
+                message=f"{entries} damaged and being fetched from other replicas: {some(_names(elsewhere))}",
+                fix=CHECK_DISK,
+            )
+        elif self._entry_repair.repaired:
+            repaired = _count(self._entry_repair.repaired, "damaged entry was", "damaged entries were")
+            yield client_pb2.Finding(
+                severity=client_pb2.INFO,
+                subject=self._me,
+                message=f"{repaired} met since its start and replaced by what other replicas have",
+                fix=CHECK_DISK,
+            )
+
+    def _few_voters(self) -> Iterator[client_pb2.Finding]:
+        """Recovered groups that are led here: the catalogue has them as it had them before."""
+        few = []
+        for replica in self._multi.replicas.values():
+            group = self._catalogue.group(replica.group_id) if replica.leads and era_of(replica) else None
+            if group is not None and era_of(replica) > group.settled_era and len(replica.voters) < len(group.replicas):
+                few.append(f"{_name(replica)} ({len(replica.voters)} of {len(group.replicas)})")
+        if few:
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=self._me,
+                message="leads what was recovered and has fewer voters than replicas, so that fewer disks may have "
+                f"what is acknowledged: {some(sorted(few, key=lambda name: name.startswith('__')))}",
+                fix="nothing while the others fill up; start the nodes that are down, or drain those that are gone",
+            )
+
+    def _wrong_times(self) -> Iterator[client_pb2.Finding]:
+        now_ms, earlier_ms = self._clock.wall_ms(), self._clock.earlier_wall_ms()
+        machine_ms = self._clock.machine_wall_ms()
+        # Of two clocks that differ both are told of: nobody knows which is right.
+        seconds = (machine_ms - (earlier_ms if machine_ms > earlier_ms else now_ms)) / 1000
+        if max(-seconds, seconds - HEARD_LATE_SECONDS_PER_LAG_MS * self._lag.ms) > CLOCK_DIFFERENCE_SECONDS_MAX:
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=self._me,
+                message=f"its clock is {_duration(abs(seconds))} {'ahead of' if seconds > 0 else 'behind'} the others",
+                fix="have a time service set the clocks of all nodes (timedatectl set-ntp true)",
+            )
+        latest_ms = {
+            _name(one): one.log.last_append_time_ms
+            for one in self._multi.replicas.values()
+            if one.leads and one.partition is not None
+        }
+        ahead = [name for name, time_ms in latest_ms.items() if time_ms > now_ms + LOG_AHEAD_MS_MAX]
+        if ahead:
+            longest = _duration((max(latest_ms.values()) - now_ms) / 1000)
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=self._me,
+                message=f"a clock that was wrong has stamped records of {_count(len(ahead), 'log', 'logs')} led here "
+                f"up to {longest} ahead, and retention.ms keeps all that follow for so much longer: {some(ahead)}",
+                fix="limit these topics by retention.bytes, or go on in new ones",
+            )
+
+    def _leaderless(self, guilty: set[int]) -> Iterator[client_pb2.Finding]:
+        """Groups without a leader: all those together for which silent nodes, added to `guilty`, leave no majority, and
+        all others.
+        """
+        dead: list[Replica] = []
+        electing: list[Replica] = []
+        for replica in self._multi.replicas.values():
+            if replica.raft.leader_id or replica.stopped is not None or not replica.voters:
+                continue  # one that has no voters is new here, and has not heard of its group yet
+            others = [voter for voter in replica.voters if voter != self._node_id]
+            silent = [voter for voter in others if not self._liveness.is_alive(voter)]
+            votes = len(others) - len(silent) + (self._node_id in replica.voters and replica.counting)
+            if silent and 2 * votes <= len(replica.voters):
+                guilty.update(silent)
+                dead.append(replica)
+            elif self._is_long_without_leader(replica):
+                electing.append(replica)
+        total = f"of the {len(self._multi.replicas)} groups on {self._me} have no leader"
+        if dead:
+            nodes = nodes_named(sorted(guilty))
+            yield _problem(
+                nodes,
+                f"not heard of by {self._me}, and without a majority {len(dead)} {total}: {some(_names(dead))}",
+                f"start {nodes} again, or check the network between them and {self._me}, and its peer_advertised; if "
+                "all nodes have new addresses, name each: quorumlog cluster add PEER_ADDRESS; only if they are gone "
+                "for good: quorumlog cluster recover says what can be saved",
+            )
+        if electing:
+            yield _problem(
+                self._me,
+                f"{len(electing)} {total}, although a majority of the voters is heard of: {some(_names(electing))}",
+                "look again in a moment; if it stays so, see the logs of the nodes: "
+                "where a majority of replicas is in repair, or an entry is damaged that only silent nodes have as "
+                "well, nothing heals by itself, and quorumlog cluster recover says what can be saved",
+            )
+
+    def _never_led(self, silent: set[int], guilty: set[int]) -> Iterator[client_pb2.Finding]:
+        """Replicas that are new here and hear nothing of their groups, which are on silent nodes, added to `guilty`."""
+        waiting: list[Replica] = []
+        missed: set[int] = set()
+        for replica in self._multi.replicas.values():
+            if replica.voters or replica.raft.leader_id or not self._is_long_without_leader(replica):
+                continue
+            found = self._catalogue.partition_of(replica.group_id)
+            if found is not None and (holders := found[1].holders & silent):
+                waiting.append(replica)
+                missed |= holders
+        if waiting:
+            guilty |= missed
+            nodes = nodes_named(sorted(missed))
+            yield _problem(
+                nodes,
+                f"not heard of by {self._me}, and no leader sends it what shall move there: {some(_names(waiting))}",
+                f"start {nodes} again, or check the network; only if gone for good: quorumlog cluster recover says "
+                "what can be saved",
+            )
+
+    def _is_long_without_leader(self, replica: Replica) -> bool:
+        return self._looked_at - self._leaderless_since.get(replica.group_id, self._looked_at) >= LEADERLESS_SECONDS
+
+    def _held(self) -> Iterator[client_pb2.Finding]:
+        by_node: dict[int, list[Held]] = defaultdict(list)
+        for held in self._retention.held.values():
+            by_node[held.node_id].append(held)
+        for node_id, logs in sorted(by_node.items()):
+            logs.sort(key=lambda held: -held.size_bytes)
+            places = []
+            for held in logs:
+                group = self._catalogue.group(held.group_id)
+                name = f"{group.topic} partition {group.partition}" if group else f"group {held.group_id}"
+                places.append(f"{name} ({held.size_bytes} bytes, held up to index {held.match_index})")
+            yield client_pb2.Finding(
+                severity=client_pb2.WARNING,
+                subject=f"node {node_id}",
+                message=f"for its sake {self._me} keeps {sum(held.size_bytes for held in logs)} bytes of "
+                f"{_count(len(logs), 'log', 'logs')} that retention would drop in part: {some(places)}",
+                fix=f"nothing while node {node_id} catches up; if this stays, check its disk and the network to it",
+            )
+
+
+def _duration(seconds: float) -> str:
+    """The length of a time in the largest unit that it has two of: `36 hours`."""
+    units = (("days", 86_400), ("hours", 3600), ("minutes", 60))
+    unit, length = next((unit for unit in units if seconds >= 2 * unit[1]), ("seconds", 1))
+    return f"{seconds / length:.0f} {unit}"
+
+
+def _names(replicas: Iterable[Replica]) -> list[str]:
+    """Users' own topics first: they say more than the sixteenth partition of an internal one."""
+    ordered = sorted(
+        replicas,
+        key=lambda one: (one.descriptor.topic.startswith("__"), one.descriptor.topic, one.descriptor.partition),
+    )
+    return [_name(replica) for replica in ordered]
+
+
+def _name(replica: Replica) -> str:
+    return f"{replica.descriptor.topic} partition {replica.descriptor.partition}"
+
+
+def _count(number: int, one: str, many: str) -> str:
+    return f"{number} {one if number == 1 else many}"
+
+
+def _problem(subject: str, message: str, fix: str) -> client_pb2.Finding:
+    return client_pb2.Finding(severity=client_pb2.PROBLEM, subject=subject, message=message, fix=fix)

@@ -1,0 +1,1 @@
+"""Elections, failover, leader balancing and leadership transfers."""

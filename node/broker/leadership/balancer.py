@@ -1,0 +1,162 @@
+"""Which of its groups a node leads: preferred leaders get their groups back, and a node whose catalogue stays behind
+hands its own over. A group is not led from where fewer of its replicas are reached than from elsewhere, nor by a node
+that lags where another would do as well.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.loop_lag import LAGGING_MS, LoopLag, lags_behind
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.replica import Replica
+from quorumlog.raft import NodeId, NotLeader
+
+BALANCE_SECONDS: Final = 5.0
+OFFER_AGAIN_SECONDS: Final = 120.0
+"""A preferred leader that fails to take over, as with a slow disk, may have deposed the leader by trying."""
+
+UNANSWERED_SECONDS: Final = 30.0
+"""A new replica that has stored no entry for so long may take them from another leader, whoever hears whom."""
+
+TRANSFERS_PER_ROUND_MAX: Final = 8
+"""Each transfer stops a group's writes for a moment; not all groups at once."""
+
+LAG_REMEMBERED_ROUNDS: Final = 24
+"""A node that lags only while it leads must not get its groups back as soon as it has given them away."""
+
+
+class LeaderBalancer:
+    """Moves leadership of the groups led here."""
+
+    def __init__(
+        self, *, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness, lag: LoopLag
+    ) -> None:
+        self._node_id = node_id
+        self._multi = multi
+        self._catalogue = catalogue
+        self._liveness = liveness
+        self._lag = lag
+        self._next_round = 0.0
+        self._version_due = 0
+        """The highest version of the catalogue that any node had a round ago. Who lacks it may be cut off from the
+        leader of `__cluster` alone: its partitions would not move, and its consumer groups would get no new topics."""
+        self._given_back: dict[tuple[int, int], float] = {}
+        """When, by group and to whom, until that one is seen to lead."""
+        self._unreached: dict[int, frozenset[int]] = {}
+        """By node, this one too: with whom it was out of touch in this round."""
+        self._unreached_before: dict[int, frozenset[int]] = {}
+        self._unanswered_since: dict[int, float] = {}
+        """By group that this node is to leave: since when a new replica has taken nothing."""
+        self._own_lags_ms = deque([0], maxlen=2)
+        """Of this round and the last, and the lower one counts: where all turn slow, one notices it first."""
+        self._peer_lags_ms = deque[dict[int, int]](maxlen=LAG_REMEMBERED_ROUNDS)
+        """Of each round, by session, for a restart may be the cure. The highest counts."""
+        self._highest_lags_ms: dict[int, int] = {}
+        """Of those, by node: once for a round, not for each of thousands of groups."""
+
+    def tick(self, now: float) -> None:
+        """Give groups to those that should lead them, where they are alive, whole and hold everything."""
+        for (group_id, node_id), at in list(self._given_back.items()):
+            here = self._multi.replicas.get(group_id)
+            if here is None or here.raft.leader_id == node_id or now >= at + OFFER_AGAIN_SECONDS:
+                del self._given_back[group_id, node_id]
+        if now < self._next_round:
+            return
+        first, self._next_round = self._next_round == 0.0, now + BALANCE_SECONDS
+        versions = self._liveness.catalogue_versions()
+        informed = {node_id for node_id, version in versions.items() if version >= self._version_due}
+        behind = self._catalogue.catalogue_version < self._version_due
+        self._version_due = max([self._catalogue.catalogue_version, *versions.values()])
+        self._look_who_reaches_whom()
+        self._look_who_lags()
+        if first:
+            return
+        moved = 0
+        before, self._unanswered_since = self._unanswered_since, {}
+        for replica in self._multi.replicas.values():
+            if not replica.ready_to_decide or replica.raft.transferring_to is not None:
+                continue
+            since = now
+            if self._fills_in_vain(replica):
+                since = self._unanswered_since[replica.group_id] = before.get(replica.group_id, now)
+            candidates = self._candidates(replica, anyone=behind or now - since >= UNANSWERED_SECONDS)
+            fit = (one for one in candidates if one in informed and self._may_lead(replica, one))
+            successor = next((one for one in fit if (replica.group_id, one) not in self._given_back), None)
+            if successor is not None:
+                self._given_back[replica.group_id, successor] = now
+                self._transfer(replica, successor)
+                moved += 1
+                if moved == TRANSFERS_PER_ROUND_MAX:
+                    return
+
+    def _fills_in_vain(self, replica: Replica) -> bool:
+        """Whether this node is to leave a group once its new replicas are filled, and one of them has nothing yet."""
+        group = self._catalogue.group(replica.group_id)
+        if group is None or self._node_id in group.replicas:
+            return False
+        new = (replica.raft.progress(NodeId(one)) for one in group.replicas if one not in replica.voters)
+        return any(progress is not None and not progress.match_index for progress in new)
+
+    def _look_who_reaches_whom(self) -> None:
+        others = self._catalogue.nodes.keys() - {self._node_id}
+        own = self._liveness.out_of_touch(others)
+        self._unreached_before = self._unreached
+        self._unreached = {one: self._liveness.peers[one].out_of_touch for one in others - own} | {self._node_id: own}
+
+    def _look_who_lags(self) -> None:
+        self._own_lags_ms.append(self._lag.ms)
+        self._peer_lags_ms.append(self._liveness.lags_ms())
+        self._highest_lags_ms = {
+            node_id: max(lags_ms.get(peer.session_id, 0) for lags_ms in self._peer_lags_ms)
+            for node_id, peer in self._liveness.peers.items()
+        }
+
+    def _candidates(self, replica: Replica, *, anyone: bool) -> list[int]:
+        """Who should lead a group rather than this node, the best one first."""
+        now, before = self._unreached, self._unreached_before
+        if replica.group_id == CLUSTER_GROUP_ID:
+            members, voters, preferred = {*self._catalogue.nodes}, self._catalogue.voters, None
+        elif (group := self._catalogue.group(replica.group_id)) is not None:
+            members, voters, preferred = {*group.replicas}, group.replicas, group.replicas[0]
+        else:
+            return []
+        missed = members & now[self._node_id]
+        # Nodes notice one after the other that another one goes or comes: only what two rounds agree on counts.
+        missed_long = missed.intersection(before.get(self._node_id, ()))
+
+        def is_better(one: int) -> bool:
+            if anyone or (self._is_due(one, preferred) and len(members & now[one]) <= len(missed)):
+                return True
+            return one in before and len(members & (now[one] | before[one])) < len(missed_long)
+
+        in_touch = (one for one in voters if one != self._node_id and one in now)
+        better = filter(is_better, in_touch)
+        return sorted(better, key=lambda one: (len(members & now[one]), self._highest_lags_ms[one] > LAGGING_MS))
+
+    def _is_due(self, node_id: int, preferred: int | None) -> bool:
+        """Whether a node should lead rather than this one, where it reaches as many."""
+        own_ms, its_ms = min(self._own_lags_ms), self._highest_lags_ms[node_id]
+        return not lags_behind(its_ms, own_ms) if node_id == preferred else lags_behind(own_ms, its_ms)
+
+    def _may_lead(self, replica: Replica, node_id: int) -> bool:
+        progress = replica.raft.progress(NodeId(node_id))
+        return (
+            progress is not None
+            and node_id in replica.voters  # one that has just been placed learns first
+            and progress.counting  # in repair it would not campaign, and the offer stops writes until it is given up
+            and not self._liveness.is_stopping(node_id)
+            and node_id not in self._liveness.full_disks()  # it may end soon
+            and progress.match_index >= replica.raft.commit_index
+        )
+
+    def _transfer(self, replica: Replica, node_id: int) -> None:
+        try:
+            replica.raft.transfer_leadership(NodeId(node_id))
+        except NotLeader:
+            return
+        self._multi.touch(replica)

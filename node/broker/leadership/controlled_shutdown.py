@@ -1,0 +1,98 @@
+"""Controlled shutdown: transfers leadership a few Raft groups at a time, and serves the others meanwhile.
+
+All at once, each group would be without a leader for as long as the elections of all take.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.clock import Clock
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.timers import Timers
+from quorumlog.raft import NodeId
+
+ROUND_SECONDS: Final = 0.02
+TRANSFERS_MAX: Final = 16
+"""At a time, unless time runs short. Four made no pause shorter, and consumers ask who leads after each round."""
+PACED_SHARE: Final = 0.5
+"""Of the time for the stop, within which every group has had its turn. The rest is for those that need another try."""
+
+
+class ControlledShutdown:
+    """Goes on from `begin` until the process ends.
+
+    Args:
+        timeout_seconds: after which the node stops, whatever it leads then.
+    """
+
+    def __init__(
+        self, *, multi: MultiRaft, liveness: Liveness, clock: Clock, timers: Timers, timeout_seconds: float
+    ) -> None:
+        self._multi = multi
+        self._liveness = liveness
+        self._clock = clock
+        self._timers = timers
+        self._paced_seconds = timeout_seconds * PACED_SHARE
+        self._waiting: dict[Replica, float] = {}
+        """Those whose turn has not come, and when it does at the latest; in that order."""
+        self._offered: dict[int, set[NodeId]] = {}
+        self._declined: set[NodeId] = set()
+        """Who has failed to take a group over: the cause is likely to hold up the next one as well."""
+        self._given = Counter[NodeId]()
+        self.is_idle = False
+        """The latest round has found nothing to hand over, or nobody to take it: the node takes no records."""
+
+    def begin(self) -> None:
+        """Give the first groups away, and the others in later rounds."""
+        now, led = self._clock.now(), self._led()
+        self._waiting = {replica: now + self._paced_seconds * place / len(led) for place, replica in enumerate(led)}
+        self._round()
+
+    @property
+    def unfinished(self) -> bool:
+        """Whether a group is still led here that another node could lead which is not stopping itself."""
+        others = (voter for replica in self._led() for voter in replica.voters if voter != replica.node_id)
+        return not all(map(self._liveness.is_stopping, others))
+
+    def _led(self) -> list[Replica]:
+        return [one for one in self._multi.replicas.values() if one.raft.is_leader and one.stopped is None]
+
+    def _round(self) -> None:
+        now, led = self._clock.now(), dict.fromkeys(self._led())
+        transfers = sum(self._offer(replica) for replica in led if replica not in self._waiting)
+        for replica, due in list(self._waiting.items()):
+            if transfers >= TRANSFERS_MAX and now < due:
+                break
+            del self._waiting[replica]
+            transfers += replica in led and self._offer(replica)
+        self.is_idle = not transfers
+        self._timers.at(now + ROUND_SECONDS, self._round)
+
+    def _offer(self, replica: Replica) -> bool:
+        """Return whether a transfer is under way now. It goes to the whole replica that has most, on a node that stays,
+        among those that have not declined yet: one whose disk hangs holds everything and takes nothing over."""
+        if replica.raft.transferring_to is not None:
+            return True
+        matches = {}
+        for voter in replica.voters:
+            progress = replica.raft.progress(voter) if voter != replica.node_id else None
+            stays = self._liveness.is_alive(voter) and not self._liveness.is_stopping(voter)
+            if progress is not None and progress.counting and stays:
+                matches[voter] = progress.match_index
+        if not matches:
+            return False
+        offered = self._offered.setdefault(replica.group_id, set())
+        self._declined |= offered
+        if offered >= matches.keys():
+            offered.clear()
+        untried = (one for one in matches if one not in offered)
+        best = max(untried, key=lambda one: (one not in self._declined, matches[one], -self._given[one]))
+        offered.add(best)
+        self._given[best] += 1
+        replica.raft.transfer_leadership(best)
+        self._multi.touch(replica)
+        return True

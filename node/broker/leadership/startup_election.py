@@ -1,0 +1,63 @@
+"""Startup elections: a replica campaigns without waiting for a timeout once all voters are connected."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.ticker import Ticker
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.replica import Replica
+from quorumlog.raft import Role
+
+CLAIMS: Final = 6
+CLAIM_SECONDS: Final = 0.25
+
+
+class StartupElection:
+    """Campaigns a few times for groups without a leader. Pre-vote keeps a living leader in place."""
+
+    def __init__(
+        self, *, node_id: int, multi: MultiRaft, catalogue: Catalogue, liveness: Liveness, ticker: Ticker
+    ) -> None:
+        self._node_id = node_id
+        self._multi = multi
+        self._catalogue = catalogue
+        self._liveness = liveness
+        self._ticker = ticker
+        self._left = CLAIMS
+        self._next_at = 0.0
+        self._led: set[int] = set()
+        """Groups that have had a leader since the start. One that has none again may be changing hands, and pre-vote
+        does not guard a successor that is not elected yet."""
+
+    def tick(self, now: float, others: Sequence[int]) -> None:
+        """Campaign, once a majority of the nodes is there: the streams to them may be coming up still, so one campaign
+        may go unheard.
+        """
+        if not self._left:
+            return
+        alive = 1 + sum(self._liveness.is_alive(node_id) for node_id in others)
+        if 2 * alive <= len(others) + 1:
+            return
+        self._led.update(group_id for group_id, replica in self._multi.replicas.items() if replica.raft.leader_id)
+        if now < self._next_at:
+            return
+        turn = CLAIMS - self._left
+        self._left -= 1
+        self._next_at = now + CLAIM_SECONDS * self._ticker.stretch()
+        for replica in self._multi.replicas.values():
+            waits = replica.raft.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and replica.group_id not in self._led
+            if replica.stopped is None and waits and self._is_my_turn(replica, turn):
+                replica.raft.campaign()
+                self._multi.touch(replica)
+
+    def _is_my_turn(self, replica: Replica, turn: int) -> bool:
+        """The preferred leader comes first; but it may have missed the last entries, and then another one must lead."""
+        group = self._catalogue.group(replica.group_id)
+        candidates = group.replicas if group is not None else replica.voters
+        if self._node_id not in candidates:
+            return False  # so it is, too, for a replica that does not know yet who votes
+        return candidates[turn % len(candidates)] == self._node_id

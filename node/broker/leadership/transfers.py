@@ -1,0 +1,163 @@
+"""Leadership that an operator moves: begun here, answered when the new leader is known."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.routing import Found, Router
+from quorumlog.node.broker.core.ticker import Ticker
+from quorumlog.node.clock import Clock
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.timers import Timer, Timers
+from quorumlog.proto import client_pb2
+from quorumlog.proto.errors import make_error
+from quorumlog.raft import NodeId
+
+Reply = Callable[[client_pb2.TransferLeadershipResponse], None]
+
+
+@dataclass(slots=True)
+class _Transfer:
+    found: Found
+    replica: Replica
+    target: int
+    reply: Reply
+    last_index: int
+    """Of the leader, when it began."""
+    timer: Timer | None = None
+    late: bool = False
+
+
+class Transfers:
+    """Hands partitions to other replicas.
+
+    Args:
+        election_timeout_seconds: after twice as long, stretched as the ticks are, the core gives a transfer up.
+    """
+
+    def __init__(
+        self,
+        *,
+        router: Router,
+        multi: MultiRaft,
+        liveness: Liveness,
+        clock: Clock,
+        timers: Timers,
+        ticker: Ticker,
+        election_timeout_seconds: float,
+    ) -> None:
+        self._router = router
+        self._multi = multi
+        self._liveness = liveness
+        self._clock = clock
+        self._timers = timers
+        self._ticker = ticker
+        # The target may need an election of its own once the core here has let go.
+        self._timeout_seconds = 3 * election_timeout_seconds
+        self._under_way: list[_Transfer] = []
+        self._missed: dict[tuple[int, int, int], int] = {}
+        """By group, term and target of a transfer that was given up: the index that the target was to reach."""
+
+    def transfer(self, request: client_pb2.TransferLeadershipRequest, reply: Reply) -> None:
+        """Let another replica lead a partition.
+
+        `reply` gets no error once it is known to lead, and a retriable one that says who leads when it did not come to
+        that in time.
+        """
+        found = self._router.find(b"", request.topic, request.partition)
+        error = found if isinstance(found, client_pb2.Error) else self._refuse(found, request.to_node_id)
+        if error is not None:
+            reply(client_pb2.TransferLeadershipResponse(error=error))
+            return
+        assert isinstance(found, Found)
+        replica = found.replica
+        assert replica is not None
+        if request.validate_only or request.to_node_id == replica.node_id:
+            reply(client_pb2.TransferLeadershipResponse())
+            return
+        replica.raft.transfer_leadership(NodeId(request.to_node_id))
+        self._multi.touch(replica)
+        transfer = _Transfer(found, replica, request.to_node_id, reply, replica.raft.last_index)
+        due = self._clock.now() + self._timeout_seconds * self._ticker.stretch()
+        transfer.timer = self._timers.at(due, lambda: self._on_late(transfer))
+        self._under_way.append(transfer)
+
+    def _refuse(self, found: Found, target: int) -> client_pb2.Error | None:
+        replica = found.replica
+        if replica is None or not replica.leads:
+            return self._router.not_leader(found)
+        if target not in replica.voters and target in found.partition.replicas:
+            return self._leads_on(found, target, "its replica is still being filled")
+        if target not in replica.voters:
+            return make_error(
+                client_pb2.INVALID_REQUEST,
+                f"node {target} has no replica of {_name(found)}",
+                hint=f"choose one of the nodes {', '.join(map(str, replica.voters))}",
+            )
+        # To one that cannot take over: the partition would take no records until the transfer is given up.
+        progress = replica.raft.progress(NodeId(target))
+        if progress is not None and not self._liveness.is_alive(target):
+            return self._leads_on(found, target, f"node {replica.node_id} does not hear of it")
+        if progress is not None and self._liveness.is_stopping(target):
+            return self._leads_on(found, target, "it is stopping")
+        if progress is not None and not progress.counting:
+            return self._leads_on(found, target, "its replica is in repair")
+        # Clients ask again and again. To be behind is no reason by itself: under load a sound follower mostly is.
+        missed = self._missed.get((replica.group_id, replica.raft.term, target), 0)
+        if progress is not None and progress.match_index < missed:
+            return self._leads_on(found, target, "it still lacks entries that it lacked at the last attempt")
+        return None
+
+    def _on_late(self, transfer: _Transfer) -> None:
+        transfer.late = True
+        self.check()
+
+    def check(self) -> None:
+        """Answer what has been decided; called whenever anything may have changed."""
+        if not self._under_way:
+            return
+        under_way, self._under_way = self._under_way, []
+        for transfer in under_way:
+            outcome = self._outcome(transfer)
+            if outcome is None:
+                self._under_way.append(transfer)
+                continue
+            if transfer.timer is not None:
+                transfer.timer.cancel()
+            transfer.reply(outcome)
+
+    def _outcome(self, transfer: _Transfer) -> client_pb2.TransferLeadershipResponse | None:
+        """None while it is not known."""
+        found, raft = transfer.found, transfer.replica.raft
+        error: client_pb2.Error | None = None
+        if transfer.replica.stopped is not None:
+            # Perhaps because the topic was deleted.
+            again = self._router.find(found.topic.topic_id, found.topic.name, found.partition.partition)
+            error = again if isinstance(again, client_pb2.Error) else self._router.not_leader(found)
+        elif raft.leader_id != transfer.target:
+            if raft.is_leader and raft.transferring_to == transfer.target and not transfer.late:
+                return None
+            if raft.is_leader:
+                self._missed[transfer.replica.group_id, raft.term, transfer.target] = transfer.last_index
+                error = self._leads_on(found, transfer.target, "it did not take over within an election timeout")
+            elif not raft.leader_id and not transfer.late:
+                return None
+            else:
+                error = self._router.not_leader(found)
+        return client_pb2.TransferLeadershipResponse(error=error)
+
+    def _leads_on(self, found: Found, target: int, reason: str) -> client_pb2.Error:
+        here = self._router.node_id
+        return make_error(
+            client_pb2.NOT_YET_AVAILABLE,
+            f"node {target} does not lead {_name(found)}: {reason}; node {here} leads it still",
+            hint=f"try again; quorumlog doctor says whether node {target} is up",
+            leader=self._router.leader_of(found.partition.group_id),
+        )
+
+
+def _name(found: Found) -> str:
+    return f"topic {found.topic.name!r} partition {found.partition.partition}"

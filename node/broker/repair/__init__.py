@@ -1,0 +1,1 @@
+"""Repair of damaged or lagging replicas, and recovery without a quorum."""

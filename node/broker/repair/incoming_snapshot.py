@@ -1,0 +1,69 @@
+"""A snapshot that another replica sends, put together again from its pieces."""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from quorumlog.node.storage.log.configurations import to_configuration
+from quorumlog.proto import internal_pb2, peer_pb2
+from quorumlog.proto.crc32c import crc32c
+
+SNAPSHOT_SIZE_BYTES_MAX: Final = 1 << 30
+"""A larger one is not taken in: it is assembled in memory."""
+
+
+Key = TypeVar("Key")
+
+
+class IncomingSnapshot:
+    """What has come of one snapshot, which index, size and checksum name: its bytes up to `position`."""
+
+    __slots__ = ("_data", "crc", "index", "size_bytes")
+
+    def __init__(self, chunk: peer_pb2.SnapshotChunk) -> None:
+        self.index, self.size_bytes, self.crc = chunk.index, chunk.size_bytes, chunk.crc
+        self._data = bytearray()
+
+    @property
+    def position(self) -> int:
+        """This much of it is here."""
+        return len(self._data)
+
+    @property
+    def whole(self) -> bool:
+        """Whether nothing is missing."""
+        return len(self._data) == self.size_bytes
+
+    def fits(self, chunk: peer_pb2.SnapshotChunk) -> bool:
+        """Whether a chunk is of this snapshot."""
+        return (self.index, self.size_bytes, self.crc) == (chunk.index, chunk.size_bytes, chunk.crc)
+
+    def take(self, chunk: peer_pb2.SnapshotChunk) -> None:
+        """Add a chunk, if it is the next one."""
+        if chunk.position == len(self._data):
+            self._data += chunk.data[: self.size_bytes - len(self._data)]
+
+    def read(self, group_id: int) -> internal_pb2.GroupSnapshot | None:
+        """The whole one; None where it is not what it says, or of another group."""
+        data = bytes(self._data)
+        if crc32c(data) != self.crc:
+            return None
+        try:
+            snapshot = internal_pb2.GroupSnapshot.FromString(data)
+            to_configuration(snapshot.configuration)
+        except (DecodeError, ValueError):
+            return None
+        return snapshot if (snapshot.group_id, snapshot.index) == (group_id, self.index) else None
+
+
+def take_chunk(begun: dict[Key, IncomingSnapshot], key: Key, chunk: peer_pb2.SnapshotChunk) -> IncomingSnapshot:
+    """Add a chunk to the snapshot begun under `key`, or begin the one that it is of. A whole one is not kept there."""
+    incoming = begun.get(key)
+    if incoming is None or not incoming.fits(chunk):
+        incoming = begun[key] = IncomingSnapshot(chunk)
+    incoming.take(chunk)
+    if incoming.whole:
+        del begun[key]
+    return incoming

@@ -1,0 +1,133 @@
+"""A replica out of `quarantine/`, for a group of which nothing better is left. All of this blocks: it is for a thread.
+
+A database that was set aside may be damaged in any way, so the replica is salvaged from it like any other
+(storage/startup/salvage.py), into a scratch database. What stands there is sound, and can be taken over row by row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, suppress
+from typing import Final, Protocol
+
+from google.protobuf.message import DecodeError
+
+from quorumlog.node.errors import StorageError
+from quorumlog.node.metadata.topics import GROUPS_TOPIC, HostedGroup
+from quorumlog.node.storage.datadir.database import Database
+from quorumlog.node.storage.kv.interface import Family, Storage
+from quorumlog.node.storage.kv.keys import MetaRow, group_range, meta_key
+from quorumlog.node.storage.log.raft_log import StoredRaftLog
+from quorumlog.node.storage.startup.salvage import copy_database
+from quorumlog.node.storage.startup.verify import OWNER_KEY
+from quorumlog.proto import internal_pb2
+
+Row = tuple[Family, bytes, bytes]
+
+SLICE_SIZE_BYTES: Final = 4 << 20
+ROWS_PER_SCAN: Final = 16
+ROOM_TO_SPARE_BYTES: Final = 64 << 20
+
+UNREADABLE: Final = (StorageError, OSError, DecodeError)
+"""What may come of a folder in which anything may be wrong."""
+
+
+class Quarantine(Protocol):
+    """The databases that a node has set aside. Any call may raise one of UNREADABLE."""
+
+    def folders(self) -> Sequence[str]:
+        """Those that have a database, by their names in the data folder."""
+
+    def twin(self, folder: str) -> Database:
+        """A database like the one in `folder`, which stays as it is whatever happens to this."""
+
+    def free_bytes(self) -> int:
+        """Of the disk."""
+
+    def drop_scratch_copies(self) -> None:
+        """Delete them all, with the copies beside them; they must be closed. Raises nothing."""
+
+
+class NothingToTake(Exception):
+    """No replica can be had; the message says why."""
+
+
+class Salvaged:
+    """The replica of a group that a folder in quarantine holds, in `storage` until `close`.
+
+    Args:
+        folder: empty for the only one that may hold it. Which of several yields most, only salvaging each can tell.
+        owners: incarnations of this node that are known to have had the group. All clusters have the same
+            `__groups`, so a replica of that from another one may be a stranger's: its folder has to be named.
+
+    Raises NothingToTake, or one of UNREADABLE.
+    """
+
+    def __init__(self, quarantine: Quarantine, group: HostedGroup, folder: str, owners: Collection[bytes]) -> None:
+        self._group_id = group.group_id
+        self._left = [(family, group_range(group.group_id)[0]) for family in Family]
+        with ExitStack() as made:
+            made.callback(quarantine.drop_scratch_copies)
+            with ExitStack() as opened:
+                self.folder, twin, source = _choose(quarantine, group, folder, owners, opened)
+                # Once beside the twin, and once in the node's own database.
+                needed_bytes = 2 * StoredRaftLog(source, group.group_id).size_bytes + ROOM_TO_SPARE_BYTES
+                if quarantine.free_bytes() < needed_bytes:
+                    raise NothingToTake(f"what {self.folder} has of it needs {needed_bytes >> 20} MiB free on the disk")
+                self.storage = twin.make_copy()
+                made.callback(self.storage.close)
+                lost = copy_database(source, self.storage, as_whole=False, only=group.group_id).lost
+                if lost:
+                    raise NothingToTake(f"the replica in {self.folder} cannot be used: {lost[group.group_id]}")
+            self._made = made.pop_all()
+
+    def next_rows(self) -> list[Row]:
+        """The next slice of all that makes up its log; empty after the last. Raises StorageError."""
+        # Whose replica it is, and what this node has promised, the database that takes it over knows better.
+        own = meta_key(self._group_id, MetaRow.REPLICA), meta_key(self._group_id, MetaRow.HARD_STATE)
+        rows: list[Row] = []
+        size_bytes = 0
+        while self._left and size_bytes < SLICE_SIZE_BYTES:
+            family, start = self._left.pop()
+            found = self.storage.scan(family, start, group_range(self._group_id)[1], limit=ROWS_PER_SCAN)
+            if found:
+                self._left.append((family, found[-1][0] + b"\0"))
+            rows += [(family, key, value) for key, value in found if family is not Family.META or key not in own]
+            size_bytes += sum(len(key) + len(value) for key, value in found)
+        return rows
+
+    def close(self) -> None:
+        """Delete the scratch database."""
+        with suppress(StorageError):
+            self._made.close()
+
+
+def _choose(
+    quarantine: Quarantine, group: HostedGroup, named: str, owners: Collection[bytes], opened: ExitStack
+) -> tuple[str, Database, Storage]:
+    """The folder to take the replica from, its twin, and what can be read of that until `opened` is closed."""
+    folders = quarantine.folders()
+    if named and named not in folders:
+        raise NothingToTake(f"{named} is none of its folders with a database: {', '.join(folders) or 'it has none'}")
+    told, usable = [], []
+    for folder in [named] if named else folders:
+        try:
+            twin = quarantine.twin(folder)
+            if (gap := twin.wal_gap()) is not None:
+                twin.cut_wal(gap)
+            source = opened.enter_context(twin.salvaging())
+            row = source.get(Family.META, meta_key(group.group_id, MetaRow.REPLICA))
+            descriptor = internal_pb2.ReplicaDescriptor.FromString(row or b"")
+            if descriptor.topic_id != group.topic_id or descriptor.arriving:
+                continue
+            has = f"{folder} has it up to index {StoredRaftLog(source, group.group_id).last_index()}"
+            if named or group.topic != GROUPS_TOPIC or source.get(Family.META, OWNER_KEY) in owners:
+                usable.append((folder, twin, source))
+                told.append(has)
+            else:
+                told.append(f"{has}, perhaps of another cluster")
+        except UNREADABLE as error:
+            told.append(f"{folder} cannot be read: {error}")
+    if len(told) == len(usable) == 1:
+        return usable[0]
+    raise NothingToTake("; ".join(told) or "no database there has a replica of it")

@@ -1,0 +1,138 @@
+"""Restores a replica from `quarantine/` into the node's database, in slices, so that its group can be recovered.
+
+It never runs as an ordinary replica: it may be another incarnation's, whose votes are forgotten. It is marked as
+arriving, which the next start deletes, until the batch that recovers its group takes the mark away.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.broker.core.replica_manager import ReplicaManager
+from quorumlog.node.broker.repair.quarantine import UNREADABLE, NothingToTake, Quarantine, Row, Salvaged
+from quorumlog.node.metadata.topics import HostedGroup
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.replica import Replica
+from quorumlog.proto import client_pb2
+from quorumlog.proto.errors import make_error
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class RestoreJob(NamedTuple):
+    """What is to be retrieved, and who hears of it."""
+
+    group: HostedGroup
+    folder: str
+    """Empty where there is but one."""
+    objection: Callable[[], client_pb2.Error | None]
+    """Asked before each step that changes something here: the cluster goes on meanwhile."""
+    on_salvaged: Callable[[Replica, str], client_pb2.Error | None]
+    """Is shown the replica, and the folder that it comes from. Returns why it is not wanted."""
+    on_arrived: Callable[[Replica], None] | None
+    """Must recover the group from it at once. None where it is only to be looked at."""
+    on_ended: Callable[[client_pb2.Error | None], None]
+
+
+class QuarantineRestore:
+    """Retrieves one replica at a time; `errand` is None in between."""
+
+    def __init__(
+        self, *, quarantine: Quarantine, cold: ColdReader, multi: MultiRaft, replica_manager: ReplicaManager
+    ) -> None:
+        self._quarantine = quarantine
+        self._cold = cold
+        self._multi = multi
+        self._replica_manager = replica_manager
+        self.errand: RestoreJob | None = None
+        self._salvaged: Salvaged | None = None
+        self._next_step: Callable[[], None] | None = None
+
+    def begin(self, errand: RestoreJob) -> None:
+        """Look for the replica."""
+        assert self.errand is None, "one at a time"
+        self.errand, group = errand, errand.group
+        known = (
+            one.incarnation for one in (*group.placed, *group.leaving) if one.node_id == self._replica_manager.node_id
+        )
+        owners = {self._replica_manager.incarnation, *known}
+        self._in_thread(partial(Salvaged, self._quarantine, group, errand.folder, owners), self._on_salvaged)
+
+    def tick(self) -> None:
+        """Take the next step, once the last is written. A slice in a tick leaves the database time for other groups."""
+        if self.errand is None or self._next_step is None or self._multi.stalled:
+            return
+        step, self._next_step = self._next_step, None
+        if (objection := self.errand.objection()) is not None:
+            self._end(objection)
+        else:
+            step()
+
+    def _on_salvaged(self, salvaged: Salvaged) -> None:
+        assert self.errand is not None
+        self._salvaged, group = salvaged, self.errand.group
+        try:
+            replica = self._replica_manager.look_at(group, salvaged.storage)
+        except UNREADABLE as error:
+            self._fail(f"the replica in {salvaged.folder} cannot be used: {error}")
+            return
+        objection = self.errand.objection() or self.errand.on_salvaged(replica, salvaged.folder)
+        if objection is not None or self.errand.on_arrived is None:
+            self._end(objection)
+            return
+        log.warning("%s partition %d is retrieved from %s", group.topic, group.partition, salvaged.folder)
+        self._replica_manager.make_way(group)
+        self._next_step = self._read_rows
+
+    def _read_rows(self) -> None:
+        assert self._salvaged is not None
+        self._in_thread(self._salvaged.next_rows, self._on_rows)
+
+    def _on_rows(self, rows: list[Row]) -> None:
+        for family, key, value in rows:
+            self._multi.next_batch.put(family, key, value)
+        self._next_step = self._read_rows if rows else self._arrive
+
+    def _arrive(self) -> None:
+        assert self.errand is not None
+        assert self.errand.on_arrived is not None
+        self.errand.on_arrived(self._replica_manager.take_in(self.errand.group))
+        self._end(None)
+
+    def _fail(self, reason: str) -> None:
+        assert self.errand is not None
+        group = self.errand.group
+        node_id = self._replica_manager.node_id
+        what = f"topic {group.topic!r} partition {group.partition} from the quarantine of node {node_id}"
+        hint = "reason.txt in a folder says why it was set aside; to choose one of several, say --quarantine FOLDER"
+        self._end(make_error(client_pb2.INVALID_REQUEST, f"cannot take {what}: {reason}", hint=hint))
+
+    def _end(self, error: client_pb2.Error | None) -> None:
+        assert self.errand is not None
+        errand, salvaged, self._salvaged = self.errand, self._salvaged, None
+        if error is not None:
+            log.warning("%s", error.message)  # whoever asked may have given up waiting
+        self._replica_manager.give_up(errand.group.group_id)
+
+        def on_closed(_: None) -> None:
+            self.errand = None
+            errand.on_ended(error)
+
+        self._cold.submit(lambda _: salvaged.close() if salvaged is not None else None, on_closed)
+
+    def _in_thread(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
+        """Nothing that is wrong with a folder in quarantine is a reason for this node to end."""
+
+        def attempt(_: object) -> Callable[[], None]:
+            try:
+                return partial(done, work())
+            except (NothingToTake, *UNREADABLE) as error:
+                return partial(self._fail, str(error))
+
+        self._cold.submit(attempt, lambda go_on: go_on())

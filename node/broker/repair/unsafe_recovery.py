@@ -1,0 +1,272 @@
+"""Unsafe recovery: on an operator's order, a Raft group without a quorum continues from one replica.
+
+That is for the day when a majority of a group's replicas is gone for good, or has forgotten what it promised: no rule
+can tell then what was acknowledged. The operator is told from which offset on records may be gone, or may come back
+that were never acknowledged, and takes that upon himself. The replica then makes up the group alone; from there the
+group moves to its wish like any other, and whoever held something else takes over what it has.
+
+That replica is one that runs, or one that the node has set aside in `quarantine/` (retrieval.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from quorumlog.node.broker.core.gate import ProduceGate
+from quorumlog.node.broker.core.replica_manager import ReplicaManager
+from quorumlog.node.broker.core.routing import Router
+from quorumlog.node.broker.repair.quarantine_restore import QuarantineRestore, RestoreJob
+from quorumlog.node.clock import Clock
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, HostedGroup, hosted_group
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.storage.datadir.identity import Identity
+from quorumlog.node.storage.log.entry import payload_of
+from quorumlog.proto import client_pb2, internal_pb2
+from quorumlog.proto.errors import make_error
+from quorumlog.raft import NO_NODE, EntryKind, LogIndex, Term
+
+Reply = Callable[[client_pb2.RecoverResponse], None]
+
+IDS_SKIPPED_MIN = 1 << 20
+"""Ids of groups and producers, and versions of its catalogue, that a recovered `__cluster` leaves out at least: it may
+have forgotten as many."""
+
+FROM_THAT_ONE = "recover from that one: leave --quarantine out"
+
+
+class UnsafeRecovery:
+    """Recovers groups from the replicas of this node."""
+
+    def __init__(
+        self,
+        *,
+        identity: Identity,
+        router: Router,
+        multi: MultiRaft,
+        replica_manager: ReplicaManager,
+        restore: QuarantineRestore,
+        gate: ProduceGate,
+        clock: Clock,
+    ) -> None:
+        self._identity = identity
+        self._router = router
+        self._multi = multi
+        self._replica_manager = replica_manager
+        self._restore = restore
+        self._gate = gate
+        self._clock = clock
+        self._recovering: dict[int, Callable[[], None]] = {}
+        """What answers the operator, by the group that does not lead yet."""
+
+    def recover(self, request: client_pb2.RecoverRequest, reply: Reply) -> None:
+        """Say what may be gone or, with `accept_loss`, go on from this node's replica; answered once it leads."""
+        if request.from_quarantine:
+            self._retrieve(request, reply)
+            return
+        replica = self._find(request)
+        if isinstance(replica, client_pb2.Error):
+            reply(client_pb2.RecoverResponse(error=replica))
+            return
+        response = _outlook(replica)
+        if not request.accept_loss:
+            reply(response)
+            return
+        self._go_on_from(replica)
+        self._recovering[replica.group_id] = lambda: reply(response)
+
+    def _go_on_from(self, replica: Replica) -> None:
+        term = replica.recovered_term(self._clock.wall_ms())
+        self._replica_manager.recover(replica, term, *self._note(replica, term))
+
+    def _retrieve(self, request: client_pb2.RecoverRequest, reply: Reply) -> None:
+        group = self._find_group(request)
+        if isinstance(group, client_pb2.Error):
+            reply(client_pb2.RecoverResponse(error=group))
+            return
+        response = client_pb2.RecoverResponse()
+        awaited = {"its end", "its leader"} if request.accept_loss else {"its end"}
+
+        def on_came(what: str) -> None:
+            awaited.discard(what)
+            if not awaited:
+                reply(response)
+
+        def on_salvaged(replica: Replica, folder: str) -> client_pb2.Error | None:
+            response.CopyFrom(_outlook(replica))
+            response.from_folder = folder
+            return self._refuse_worse(replica, folder)
+
+        def on_arrived(replica: Replica) -> None:
+            self._go_on_from(replica)
+            self._recovering[replica.group_id] = partial(on_came, "its leader")
+
+        def on_ended(error: client_pb2.Error | None) -> None:
+            if error is None:
+                on_came("its end")
+            else:
+                reply(client_pb2.RecoverResponse(error=error))
+
+        objection = partial(self._objection, group, in_earnest=request.accept_loss)
+        arrived = on_arrived if request.accept_loss else None
+        self._restore.begin(RestoreJob(group, request.folder, objection, on_salvaged, arrived, on_ended))
+
+    def _find_group(self, request: client_pb2.RecoverRequest) -> HostedGroup | client_pb2.Error:
+        here = self._router.node_id
+        if request.topic == CLUSTER_TOPIC:
+            return make_error(
+                client_pb2.INVALID_REQUEST,
+                f"{CLUSTER_TOPIC} is not recovered from quarantine: node {here} may be a stranger to what is there",
+                hint="recover it from a replica that runs; quorumlog cluster status says what each node has",
+            )
+        if (errand := self._restore.errand) is not None:
+            return make_error(
+                client_pb2.NOT_YET_AVAILABLE,
+                f"node {here} is taking {_name(errand.group.topic, errand.group.partition)} out of its quarantine",
+                hint="it takes one at a time, and goes on when nobody waits for it; ask again later",
+            )
+        found = self._router.find(b"", request.topic, request.partition)
+        if isinstance(found, client_pb2.Error):
+            return found
+        group = hosted_group(found.topic, found.partition)
+        objection = self._objection(group, in_earnest=request.accept_loss)
+        return group if objection is None else objection
+
+    def _objection(self, group: HostedGroup, *, in_earnest: bool) -> client_pb2.Error | None:
+        """Why a replica from quarantine is not to take the place of whatever this node has of the group."""
+        here, name = self._router.node_id, _name(group.topic, group.partition)
+        if self._router.catalogue.group(group.group_id) is None:
+            return self._router.no_topic(group.topic_id, group.topic, up_to_date=True)
+        if (led := self._refuse_led(group.group_id, name)) is not None:
+            return led
+        if self._replica_manager.remembers(group.group_id):
+            return make_error(
+                client_pb2.INVALID_REQUEST,
+                f"node {here} has a replica of {name} that has forgotten nothing",
+                hint=FROM_THAT_ONE,
+            )
+        if in_earnest and self._gate.disk_full is not None:
+            return make_error(client_pb2.STORAGE_FULL, self._gate.disk_full)
+        return None
+
+    def _refuse_worse(self, salvaged: Replica, folder: str) -> client_pb2.Error | None:
+        """A replica in REPAIR may have everything all the same, and would be deleted for the one from quarantine."""
+        present = self._multi.replicas.get(salvaged.group_id)
+        if present is None or _reach(present) < _reach(salvaged):
+            return None
+        name = _name(present.descriptor.topic, present.descriptor.partition)
+        return make_error(
+            client_pb2.INVALID_REQUEST,
+            f"the replica of {name} that node {present.node_id} has reaches as far as the one in {folder}, or further",
+            hint=FROM_THAT_ONE,
+        )
+
+    def _refuse_led(self, group_id: int, name: str) -> client_pb2.Error | None:
+        leader, replica = self._router.leader_of(group_id), self._multi.replicas.get(group_id)
+        led_by = leader.node_id if leader is not None else replica.raft.leader_id if replica is not None else NO_NODE
+        if led_by == NO_NODE or (replica is None and led_by == self._router.node_id):  # its earlier incarnation
+            return None
+        return make_error(
+            client_pb2.INVALID_REQUEST,
+            f"{name} is led by node {led_by}: there is nothing to recover",
+            hint="quorumlog doctor says what heals by itself",
+        )
+
+    def _find(self, request: client_pb2.RecoverRequest) -> Replica | client_pb2.Error:
+        here = self._router.node_id
+        name = _name(request.topic, request.partition)
+        for replica in self._multi.replicas.values():
+            descriptor = replica.descriptor
+            if (descriptor.topic, descriptor.partition) != (request.topic, request.partition):
+                continue
+            if self._router.catalogue.has_ended(replica.group_id):
+                continue  # of a forgotten topic of this name; it goes at the next start
+            if (led := self._refuse_led(replica.group_id, name)) is not None:
+                return led
+            if replica.group_id == CLUSTER_GROUP_ID and self._router.catalogue.founding is None:
+                break
+            if replica.group_id == CLUSTER_GROUP_ID and self._lacks_this_node(replica):
+                return make_error(
+                    client_pb2.INVALID_REQUEST,
+                    f"what node {here} has of {name} ends before its own admission, or after its removal: it would be "
+                    "no member of the cluster that it leads",
+                    hint="name another node with --from; quorumlog cluster status says what each one has",
+                )
+            return replica
+        return make_error(
+            client_pb2.INVALID_REQUEST,
+            f"node {here} has nothing of {name}",
+            hint="name a node that has one with --from; quorumlog cluster status says which have",
+        )
+
+    def _lacks_this_node(self, cluster: Replica) -> bool:
+        """Whether this node would be no member of the recovered cluster."""
+        me = self._identity
+        return self._final_catalogue(cluster).refuse_stranger(me.node_id, me.incarnation) is not None
+
+    def _final_catalogue(self, cluster: Replica) -> Catalogue:
+        """The one that comes of all that can still be applied, the leap of an earlier recovery perhaps among it."""
+        catalogue = Catalogue()
+        catalogue.restore(self._router.catalogue.snapshot())
+        with suppress(UnknownCommand):  # the replica would stop there as well
+            for index in map(LogIndex, range(cluster.applied + 1, cluster.last_sound_index() + 1)):
+                (entry,) = cluster.log.entries(index, index, 0)
+                if entry.kind is EntryKind.COMMAND:
+                    catalogue.apply(index, catalogue.decode(bytes(payload_of(entry.data))))
+        return catalogue
+
+    def tick(self) -> None:
+        """Go on with what comes from quarantine, and answer for the groups that go on."""
+        self._restore.tick()
+        for group_id, answer in list(self._recovering.items()):
+            replica = self._multi.replicas.get(group_id)
+            if replica is not None and replica.ready_to_decide:
+                del self._recovering[group_id]
+                answer()
+
+    def _note(self, replica: Replica, term: Term) -> tuple[EntryKind, bytes]:
+        """The entry by which a group's own log says that it was recovered."""
+        if replica.group_id == CLUSTER_GROUP_ID:
+            # They go on from its new `term`. That grows with the clock, so they are not those of an earlier recovery
+            # either, of which this one may not know.
+            catalogue = self._final_catalogue(replica)
+            next_id = min(catalogue.next_group_id, catalogue.next_producer_id)
+            skip = internal_pb2.SkipIds(
+                count=max(IDS_SKIPPED_MIN, term - next_id),
+                catalogue_versions=max(IDS_SKIPPED_MIN, term - catalogue.catalogue_version),
+                doubt_placements=True,
+            )
+            return EntryKind.COMMAND, internal_pb2.ClusterCommand(skip_ids=skip).SerializeToString()
+        recovered = internal_pb2.Recovered(first_offset_in_doubt=_first_offset_in_doubt(replica))
+        return EntryKind.CONTROL, internal_pb2.ControlRecord(recovered=recovered).SerializeToString()
+
+
+def _outlook(replica: Replica) -> client_pb2.RecoverResponse:
+    """What a group has that goes on from this replica."""
+    last = replica.last_sound_index()
+    # A state machine needs no entry that it has applied; those of a partition are its records.
+    damaged = replica.log.damaged if replica.partition is not None else ()
+    return client_pb2.RecoverResponse(
+        from_node_id=replica.node_id,
+        last_index=last,
+        first_offset_in_doubt=_first_offset_in_doubt(replica),
+        damaged_entries=sum(index <= last for index in damaged),
+    )
+
+
+def _reach(replica: Replica) -> tuple[int, int]:
+    """Term and index of the last entry that it could go on from: the greater is the later, as in an election."""
+    index = replica.last_sound_index()
+    return replica.log.term(index) or 0, index
+
+
+def _first_offset_in_doubt(replica: Replica) -> int:
+    return replica.high_watermark if replica.partition is not None else 0
+
+
+def _name(topic: str, partition: int) -> str:
+    return f"topic {topic!r} partition {partition}"

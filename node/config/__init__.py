@@ -1,0 +1,1 @@
+"""Node settings: definitions, sources and memory budgets."""

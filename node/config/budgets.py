@@ -1,0 +1,53 @@
+"""What follows from `memory_bytes`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from quorumlog.node.config.settings import (
+    INFLATED_SIZE_BYTES_MAX,
+    MESSAGE_SIZE_BYTES_MAX,
+    USUAL_MEMORY_BYTES,
+    NodeConfig,
+)
+
+
+class Budgets(NamedTuple):
+    """The most that a node gives to each."""
+
+    memory_bytes: int
+    """All together."""
+    clients_bytes: int
+    """Calls, requests and answers at the client port."""
+    strangers_bytes: int
+    """The same at the peer port, of those who are not known as members."""
+    tails_bytes: int
+    """The newest entries of all groups."""
+    memtable_bytes: int
+    """One of the log."""
+    lane_bytes: int
+    """Entries that wait for one peer. Raft bounds what is in flight per group, and a node leads hundreds: a peer that
+    is frozen must not cost their sum."""
+    window_bytes: int | None
+    """What a stream may send before it is read. None leaves it to gRPC, which begins with megabytes and follows the
+    link: on a small node that comes in faster than it can be hung up on."""
+    request_bytes: int
+    inflated_bytes: int
+    connections: int
+
+
+def budgets_of(config: NodeConfig) -> Budgets:
+    """Return the shares, or what is set in their place."""
+    memory_bytes = config.memory_bytes or USUAL_MEMORY_BYTES
+    return Budgets(
+        memory_bytes=memory_bytes,
+        clients_bytes=memory_bytes // 8,
+        strangers_bytes=memory_bytes // 32,
+        tails_bytes=min(memory_bytes // 16, 128 << 20),
+        memtable_bytes=min(memory_bytes // 64, 16 << 20),
+        lane_bytes=min(memory_bytes // 32, 64 << 20),
+        window_bytes=memory_bytes >> 13 if memory_bytes < USUAL_MEMORY_BYTES else None,
+        request_bytes=config.request_bytes_max or min(memory_bytes // 64, MESSAGE_SIZE_BYTES_MAX),
+        inflated_bytes=config.batch_inflated_bytes_max or min(memory_bytes // 32, INFLATED_SIZE_BYTES_MAX),
+        connections=config.connections_max or min(memory_bytes >> 19, 8192),
+    )

@@ -1,0 +1,73 @@
+"""The settings in words, for `quorumlog config`."""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from collections.abc import Iterator, Mapping
+from dataclasses import MISSING
+from pathlib import Path
+from typing import Final
+
+from quorumlog.node.config.settings import FIELDS, NodeConfig, setting_of
+from quorumlog.node.config.sources import settings_in, unknown_setting, variable_of
+
+WIDTH: Final = 100
+
+_HEAD: Final = """\
+# The settings of one quorumlog node: quorumlog node --config node.toml
+# A setting behind a # has its default, or an example where it has none. `quorumlog config check` tries this file.
+"""
+
+
+def commented_file() -> str:
+    """A node.toml that a node starts with, and that tells of every setting."""
+    parts = [_HEAD]
+    for name, one in FIELDS.items():
+        setting = setting_of(one)
+        about = f"{setting.about} It is {setting.allowed}." if setting.allowed else setting.about
+        line = f"{name} = {setting.example or as_toml(one.default)}"
+        parts.append(f"{_wrapped(about, '# ')}\n{line if one.default is MISSING else f'# {line}'}\n")
+    return "\n".join(parts)
+
+
+def explanation(name: str) -> str:
+    """All about one setting. Raises ConfigError where there is none of that name."""
+    if name not in FIELDS:
+        raise unknown_setting(name)
+    default, setting = FIELDS[name].default, setting_of(FIELDS[name])
+    facts = {
+        "default": _default_in_words(default),
+        "example": setting.example,
+        "unit": setting.unit,
+        "range": setting.allowed,
+        "variable": variable_of(name) if name != "environment" else "",
+        "changes": setting.changes,
+    }
+    rows = (f"  {label:9}{fact}" for label, fact in facts.items() if fact)
+    return "\n".join([name, _wrapped(setting.about, "  "), *rows])
+
+
+def _default_in_words(default: object) -> str:
+    if default is MISSING:
+        return "none: it has to be given"
+    return "not set" if default in ("", (), None) else as_toml(default)
+
+
+def chosen(config: NodeConfig, environment: Mapping[str, str]) -> Iterator[str]:
+    """Lines of TOML for all that is not as by default, each with its variable where it comes from one."""
+    variables = settings_in(environment) if config.environment else {}
+    for name, one in FIELDS.items():
+        if (value := getattr(config, name)) != one.default:
+            yield f"{name} = {as_toml(value)}" + (f"  # {variable_of(name)}" if name in variables else "")
+
+
+def as_toml(value: object) -> str:
+    """The value of a setting as a file has it."""
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    return json.dumps(str(value) if isinstance(value, Path) else value, ensure_ascii=False)
+
+
+def _wrapped(text: str, indent: str) -> str:
+    return textwrap.fill(text, WIDTH, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)

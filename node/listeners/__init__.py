@@ -1,0 +1,1 @@
+"""Network listeners, one package per protocol."""

@@ -1,0 +1,72 @@
+"""gRPC health, service by service. It is looked up when it is asked for, so nothing has to keep it true."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import grpc
+from grpc_health.v1 import health_pb2
+
+from quorumlog.node.listeners.grpc.service import ClientHost
+from quorumlog.node.net.grpc_errors import Context
+from quorumlog.proto import client_pb2
+
+SERVICES: Final = tuple(service.full_name for service in client_pb2.DESCRIPTOR.services_by_name.values())
+ADMIN: Final = client_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
+WHOLE_NODE: Final = ""
+WATCH_SECONDS: Final = 0.2
+
+
+def why_not_serving(host: ClientHost, service: str | None = None) -> str | None:
+    """Why a service, by default one of records or groups, is of no use here now; None where it is."""
+    if host.starting:
+        return "it is still opening its database"
+    if service == ADMIN:
+        return None  # it tells the state of a node that stops, and founds one that waits
+    broker = host.broker
+    if broker is not None and broker.gate.stopping:
+        return "it is stopping"
+    if service == WHOLE_NODE:
+        return None
+    if broker is None:
+        return "it belongs to no cluster and waits: see `quorumlog cluster init` and `quorumlog cluster add`"
+    return host.expelled
+
+
+class HealthService:
+    """grpc.health.v1.Health."""
+
+    def __init__(self, host: ClientHost) -> None:
+        self._host = host
+
+    def _health(self, service: str) -> health_pb2.HealthCheckResponse:
+        if service not in (WHOLE_NODE, *SERVICES):
+            return health_pb2.HealthCheckResponse(status="SERVICE_UNKNOWN")
+        serving = why_not_serving(self._host, service) is None
+        return health_pb2.HealthCheckResponse(status="SERVING" if serving else "NOT_SERVING")
+
+    async def Check(  # noqa: N802 # the name in the contract
+        self, request: health_pb2.HealthCheckRequest, context: Context
+    ) -> health_pb2.HealthCheckResponse:
+        """One service, now."""
+        if request.service not in (WHOLE_NODE, *SERVICES):
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"no such service: ask for one of {', '.join(SERVICES)}")
+        return self._health(request.service)
+
+    async def List(  # noqa: N802 # the name in the contract
+        self, request: health_pb2.HealthListRequest, context: Context
+    ) -> health_pb2.HealthListResponse:
+        """All of them."""
+        return health_pb2.HealthListResponse(statuses={name: self._health(name) for name in (WHOLE_NODE, *SERVICES)})
+
+    async def Watch(  # noqa: N802 # the name in the contract
+        self, request: health_pb2.HealthCheckRequest, context: Context
+    ) -> None:
+        """One service, now and after each change."""
+        told = None
+        while True:
+            if (health := self._health(request.service)) != told:
+                await context.write(health)
+                told = health
+            await asyncio.sleep(WATCH_SECONDS)

@@ -1,0 +1,107 @@
+"""As much of HTTP as probes and scrapers speak: one GET on each connection, bounded in size, time and number."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Final, NamedTuple
+
+from quorumlog.node.config.settings import split_address
+from quorumlog.node.errors import PortTaken
+
+log = logging.getLogger(__name__)
+
+REQUEST_BYTES_MAX: Final = 8 << 10
+EXCHANGE_SECONDS: Final = 10.0
+"""From the connection to the last byte of the answer."""
+CONNECTIONS_MAX: Final = 64
+"""One more ends the oldest: callers that say nothing must not keep a probe out, which would have the node killed."""
+
+
+class Page(NamedTuple):
+    """An answer."""
+
+    status: HTTPStatus
+    text: str
+    content_type: str = "text/plain; charset=utf-8"
+
+
+class HttpServer:
+    """Serves pages by their paths, on the node's loop: a loop that hangs answers no probe."""
+
+    def __init__(self, pages: Mapping[str, Callable[[], Awaitable[Page]]]) -> None:
+        self._pages = pages
+        self._server: asyncio.Server | None = None
+        self._exchanges: dict[asyncio.Task[None], None] = {}
+        self.address = ""
+        """Where it listens, with the port that was chosen where the configuration says 0."""
+
+    async def listen(self, address: str) -> None:
+        """Answer from now on. Raises PortTaken."""
+        host, port = split_address(address, "http_address")
+        try:
+            self._server = await asyncio.start_server(self._accept, host, port, limit=REQUEST_BYTES_MAX)
+        except OSError as error:
+            raise PortTaken(
+                f"http_address {address} cannot be listened on: {error.strerror}; choose another port, or stop the "
+                "process that has it"
+            ) from error
+        self.address = f"{address.rpartition(':')[0]}:{self._server.sockets[0].getsockname()[1]}"
+
+    async def stop(self) -> None:
+        """Close the port and all connections."""
+        if self._server is not None:
+            self._server.close()
+        for exchange in self._exchanges:
+            exchange.cancel()
+        await asyncio.gather(*self._exchanges, return_exceptions=True)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        def on_ended(exchange: asyncio.Task[None]) -> None:
+            self._exchanges.pop(exchange, None)
+            writer.transport.abort()
+
+        if len(self._exchanges) >= CONNECTIONS_MAX:
+            oldest = next(iter(self._exchanges))
+            del self._exchanges[oldest]
+            oldest.cancel()
+        exchange = asyncio.create_task(self._exchange(reader, writer))
+        self._exchanges[exchange] = None
+        exchange.add_done_callback(on_ended)
+
+    async def _exchange(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError, asyncio.IncompleteReadError):  # the caller is gone, or too slow
+            async with asyncio.timeout(EXCHANGE_SECONDS):
+                try:
+                    request = await reader.readuntil(b"\r\n\r\n")
+                except asyncio.LimitOverrunError:
+                    return
+                method, _, rest = request.decode("latin-1").partition(" ")
+                page = await self._page(method, rest.partition(" ")[0].partition("?")[0])
+                if not writer.is_closing():
+                    writer.write(_encode(page, with_body=method != "HEAD"))
+                    writer.close()
+                    await writer.wait_closed()
+
+    async def _page(self, method: str, path: str) -> Page:
+        if method not in ("GET", "HEAD"):
+            return Page(HTTPStatus.METHOD_NOT_ALLOWED, "ask with GET\n")
+        if path not in self._pages:
+            return Page(HTTPStatus.NOT_FOUND, f"no such page: ask for one of {', '.join(self._pages)}\n")
+        try:
+            return await self._pages[path]()
+        except Exception:
+            log.exception("%s brought out a bug", path)
+            return Page(HTTPStatus.INTERNAL_SERVER_ERROR, f"{path} has failed: see the log of the node\n")
+
+
+def _encode(page: Page, *, with_body: bool) -> bytes:
+    body = page.text.encode()
+    head = (
+        f"HTTP/1.1 {page.status.value} {page.status.phrase}\r\nContent-Type: {page.content_type}\r\n"
+        f"Content-Length: {len(body)}\r\nAllow: GET, HEAD\r\nConnection: close\r\n\r\n"
+    )
+    return head.encode() + (body if with_body else b"")

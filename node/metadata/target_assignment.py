@@ -1,0 +1,136 @@
+"""Rules for changing a partition's target assignment. Pure: a partition in, a partition or a refusal out.
+
+A wish names incarnations, because a node that lost its folder has promised nothing yet: it must never be taken for what
+it was. So a node id that the group may still know under an earlier incarnation is placed again only after the group has
+settled without that one, and a replica that stays keeps the entry that placed it, by which its node knows that it must
+be there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from quorumlog.node.metadata.topics import Node, Partition, PlacedReplica
+
+
+def changed(
+    partition: Partition, replicas: Sequence[int], replicas_wanted: int, nodes: Mapping[int, Node], index: int
+) -> Partition | str:
+    """Return the partition with a new wish, or why that cannot be.
+
+    Args:
+        partition: as it is.
+        replicas: node ids, the preferred leader first.
+        replicas_wanted: 0: as many as before.
+        nodes: the members.
+        index: of the entry of `__cluster` that says so.
+    """
+    if (why := refusal(partition, replicas, nodes)) is not None:
+        return why
+    held = {one.node_id: one for one in (*partition.leaving, *partition.placed)}
+    placed = tuple(
+        held.get(node_id) or PlacedReplica(node_id, nodes[node_id].incarnation, index) for node_id in replicas
+    )
+    wanted = replicas_wanted or partition.replicas_wanted
+    return replace(
+        partition,
+        placed=placed,
+        leaving=tuple(one for one in (*partition.leaving, *partition.placed) if one not in placed),
+        placement_version=partition.placement_version + 1,
+        settled=False,
+        replicas_wanted=wanted,
+        lost_leader=_lost_leader(partition, nodes) if len(placed) < wanted else 0,
+    )
+
+
+def _lost_leader(partition: Partition, nodes: Mapping[int, Node]) -> int:
+    first = partition.placed[0]
+    return partition.lost_leader or (first.node_id if first.is_wiped(nodes) else 0)
+
+
+def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, Node]) -> str | None:
+    """Return why the wish cannot become `replicas` now; None when it can."""
+    if not replicas or len(set(replicas)) != len(replicas):
+        return f"{list(replicas)} is not one replica each on at least one node"
+    if strangers := [node_id for node_id in replicas if node_id not in nodes]:
+        return f"{list(replicas)} names unknown nodes {strangers}"
+    founders_left = any(not one.is_wiped(nodes) for one in partition.placed)
+    if partition.placement_version == 0 and not partition.settled and founders_left:
+        return "its group has not yet committed for the first time, so it must stay where it was created"
+    for one in (*partition.placed, *partition.leaving):
+        if one.node_id in replicas and one.is_wiped(nodes):
+            return (
+                f"its group may still count on node {one.node_id} as it was before it lost its data folder "
+                f"(incarnation {one.incarnation.hex()}), and has to settle without that one first"
+            )
+    return None
+
+
+def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Partition | None:
+    """Return the partition without the replica of an incarnation that is no more; None when it stays as it is.
+
+    That is so where it has none there, where it would be left with none at all (nobody could take its group over), and
+    before the first commit: until then only the replicas that its creation named make up the group. One that is in
+    doubt may have all its copies elsewhere: it is given another node in the step that takes this one away (`heal`).
+    So is one that others are leaving, which would delete their copies with nothing in their place.
+    """
+    gone = [one for one in partition.placed if (one.node_id, one.incarnation) == (old.node_id, old.incarnation)]
+    rest = tuple(one for one in partition.placed if one not in gone)
+    if not gone or not rest or partition.in_doubt or (partition.placement_version == 0 and not partition.settled):
+        return None
+    if any(not one.is_wiped(nodes) for one in partition.leaving):
+        return None
+    return replace(
+        partition,
+        placed=rest,
+        leaving=(*partition.leaving, *gone),
+        placement_version=partition.placement_version + 1,
+        settled=False,
+        lost_leader=_lost_leader(partition, nodes),
+    )
+
+
+def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partition:
+    """Return the partition with this incarnation in the place of an earlier one, from whose replica it has recovered
+    the group: whatever that one had promised counts no more.
+    """
+
+    def heirs(replicas: Sequence[PlacedReplica]) -> tuple[PlacedReplica, ...]:
+        return tuple(replace(one, incarnation=incarnation) if one.node_id == node_id else one for one in replicas)
+
+    return replace(partition, placed=heirs(partition.placed), leaving=heirs(partition.leaving))
+
+
+def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partition:
+    """Return the partition once it is known to be led from `replica` in `era`. Where it was recovered from a node that
+    it had left, that node may have the only copy: it is leaving again, and the wish is made again for that to end.
+    """
+    if era <= partition.settled_era or partition.may_be_on(replica.node_id):
+        return partition
+    return replace(
+        partition,
+        leaving=(*partition.leaving, replica),
+        placement_version=partition.placement_version + 1,
+        settled=False,
+    )
+
+
+def doubted(partition: Partition, catalogue_version: int) -> Partition:
+    """Return the partition after a recovery of `__cluster`, which has leapt to `catalogue_version`.
+
+    The wish is made again, as a later one than all that may be forgotten: no wish counts faster than its catalogue.
+    One that waits for the first commit stays the first until then, for its replicas must vote from birth.
+    """
+    if partition.placement_version == 0 and not partition.settled:
+        return replace(partition, in_doubt=True)
+    return replace(partition, in_doubt=True, settled=False, placement_version=catalogue_version)
+
+
+def reported(partition: Partition, era: int, catalogue_version: int, index: int) -> Partition:
+    """Return the partition after its leader has reported: it is settled, and whoever was leaving has left. A first
+    commit does not say where the group is, so it ends no doubt.
+    """
+    if partition.in_doubt and partition.placement_version == 0:
+        return replace(partition, placement_version=catalogue_version)
+    return replace(partition, settled=True, settled_era=era, settled_at_index=index, leaving=(), in_doubt=False)

@@ -1,0 +1,1 @@
+"""Networking shared by listeners and peers: TLS, memory limits and load shedding."""

@@ -1,0 +1,166 @@
+"""Hangs up on callers when memory is short, for what a ledger cannot refuse or take back: gRPC gathers unfinished
+messages without a limit and without telling, and keeps an answer for as long as nobody reads it.
+
+It is a thread, because gRPC goes on reading while the loop is busy. In the ledgers it only sets `hung_up` and
+`unused_bytes`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import logging
+import os
+import re
+import threading
+from typing import Final
+
+from quorumlog.node.broker.core.request_memory import Account, MemoryPool
+from quorumlog.node.clock import SystemClock
+from quorumlog.node.net.shedding import LAST_RESORT_SHARE, PAUSE_SHARE, SHORT_SHARE, Holder, Mark, largest, spared_bytes
+from quorumlog.node.net.sockets import Accepted, Sockets
+
+log = logging.getLogger(__name__)
+
+ROUND_SECONDS: Final = 1.0
+ROUNDS_WITHOUT_ROOM_MAX: Final = 2
+LOOK_SECONDS_MIN: Final = 0.005
+GROWTH_BYTES_PER_SECOND_MAX: Final = 4e9
+"""The further a node is from being short, the more seldom it looks."""
+PAUSE_SECONDS_MAX: Final = 5.0
+TRIM_SECONDS: Final = 0.5
+WARNING_SECONDS: Final = 10.0
+_STATUS: Final = "/proc/self/status"
+
+
+class MemoryWatch:
+    """Watches from `start` to `stop`. Without the /proc of Linux it finds nobody to hang up on."""
+
+    def __init__(self, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
+        self._short = Mark(memory_bytes, SHORT_SHARE)
+        self._last_resort = Mark(memory_bytes, LAST_RESORT_SHARE, swing_share=LAST_RESORT_SHARE - PAUSE_SHARE)
+        self._pools: dict[int, MemoryPool] = {}
+        self._paused_until: dict[int, float] = {}
+        self._admitted: set[tuple[int, str]] = set()
+        """Port and address of the connections that were there at the latest look."""
+        self._sockets = Sockets()
+        self._loop = asyncio.get_running_loop()
+        self._clock = SystemClock()
+        self._round_due = self._trim_due = self._warning_due = self._clock.now()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="memory", daemon=True)
+
+    def start(self, port: int, pool: MemoryPool) -> None:
+        """Watch this port too."""
+        self._pools = {**self._pools, port: pool}
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Return when the thread has ended."""
+        self._stopping.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _run(self) -> None:
+        # Kept open, for there may be no descriptor to spare when it matters.
+        status = os.open(_STATUS if os.access(_STATUS, os.R_OK) else os.devnull, os.O_RDONLY)
+        seconds = 0.0
+        while not self._stopping.wait(min(max(seconds, LOOK_SECONDS_MIN), ROUND_SECONDS)):
+            try:
+                told = dict(re.findall(rb"(RssAnon|FDSize):\s+(\d+)", os.pread(status, 1 << 14, 0)))
+                used_bytes = int(told.get(b"RssAnon", 0)) << 10
+                self._look(used_bytes, range(int(told.get(b"FDSize", 0))))
+                self._recover(used_bytes)
+                seconds = (self._short.size_bytes - used_bytes) / GROWTH_BYTES_PER_SECOND_MAX
+            except Exception:  # memory or threads are most likely to run out just when this is needed
+                log.exception("a look at the memory has failed; the next one comes within a second")
+                seconds = ROUND_SECONDS
+        os.close(status)
+
+    def _look(self, used_bytes: int, descriptors: range) -> None:
+        has_grown, is_last_resort = self._short.is_passed(used_bytes), self._last_resort.is_passed(used_bytes)
+        ends_round = self._clock.now() >= self._round_due
+        if not (has_grown or is_last_resort or ends_round or self._paused_until):
+            return
+        connections = self._admit(self._sockets.accepted_at(self._pools, descriptors))
+        # Not what the ledgers have granted: that is bounded, and a large node would hang up for every full fetch.
+        holders = [
+            Holder(account.unread_bytes(one.received_bytes), one) for one, account in self._strangers(connections)
+        ]
+        if used_bytes > self._short.size_bytes:
+            chosen = (
+                sorted(holders, reverse=True)
+                if is_last_resort
+                else largest(holders, spared_bytes(self._memory_bytes, used_bytes))
+            )
+            if used_bytes > self._memory_bytes * PAUSE_SHARE:
+                for port in {holder.connection.port for holder in chosen}:
+                    self._paused_until[port] = self._clock.now() + PAUSE_SECONDS_MAX
+            self._shed(chosen, f"the node uses {used_bytes >> 20} of {self._memory_bytes >> 20} MiB")
+        if ends_round:
+            self._round_due = self._clock.now() + ROUND_SECONDS
+            for port, pool in self._pools.items():
+                self._end_round(pool, [one for one in connections if one.port == port])
+
+    def _admit(self, connections: list[Accepted]) -> list[Accepted]:
+        """Hang up on who is new at a paused port, and return the others. A socket filter would keep them out sooner,
+        but for TCP that takes CAP_NET_ADMIN on newer kernels."""
+        new = {
+            one
+            for one, _ in self._strangers(connections)
+            if one.port in self._paused_until and (one.port, one.address) not in self._admitted
+        }
+        for one in new:
+            self._hang_up(one)
+        admitted = [one for one in connections if one not in new]
+        self._admitted = {(one.port, one.address) for one in admitted}
+        return admitted
+
+    def _hang_up(self, connection: Accepted) -> None:
+        self._sockets.hang_up(connection)
+        self._pools[connection.port].accounts.setdefault(connection.address, Account()).hung_up = True
+
+    def _recover(self, used_bytes: int) -> None:
+        for port, until in list(self._paused_until.items()):
+            if used_bytes <= self._memory_bytes * PAUSE_SHARE or self._clock.now() >= until:
+                del self._paused_until[port]
+        if used_bytes > self._short.size_bytes and self._clock.now() >= self._trim_due:
+            # It may wait long for the locks of other threads.
+            threading.Thread(target=_give_back_freed_memory, name="trim", daemon=True).start()
+            self._trim_due = self._clock.now() + TRIM_SECONDS
+
+    def _strangers(self, connections: list[Accepted]) -> list[tuple[Accepted, Account]]:
+        unknown = Account()
+        known = ((one, self._pools[one.port].accounts.get(one.address, unknown)) for one in connections)
+        return [(one, account) for one, account in known if not account.trusted_calls]
+
+    def _end_round(self, pool: MemoryPool, connections: list[Accepted]) -> None:
+        strangers = self._strangers(connections)
+        if any(account.rounds_without_room >= ROUNDS_WITHOUT_ROOM_MAX for _, account in strangers):
+            holders = [Holder(account.held_bytes, one) for one, account in strangers]
+            self._shed(largest(holders, pool.size_bytes_max // 2 - 1), "callers have waited for memory for seconds")
+        disconnected = set(pool.accounts) - {one.address for one in connections}
+        self._loop.call_soon_threadsafe(pool.end_round, disconnected)
+
+    def _shed(self, holders: list[Holder], why: str) -> None:
+        for holder in holders:
+            self._hang_up(holder.connection)
+        if holders and self._clock.now() >= self._warning_due:
+            self._warning_due = self._clock.now() + WARNING_SECONDS
+            worst = holders[0]
+            log.warning(
+                "%s: hung up on %d connection(s), of which %s held most, %d KiB in requests or unread answers; stop "
+                "that client, or raise memory_bytes",
+                why,
+                len(holders),
+                worst.connection.address,
+                worst.size_bytes >> 10,
+            )
+
+
+def _give_back_freed_memory() -> None:
+    """glibc keeps what a thread has freed for that thread, while the others take more."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)

@@ -1,0 +1,180 @@
+"""Every call of a port has a tab in its ledger. A request is parsed when there is room, and after its items were
+counted; an answer is held until gRPC has written it."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from traceback import clear_frames
+from typing import Any, Final
+from urllib.parse import unquote
+
+import grpc
+from google.protobuf.message import DecodeError, Message
+
+from quorumlog.node.broker.core.request_memory import (
+    COPIES,
+    ITEM_BYTES,
+    NO_ROOM_RETRY_MS,
+    UNLIMITED,
+    MemoryPool,
+    Reservation,
+    no_room,
+)
+from quorumlog.node.clock import SystemClock
+from quorumlog.node.net.grpc_errors import fail
+from quorumlog.node.net.throttle import Throttle
+from quorumlog.proto import client_pb2
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.items import count_items
+
+CURRENT_RESERVATION: Final = ContextVar("reservation", default=UNLIMITED)
+"""That of the call which is being served."""
+_CURRENT_THROTTLE: Final[ContextVar[Throttle | None]] = ContextVar("pace", default=None)
+
+
+@contextmanager
+def working() -> Iterator[None]:
+    """Around what the loop does for a request without waiting."""
+    if (throttle := _CURRENT_THROTTLE.get()) is None:
+        yield
+        return
+    began = throttle.clock.now()
+    try:
+        yield
+    finally:
+        throttle.on_worked(CURRENT_RESERVATION.get().account, began)
+
+
+class Meter(grpc.aio.ServerInterceptor):
+    """Serves all calls as streams of bytes, which is the same on the wire: of a unary call gRPC would tell nothing
+    until it has read and parsed the request."""
+
+    def __init__(self, pool: MemoryPool, *, size_bytes_max: int, items_max: int) -> None:
+        self._pool = pool
+        self.size_bytes_max = size_bytes_max
+        self.items_max = items_max
+        self.throttle = Throttle(SystemClock())
+        logging.getLogger("grpc._cython.cygrpc").addFilter(_is_news)
+
+    async def intercept_service(
+        self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
+    ) -> Any:
+        """See grpc.aio."""
+        handler = await continuation(details)
+        if handler is not None and handler.response_streaming:
+            return grpc.stream_stream_rpc_method_handler(partial(self._serve, handler))
+        return grpc.stream_unary_rpc_method_handler(partial(self._serve, handler))
+
+    async def _serve(self, handler: Any, _: object, context: Any) -> bytes | None:
+        reservation = self._pool.open(unquote(context.peer().partition(":")[2]))
+        task = asyncio.current_task()
+        assert task is not None
+        task.add_done_callback(lambda _: reservation.close())  # gRPC writes the last answer in this task
+        CURRENT_RESERVATION.set(reservation)
+        _CURRENT_THROTTLE.set(self.throttle)
+        if handler is None:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+        if not reservation.has_room:
+            await fail(context, no_room())
+        try:
+            return await _MeteredCall(self, handler, context, reservation).serve()
+        except (grpc.aio.BaseError, asyncio.CancelledError) as error:
+            # gRPC keeps it in a cycle, and with its frames the request, until the next collection of garbage.
+            clear_frames(error.__traceback__)
+            raise
+
+
+class _MeteredCall:
+    """The context that a service gets."""
+
+    def __init__(self, meter: Meter, handler: Any, context: Any, reservation: Reservation) -> None:
+        self._meter = meter
+        self._handler = handler
+        self._context = context
+        self._reservation = reservation
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    async def serve(self) -> bytes | None:
+        handler = self._handler
+        if inspect.isasyncgenfunction(handler.stream_stream):
+            async for response in handler.stream_stream(self._requests(), self):
+                await self.write(response)
+        elif handler.stream_stream is not None:
+            await handler.stream_stream(None, self)
+        elif (request := await self.read()) is grpc.aio.EOF:
+            await fail(self._context, make_error(client_pb2.INVALID_REQUEST, "the call has ended without a request"))
+        elif handler.unary_stream is not None:
+            await handler.unary_stream(request, self)
+        else:
+            answer: bytes = handler.response_serializer(await handler.unary_unary(request, self))
+            self._reservation.hold(len(answer))
+            return answer
+        return None
+
+    async def _requests(self) -> AsyncIterator[object]:
+        while (request := await self.read()) is not grpc.aio.EOF:
+            yield request
+
+    async def read(self) -> Any:
+        data, reservation, meter = await self._context.read(), self._reservation, self._meter
+        if data is grpc.aio.EOF:
+            return data
+        parse = self._handler.request_deserializer
+        if reservation.trusted:
+            reservation.account.on_read(len(data))  # its connection may outlast the stream
+            return parse(data)
+        if len(data) > meter.size_bytes_max:
+            message = f"a request of {len(data)} bytes; {meter.size_bytes_max} are allowed"
+            await fail(self._context, _invalid(message, "this port is for nodes: connect to client_address"))
+        reservation.release(reservation.request_bytes)
+        while not reservation.has_room or meter.throttle.is_paused(reservation.account):
+            if reservation.account.hung_up:
+                raise asyncio.CancelledError  # as gRPC is about to
+            await asyncio.sleep(NO_ROOM_RETRY_MS / 1000)  # waking all who wait at each release would cost more
+        reservation.account.on_read(len(data))
+        with working():
+            request = self._parse(parse.__self__, data)
+        if isinstance(request, client_pb2.Error):
+            if self._handler.request_streaming:
+                request.outcome = client_pb2.OUTCOME_UNKNOWN  # of what came before it
+            await fail(self._context, request)
+        return request
+
+    def _parse(self, kind: type[Message], data: bytes) -> Message:
+        """The request, or the Error that refuses it."""
+        name, items_max = kind.DESCRIPTOR.name, self._meter.items_max
+        try:
+            items = count_items(kind.DESCRIPTOR, data, items_max)
+            if items > items_max:
+                return _invalid(
+                    f"a {name} has more than {items_max} batches, rows, partitions or names",
+                    "send several smaller ones, or raise request_items_max of the node",
+                )
+            self._reservation.request_bytes = COPIES * len(data) + items * ITEM_BYTES
+            self._reservation.hold(self._reservation.request_bytes)
+            return kind.FromString(data)
+        except (ValueError, DecodeError) as error:
+            return _invalid(f"what was sent is no {name}: {error}", "encode it as the contract says")
+
+    async def write(self, response: object) -> None:
+        data = self._handler.response_serializer(response)
+        self._reservation.hold(COPIES * len(data))
+        await self._context.write(data)
+        self._reservation.release(COPIES * len(data))
+
+
+def _is_news(record: logging.LogRecord) -> bool:
+    """gRPC logs a traceback for each answer whose caller has gone meanwhile."""
+    return not str(record.msg).startswith("ExecuteBatchError")
+
+
+def _invalid(message: str, hint: str) -> client_pb2.Error:
+    return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)

@@ -1,0 +1,166 @@
+"""Peer calls for bootstrap and join: identify a node, and send it the cluster's bootstrap record."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+import grpc
+
+from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY
+from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.dial_errors import failure_of
+from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
+from quorumlog.proto.client_pb2_grpc import AdminStub
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.peer_pb2_grpc import PeerStub
+
+CALL_SECONDS: Final = 5.0
+REASON_SECONDS: Final = 1.0
+
+
+async def identify_all(
+    transport: Transport, peers: Mapping[int, str]
+) -> list[peer_pb2.IdentifyResponse] | client_pb2.Error:
+    """Ask the nodes at these peer addresses who they are; an error when one does not answer or is not free."""
+    answers = await asyncio.gather(*(_identify(transport, node_id, address) for node_id, address in peers.items()))
+    free = []
+    for answer in answers:
+        if isinstance(answer, client_pb2.Error):
+            return answer
+        free.append(answer)
+    return free
+
+
+async def _identify(transport: Transport, node_id: int, address: str) -> peer_pb2.IdentifyResponse | client_pb2.Error:
+    answer = await identify(transport, address, f"node {node_id}")
+    if isinstance(answer, client_pb2.Error):
+        return answer
+    if answer.node_id != node_id:
+        message = f"node {answer.node_id} answers at {address}, where node {node_id} was expected"
+        return make_error(client_pb2.INVALID_REQUEST, message, hint="correct the addresses")
+    if answer.cluster_id:
+        return make_error(
+            client_pb2.ALREADY_FOUNDED, f"node {node_id} at {address} belongs to cluster {answer.cluster_id.hex()}"
+        )
+    return answer
+
+
+async def identify(
+    transport: Transport, address: str, name: str, seconds: float = CALL_SECONDS
+) -> peer_pb2.IdentifyResponse | client_pb2.Error:
+    """Ask the node at a peer address who it is; an error, which calls it `name`, when it does not answer, or waits and
+    would not be found where it says that it is."""
+    answer = await ask_who(transport, address, seconds)
+    if isinstance(answer, str):
+        message = f"{name} does not answer at its peer address {address}: {answer}"
+        return make_error(
+            client_pb2.INVALID_REQUEST, message, hint="start it, and give peer addresses, not client addresses"
+        )
+    if answer.cluster_id or answer.peer_address == address:
+        return answer
+    return await refuse_astray(transport, descriptor_of(answer), seconds) or answer
+
+
+async def refuse_astray(
+    transport: Transport, node: internal_pb2.NodeDescriptor, seconds: float = CALL_SECONDS
+) -> client_pb2.Error | None:
+    """The error for a node that is not at the peer address which it advertises."""
+    there = await ask_who(transport, node.peer_address, seconds)
+    if not isinstance(there, str) and there.incarnation == node.incarnation:
+        return None
+    why = there if isinstance(there, str) else f"another node answers there, as node {there.node_id}"
+    message = f"node {node.node_id} is not reached at {node.peer_address}, which it advertises: {why}"
+    hint = "set its peer_advertised to an address at which all nodes reach it, itself too, and start it again"
+    return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)
+
+
+async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb2.IdentifyResponse | str:
+    """Who answers at a peer address, or why nobody does. With TLS it is asked twice: who it is, and to prove that."""
+    answer = await _ask(transport, address, None, seconds)
+    if isinstance(answer, str) or transport.files is None:
+        return answer
+    proved = await _ask(transport, address, answer.node_id, seconds)
+    return answer if not isinstance(proved, str) else f"one that calls itself node {answer.node_id}, but {proved}"
+
+
+async def _ask(
+    transport: Transport, address: str, node_id: int | None, seconds: float
+) -> peer_pb2.IdentifyResponse | str:
+    async with transport.dial(address, node_id) as channel:
+        try:
+            return await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=seconds, wait_for_ready=True)
+        except grpc.aio.AioRpcError as error:
+            return await _reason(channel, error, seconds)
+
+
+async def identify_through(channel: grpc.aio.Channel) -> peer_pb2.IdentifyResponse | None:
+    """Ask the node at the other end of a channel who it is; None when it does not answer."""
+    try:
+        return await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=CALL_SECONDS)
+    except grpc.aio.AioRpcError:
+        return None
+
+
+def descriptor_of(answer: peer_pb2.IdentifyResponse) -> internal_pb2.NodeDescriptor:
+    """Return the node as it has described itself."""
+    return internal_pb2.NodeDescriptor(
+        node_id=answer.node_id,
+        incarnation=answer.incarnation,
+        client_address=answer.client_address,
+        peer_address=answer.peer_address,
+        host=answer.host,
+        rack=answer.rack,
+    )
+
+
+async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seconds: float) -> str:
+    """Say what is wrong with a node that did not answer. Patience hides it: a call that waits for a connection ends
+    with nothing but its deadline, so one that does not wait is made to see why there is none.
+    """
+    if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+        try:
+            await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=min(seconds, REASON_SECONDS))
+        except grpc.aio.AioRpcError as error:
+            failure = error
+    if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
+        return "what listens there is not the peer port of a node"
+    if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return f"no answer within {seconds:g} s"
+    return failure_of(failure.details() or failure.code().name).words
+
+
+async def init_at(
+    transport: Transport, node: internal_pb2.NodeDescriptor, request: client_pb2.InitClusterRequest
+) -> client_pb2.InitClusterResponse:
+    """Have a node found the cluster; its answer, or its error."""
+    address = node.client_address
+    try:
+        async with transport.dial(address, node.node_id) as channel:
+            return await AdminStub(channel).InitCluster(request, timeout=2 * CALL_SECONDS, wait_for_ready=True)
+    except grpc.aio.AioRpcError as failure:
+        for name, value in failure.trailing_metadata() or ():
+            if name == ERROR_METADATA_KEY and isinstance(value, bytes):
+                return client_pb2.InitClusterResponse(error=client_pb2.Error.FromString(value))
+        message = f"the node at {address}, which founds the cluster, does not answer: {failure.details()}"
+        return client_pb2.InitClusterResponse(error=make_error(client_pb2.INVALID_REQUEST, message, hint="try again"))
+
+
+async def hand_over(
+    channel: grpc.aio.Channel, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None = None
+) -> str | None:
+    """Give the founding record to a node that waits. Returns why it would not take it; None when it did or was
+    silent.
+
+    `admitted`: the node as the cluster has admitted it, where it came later than the founding.
+    """
+    request = peer_pb2.FoundRequest(
+        founding=founding.SerializeToString(deterministic=True),
+        admitted=admitted.SerializeToString(deterministic=True) if admitted is not None else b"",
+    )
+    try:
+        response = await PeerStub(channel).Found(request, timeout=CALL_SECONDS)
+    except grpc.aio.AioRpcError:
+        return None
+    return None if response.accepted else response.message

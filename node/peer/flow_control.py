@@ -1,0 +1,78 @@
+"""Flow control: limits the frames in flight to a peer.
+
+A node reads one frame in two turns of its loop, however small the frame is, and sockets have room for tens of thousands
+of them. To a busy node, one frame per turn of the sender would arrive later and later, by seconds, and votes and
+heartbeats with it. So the receiver says what it has read and how many frames may be unread, and what cannot be sent
+meanwhile goes in one frame.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.proto import peer_pb2
+
+WINDOW_FRAMES_MIN: Final = 8
+WINDOW_FRAMES_MAX: Final = 32
+"""A receipt is written for half a window and costs as much as a frame, so a node that keeps up allows many."""
+
+GROWTH_FRAMES: Final = 2
+"""With each receipt. A busy node has a quick turn now and then, so the window opens slowly, and closes at once."""
+
+BEHIND_SECONDS: Final = 0.2
+"""How long it should take to read a whole window."""
+
+PAUSE_SECONDS: Final = 0.25
+"""Between two frames, for each whole window that is unread: a peer that reads no faster than this must catch up too."""
+
+PAUSE_SECONDS_MAX: Final = 0.75
+"""A node whose receipts are late or lost must not take this one for silent."""
+
+
+class Window:
+    """The sender's side of one stream. All times are seconds."""
+
+    def __init__(self) -> None:
+        self._window_frames = WINDOW_FRAMES_MIN
+        self._unread_frames = 0
+        self._sent_at = 0.0
+
+    def pause_seconds(self, now: float) -> float:
+        """How long the next frame has to wait, unless a receipt comes; 0 when it may go."""
+        if self._unread_frames < self._window_frames:
+            return 0.0
+        seconds = min(PAUSE_SECONDS * self._unread_frames / self._window_frames, PAUSE_SECONDS_MAX)
+        return max(0.0, self._sent_at + seconds - now)
+
+    def on_sent(self, now: float) -> None:
+        """A frame goes."""
+        self._unread_frames += 1
+        self._sent_at = now
+
+    def on_receipt(self, receipt: peer_pb2.Receipt) -> None:
+        """The peer has read more."""
+        self._unread_frames = max(0, self._unread_frames - receipt.frames)
+        self._window_frames = max(receipt.window_frames, WINDOW_FRAMES_MIN)
+
+
+class Receipts:
+    """The receiver's side. Invariant: a receipt is due before the window that the last one named is used up."""
+
+    def __init__(self) -> None:
+        self._window_frames = WINDOW_FRAMES_MIN
+        self._read_frames = 0
+
+    def on_read(self) -> peer_pb2.Receipt | None:
+        """A frame was read. Returns the receipt to write, if one is due."""
+        self._read_frames += 1
+        if self._read_frames < self._window_frames // 2:
+            return None
+        frames, self._read_frames = self._read_frames, 0
+        return peer_pb2.Receipt(frames=frames, window_frames=self._window_frames)
+
+    def on_written(self, seconds: float) -> None:
+        """Writing it has taken so long. That waits for nothing but the loop, as does reading a frame that is there."""
+        frames = min(self._window_frames + GROWTH_FRAMES, WINDOW_FRAMES_MAX)
+        if frames * seconds > BEHIND_SECONDS:
+            frames = max(int(BEHIND_SECONDS / seconds), WINDOW_FRAMES_MIN)
+        self._window_frames = frames

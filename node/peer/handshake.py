@@ -1,0 +1,160 @@
+"""The peer handshake: how a node identifies itself, and which peers it rejects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.core.outbox import Lane
+from quorumlog.node.peer.service import PROTOCOL_VERSION
+from quorumlog.proto import internal_pb2, peer_pb2
+
+IF_FORGOTTEN: Final = (
+    "If __cluster was recovered without knowing of it, keep its folder, which may hold the only copies of records: "
+    "stop the other nodes, start this one again, and recover __cluster from it"
+)
+
+
+class Handshake:
+    """What a process of a node says of itself and asks of others.
+
+    Args:
+        descriptor: this node as it wants to be known.
+        session_id: of this process; no other process of this node has had it.
+        lineage: of its data folder.
+    """
+
+    def __init__(self, descriptor: internal_pb2.NodeDescriptor, session_id: int, lineage: internal_pb2.Lineage) -> None:
+        self.descriptor = descriptor
+        self.session_id = session_id
+        self._lineage = lineage
+
+    def hello(self, broker: Broker, peer: int, lane: Lane) -> peer_pb2.Hello:
+        """The first frame of a stream to a peer."""
+        me, catalogue = self.descriptor, broker.catalogue
+        # Its admission alone would not do: a peer's recovery may have forgotten that, and a later one here is to stand.
+        known_at = catalogue.catalogue_version if catalogue.refuse_stranger(me.node_id, me.incarnation) is None else 0
+        return peer_pb2.Hello(
+            protocol_version=PROTOCOL_VERSION,
+            cluster_id=broker.founding.cluster_id,
+            node_id=self.descriptor.node_id,
+            incarnation=self.descriptor.incarnation,
+            session_id=self.session_id,
+            lane=peer_pb2.BULK if lane is Lane.BULK else peer_pb2.CONTROL,
+            to_node_id=peer,
+            address=self.descriptor.client_address,
+            member_at_version=max(me.admitted_at_version, known_at),
+            peer_address=self.descriptor.peer_address,
+            lineage=self._lineage.SerializeToString(deterministic=True),
+        )
+
+    def welcome(self) -> peer_pb2.Welcome:
+        """The answer to a hello that is welcome."""
+        return peer_pb2.Welcome(
+            node_id=self.descriptor.node_id, incarnation=self.descriptor.incarnation, session_id=self.session_id
+        )
+
+    def identify(self, cluster_id: bytes, greeted_by: Iterable[peer_pb2.Hello]) -> peer_pb2.IdentifyResponse:
+        """Who this node is, for founding; `cluster_id` is empty while it waits."""
+        return peer_pb2.IdentifyResponse(
+            node_id=self.descriptor.node_id,
+            incarnation=self.descriptor.incarnation,
+            cluster_id=cluster_id,
+            peer_address=self.descriptor.peer_address,
+            client_address=self.descriptor.client_address,
+            host=self.descriptor.host,
+            rack=self.descriptor.rack,
+            greeted_by=greeted_by,
+        )
+
+    def refuse(self, hello: peer_pb2.Hello, broker: Broker | None) -> peer_pb2.Refusal | None:
+        """Why a peer's stream is turned away; None when it is welcome. `broker` is None while this node waits."""
+        me = f"node {self.descriptor.node_id}"
+        if hello.protocol_version != PROTOCOL_VERSION:
+            message = f"{me} speaks peer protocol {PROTOCOL_VERSION}, not {hello.protocol_version}: upgrade the older"
+            return peer_pb2.Refusal(message=message, final=True)
+        if hello.to_node_id != self.descriptor.node_id:
+            message = f"{me} answers where node {hello.to_node_id} was expected: check the peer addresses"
+            return peer_pb2.Refusal(message=message, final=True)
+        if broker is None:
+            return peer_pb2.Refusal(message=f"{me} waits: it belongs to no cluster yet")
+        if hello.cluster_id != broker.founding.cluster_id:
+            message = (
+                f"{me} belongs to cluster {broker.founding.cluster_id.hex()}, node {hello.node_id} to "
+                f"{hello.cluster_id.hex()}: check the peer addresses"
+            )
+            return peer_pb2.Refusal(message=message, final=True)
+        known = next((node for node in broker.peers() if node.node_id == hello.node_id), None)
+        is_known = known is not None and known.incarnation == hello.incarnation
+        if is_known or hello.member_at_version > broker.catalogue.catalogue_version:
+            return broker.rollback_detector.refuse(hello)
+        if known is None:
+            message = (
+                f"node {hello.node_id} is not a member any more: it was removed. {IF_FORGOTTEN}. Otherwise, to have it "
+                "back, start it with an empty data folder and add it anew"
+            )
+            return peer_pb2.Refusal(message=message, final=True, expelled=True)
+        message = (
+            f"node {hello.node_id} comes with incarnation {hello.incarnation.hex()}, but the cluster knows node "
+            f"{hello.node_id} as {known.incarnation.hex()} now, so what the former promised and holds counts for "
+            f"nothing. {IF_FORGOTTEN}. Otherwise start it with the data folder of the latter, or with an empty one"
+        )
+        return peer_pb2.Refusal(message=message, final=True, expelled=True)
+
+
+def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
+    """Return the node as it introduces itself: admitted at that version at the latest."""
+    return internal_pb2.NodeDescriptor(
+        node_id=hello.node_id,
+        incarnation=hello.incarnation,
+        client_address=hello.address,
+        peer_address=hello.peer_address,
+        admitted_at_version=hello.member_at_version,
+    )
+
+
+class KnownPeers:
+    """The peers of a member: those that its catalogue names, and those that have come by and are newer than that.
+
+    Without the latter a node that was down while others were admitted could be cut off for good: it would neither hear
+    the leader of `__cluster`, if that is one of them, nor be able to answer it.
+    """
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._met: dict[int, internal_pb2.NodeDescriptor] = {}
+
+    def welcome(self, hello: peer_pb2.Hello) -> bool:
+        """A stream that begins with this hello is taken. Returns what `meet` does."""
+        self._broker.rollback_detector.welcome(hello)
+        return self.meet(descriptor_of(hello))
+
+    def meet(self, node: internal_pb2.NodeDescriptor) -> bool:
+        """A member has said who it is. Returns whether it is not, or not there, where it was known."""
+        if self._knows(node):
+            return False
+        self._met[node.node_id] = node
+        return self._knows(node)
+
+    def peers(self) -> list[internal_pb2.NodeDescriptor]:
+        """The other nodes, each as it is known last."""
+        broker, catalogue = self._broker, self._broker.catalogue
+        # What the catalogue here has caught up with is its own word again, also that a node was removed.
+        self._met = {
+            node_id: node
+            for node_id, node in self._met.items()
+            if node.admitted_at_version > catalogue.catalogue_version or not catalogue.nodes or self._has_moved(node)
+        }
+        return list(({node.node_id: node for node in broker.peers()} | self._met).values())
+
+    def _knows(self, node: internal_pb2.NodeDescriptor) -> bool:
+        """Whether the node is known as this incarnation at this address."""
+        here = node.node_id, node.incarnation, node.peer_address
+        return any((peer.node_id, peer.incarnation, peer.peer_address) == here for peer in self.peers())
+
+    def _has_moved(self, node: internal_pb2.NodeDescriptor) -> bool:
+        """Whether a member is at another address than the catalogue says: only when it is heard can it have that put
+        right."""
+        known = self._broker.catalogue.nodes.get(node.node_id)
+        return known is not None and known.incarnation == node.incarnation and known.peer_address != node.peer_address

@@ -1,0 +1,345 @@
+"""The streams from this node to its peers: two lanes each, opened here, opened again whenever they break."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, TypeAlias
+
+import grpc
+
+from quorumlog.node.broker.core.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
+from quorumlog.node.net.options import CHANNEL_OPTIONS, HELLO_SECONDS, PATIENT_PING_TIMEOUT_MS
+from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.codec import frame_of
+from quorumlog.node.peer.dial_errors import Failure, failure_of
+from quorumlog.node.peer.flow_control import Window
+from quorumlog.proto import internal_pb2, peer_pb2
+from quorumlog.proto.peer_pb2_grpc import PeerStub
+from quorumlog.proto.tls import TlsFiles
+
+log = logging.getLogger(__name__)
+
+QUEUE_PACKETS_MAX: Final = 1024
+"""Packets waiting for one lane."""
+
+FRAME_PACKETS_MAX: Final = 64
+RECONNECT_SECONDS_MIN: Final = 0.05
+RECONNECT_SECONDS_MAX: Final = 1.0
+ATTEMPTS_IN_VAIN_MIN: Final = 5
+"""Before a peer is said to be out of reach: one that has just started is reached by the second at the latest."""
+
+_Call: TypeAlias = "grpc.aio.StreamStreamCall[peer_pb2.Frame, peer_pb2.HelloAnswer]"
+
+
+class _Lane:
+    """One stream to one peer."""
+
+    def __init__(self, link: PeerLink, lane: Lane) -> None:
+        self._link = link
+        self._lane = lane
+        self._queue: deque[Packet] = deque()
+        self._queue_bytes = 0
+        self._news = asyncio.Event()  # a packet, a receipt, or the end of the stream
+        self.connected = False
+
+    def send(self, packet: Packet) -> None:
+        """Queue a packet, or drop it because the lane is down or full."""
+        full = len(self._queue) >= QUEUE_PACKETS_MAX or self._queue_bytes >= self._link.queue_bytes_max
+        if full or not self.connected:
+            return
+        self._queue.append(packet)
+        self._queue_bytes += packet.size_bytes
+        self._news.set()
+
+    async def run(self) -> None:
+        """Keep the stream open until cancelled."""
+        pause = RECONNECT_SECONDS_MIN
+        while True:
+            try:
+                await self._run_once()
+            except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError) as error:
+                log.debug("stream %s to node %d broke: %s", self._lane.value, self._link.node_id, _reason(error))
+                if self._lane is Lane.CONTROL and not self.connected:
+                    self._link.on_unreached(_reason(error))
+            except Exception:
+                # Whatever it was, a lane that ended here for good would part this node from its peer for good.
+                log.exception("stream %s to node %d broke", self._lane.value, self._link.node_id)
+            finally:
+                was_connected, self.connected = self.connected, False
+                self._queue.clear()
+                self._queue_bytes = 0
+            if was_connected:
+                pause = RECONNECT_SECONDS_MIN
+                self._link.on_disconnected(self._lane)
+            await asyncio.sleep(pause)
+            pause = min(pause * 2, RECONNECT_SECONDS_MAX)
+
+    async def _run_once(self) -> None:
+        """Open the stream and, if it is welcome, feed it until it breaks."""
+        call = PeerStub(self._link.channel(self._lane)).Stream()
+        try:
+            async with asyncio.timeout(HELLO_SECONDS):
+                await call.write(peer_pb2.Frame(hello=self._link.hello(self._lane)))
+                answer = await call.read()
+            if not isinstance(answer, peer_pb2.HelloAnswer):
+                return
+            if answer.HasField("refusal"):
+                await self._link.on_refused(answer.refusal)
+                return
+            if not self._link.on_welcome(answer.welcome):
+                return
+            self.connected = True
+            window = Window()
+            receipts = asyncio.create_task(self._read_receipts(call, window))
+            try:
+                await self._feed(call, window, receipts)
+            finally:
+                receipts.cancel()
+        finally:
+            call.cancel()
+
+    async def _read_receipts(self, call: _Call, window: Window) -> None:
+        """Ends when the peer closes."""
+        while isinstance(answer := await call.read(), peer_pb2.HelloAnswer):
+            window.on_receipt(answer.receipt)
+            if self._queue:
+                self._news.set()
+
+    async def _feed(self, call: _Call, window: Window, receipts: asyncio.Task[None]) -> None:
+        now = asyncio.get_running_loop().time
+        receipts.add_done_callback(lambda _: self._news.set())
+        while not receipts.done():
+            self._news.clear()
+            if not self._queue:
+                await self._news.wait()
+            elif seconds := window.pause_seconds(now()):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(seconds):
+                        await self._news.wait()
+            else:
+                window.on_sent(now())
+                await call.write(frame_of(self._take_packets(), self._link.incarnation))
+
+    def _take_packets(self) -> list[Packet]:
+        """For one frame: the first that waits, and the next ones as long as all are no more than one packet may be."""
+        packets = [self._queue.popleft()]
+        size_bytes, entries = packets[0].size_bytes, packets[0].entries
+        while self._queue and len(packets) < FRAME_PACKETS_MAX:
+            size_bytes += self._queue[0].size_bytes
+            entries += self._queue[0].entries
+            if size_bytes > PACKET_SIZE_BYTES_MAX or entries > PACKET_ENTRIES_MAX:
+                break
+            packets.append(self._queue.popleft())
+        self._queue_bytes -= sum(packet.size_bytes for packet in packets)
+        return packets
+
+
+class PeerLink:
+    """Both lanes to one peer, and who it has turned out to be."""
+
+    def __init__(self, owner: PeerLinks, node: internal_pb2.NodeDescriptor) -> None:
+        self.node_id = node.node_id
+        self.node = node
+        self.incarnation = owner.incarnation
+        self.queue_bytes_max = owner.queue_bytes_max
+        self._owner = owner
+        self._channels: dict[tuple[Lane, bool], tuple[tuple[str, TlsFiles | None], grpc.aio.Channel]] = {}
+        self._bulk_broke_alone = False
+        self._lanes = {lane: _Lane(self, lane) for lane in Lane}
+        self._tasks: list[asyncio.Task[None]] = []
+        self.refusal: peer_pb2.Refusal | None = None
+        """How the peer last turned this node away; None while it does not."""
+        self.stranger: str | None = None
+        """Why the peer is not who it is taken for: it waits and does not take the record, or serves as another."""
+        self.unreached: Failure | None = None
+        """Why no stream to the peer comes about, once that has been so for some attempts."""
+        self._attempts_in_vain = 0
+
+    def start(self) -> None:
+        """Begin to connect."""
+        self._tasks = [asyncio.create_task(lane.run()) for lane in self._lanes.values()]
+
+    async def stop(self) -> None:
+        """Close both lanes."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for _, channel in self._channels.values():
+            await channel.close()
+
+    def send(self, lane: Lane, packet: Packet) -> None:
+        """Queue a packet, or drop it."""
+        self._lanes[lane].send(packet)
+
+    def channel(self, lane: Lane = Lane.CONTROL) -> grpc.aio.Channel:
+        """A lane's channel to the peer's present address. Each has a connection of its own: on a shared one a heartbeat
+        would wait behind all entries that the socket has taken, which are seconds on a full link.
+        """
+        address, transport = self.node.peer_address, self._owner.transport
+        # A ping waits there too, so a frame that outlasts its timeout would be broken off each time. While the control
+        # lane holds, it is the link that is slow, not the peer that is gone.
+        patient = lane is Lane.BULK and self._bulk_broke_alone
+        kind = lane, patient
+        made_of = address, transport.files  # a channel would connect again with the certificate that it was made with
+        if kind not in self._channels or self._channels[kind][0] != made_of:
+            options = dict(CHANNEL_OPTIONS)
+            if patient:
+                options["grpc.http2.ping_timeout_ms"] = PATIENT_PING_TIMEOUT_MS
+            self._channels[kind] = made_of, transport.dial(address, self.node_id, tuple(options.items()))
+        return self._channels[kind][1]
+
+    def hello(self, lane: Lane) -> peer_pb2.Hello:
+        """The first words of a stream."""
+        return self._owner.hello(self.node_id, lane)
+
+    def on_welcome(self, welcome: peer_pb2.Welcome) -> bool:
+        """The peer took the stream. False: it is another incarnation than the one to be spoken to, so nothing is sent.
+
+        The cluster has admitted the node anew since that process began, or did so after the last of it that is known
+        here; then the peer introduces itself, and there will be another link.
+        """
+        self.expect_anew()
+        if welcome.incarnation != self.node.incarnation:
+            self.on_record_refused(
+                f"node {self.node_id} answers at {self.node.peer_address} with incarnation "
+                f"{welcome.incarnation.hex()}, and is expected with {self.node.incarnation.hex()}"
+            )
+            return False
+        self.refusal = self.stranger = None
+        self._owner.on_up(self.node_id, welcome.session_id)
+        return True
+
+    async def on_refused(self, refusal: peer_pb2.Refusal) -> None:
+        """The peer turned the stream away: it waits to be founded, or belongs elsewhere."""
+        self.expect_anew()
+        if self.refusal != refusal:
+            # A peer that waits is about to be handed the founding record: ordinary at every founding.
+            level = logging.WARNING if refusal.final else logging.INFO
+            log.log(level, "node %d turns this node away: %s", self.node_id, refusal.message)
+        self.refusal = refusal
+        if refusal.older_copy:
+            self._owner.on_older_copy(refusal)
+        if refusal.final:
+            self.stranger = None
+        else:
+            await self._owner.on_waiting_peer(self)
+
+    def on_record_refused(self, reason: str) -> None:
+        """The peer is not the node that it is taken for: it waits and does not take the founding record, or serves as
+        another.
+        """
+        if reason != self.stranger:
+            log.warning("node %d is not who it is taken for: %s", self.node_id, reason)
+        self.stranger = reason
+
+    def on_unreached(self, details: str) -> None:
+        """An attempt to open a stream has ended without an answer, for what gRPC says here."""
+        self._attempts_in_vain += 1
+        if self._attempts_in_vain >= ATTEMPTS_IN_VAIN_MIN:
+            failure = failure_of(details)
+            if failure.of_tls and failure != self.unreached:
+                log.warning("node %d at %s: %s", self.node_id, self.node.peer_address, failure.words)
+            self.unreached = failure
+
+    def expect_anew(self) -> None:
+        """The peer has answered, or dialled this node: that it could not be reached before says nothing any more."""
+        self._attempts_in_vain, self.unreached = 0, None
+
+    def on_disconnected(self, lane: Lane) -> None:
+        """A lane broke."""
+        self._bulk_broke_alone = lane is Lane.BULK and self._lanes[Lane.CONTROL].connected
+        self._owner.on_down(self.node_id)
+
+
+class PeerLinks:
+    """All streams out of this node.
+
+    Args:
+        transport: makes the channels.
+        queue_bytes_max: of the entries waiting for one lane, beyond the last packet.
+        hello: makes the first frame for (peer, lane).
+        on_up, on_down: hear of lanes coming and going, with the session of the peer's process.
+        on_waiting_peer: a peer is not founded yet; whoever holds the founding record hands it over.
+        on_older_copy: a peer has known more of this node's data folder than there is.
+    """
+
+    def __init__(
+        self,
+        *,
+        incarnation: bytes,
+        transport: Transport,
+        queue_bytes_max: int,
+        hello: Callable[[int, Lane], peer_pb2.Hello],
+        on_up: Callable[[int, int], None],
+        on_down: Callable[[int], None],
+        on_waiting_peer: Callable[[PeerLink], Awaitable[None]],
+        on_older_copy: Callable[[peer_pb2.Refusal], None],
+    ) -> None:
+        self.incarnation = incarnation
+        self.transport = transport
+        self.queue_bytes_max = queue_bytes_max
+        self.hello = hello
+        self.on_up = on_up
+        self.on_down = on_down
+        self.on_waiting_peer = on_waiting_peer
+        self.on_older_copy = on_older_copy
+        self._links: dict[int, PeerLink] = {}
+        self._stopping: set[asyncio.Task[None]] = set()
+
+    def set_peers(self, nodes: list[internal_pb2.NodeDescriptor]) -> None:
+        """Connect to these nodes, under these incarnations, at these addresses, and to no others."""
+        incarnations = {node.node_id: node.incarnation for node in nodes}
+        for known in list(self._links.values()):
+            if incarnations.get(known.node_id) != known.node.incarnation:
+                del self._links[known.node_id]
+                self._end(known)
+        for node in nodes:
+            link = self._links.get(node.node_id)
+            if link is None:
+                link = self._links[node.node_id] = PeerLink(self, node)
+                link.start()
+            else:
+                link.node = node
+
+    def _end(self, link: PeerLink) -> None:
+        stopping = asyncio.create_task(link.stop())
+        self._stopping.add(stopping)
+        stopping.add_done_callback(self._stopping.discard)
+        self.on_down(link.node_id)
+
+    def send(self, peer: int, lane: Lane, packet: Packet) -> None:
+        """Send a packet, or drop it. The groups in it find that out; all others have lost nothing."""
+        link = self._links.get(peer)
+        if link is not None:
+            link.send(lane, packet)
+
+    def on_dialled_by(self, peer: int) -> None:
+        """A stream of that peer was welcomed."""
+        if (link := self._links.get(peer)) is not None:
+            link.expect_anew()
+
+    @property
+    def all(self) -> Iterable[PeerLink]:
+        """One for each peer."""
+        return self._links.values()
+
+    @property
+    def expelled(self) -> str | None:
+        """Why this node is no member any more, as a peer says; None while none does.
+
+        One is enough: it says so of what the cluster has committed, and a peer that knows less lets this node in.
+        """
+        refusals = (link.refusal for link in self._links.values())
+        return next((refusal.message for refusal in refusals if refusal is not None and refusal.expelled), None)
+
+    async def stop(self) -> None:
+        """Close all streams."""
+        await asyncio.gather(*(link.stop() for link in self._links.values()), *self._stopping)
+
+
+def _reason(error: BaseException) -> str:
+    return (error.details() or error.code().name) if isinstance(error, grpc.aio.AioRpcError) else repr(error)

@@ -1,1 +1,0 @@
-"""gRPC: the server side of the client contract, and the streams between nodes."""

@@ -1,0 +1,1 @@
+"""The event loop, threads and operating system services of a node."""

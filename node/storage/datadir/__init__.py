@@ -1,0 +1,1 @@
+"""The data folder: identity, votes and durability marker, kept outside the database."""

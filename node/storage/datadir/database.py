@@ -1,0 +1,446 @@
+"""The database of a data folder as opening it sees it: something that may be missing, refuse, or be moved aside."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from quorumlog.node.errors import StorageCorrupt, StorageFailed
+from quorumlog.node.storage.datadir.files import DataFolder
+from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
+from quorumlog.node.storage.kv.interface import RecoveryMode, Storage
+from quorumlog.node.storage.kv.memory import MemoryStorage
+from quorumlog.node.storage.kv.rocks import DAMAGED_NAME, read_listing, repair_files
+from quorumlog.node.storage.kv.wal_files import find_gap, follow
+
+DATABASE_NAME = "db"
+COPY_NAME = "db.copy"
+"""A database that is to take the place of a damaged one, as long as it is not complete."""
+
+_COPY_ID_NAME = f"{COPY_NAME}/ID"
+_REPAIRED_NAME = "repaired"
+_ROOM_TO_SPARE_BYTES = 64 << 20
+_UNWRITTEN = bytes(4)
+"""More zeros than a record of the manifest ends with: a flipped bit is not to pass for a power cut."""
+
+StorageOpener = Callable[[Path, RecoveryMode], Storage]
+"""Opens the database in a folder, or makes one in an empty or missing folder."""
+
+
+class WalGap(NamedTuple):
+    """Something is missing in the write-ahead log."""
+
+    name: str
+    """The file, in the data folder, that holds the last of what comes before."""
+    size_bytes: int
+    """So much of it does."""
+    behind: Sequence[str]
+    """The younger files."""
+
+
+class Remainder(NamedTuple):
+    """What a database is without the tables that its manifest does not list."""
+
+    database_id: bytes | None
+    """None where nothing says."""
+    sequence: int
+
+
+class Database(Protocol):
+    """A database that is not open yet."""
+
+    def exists(self) -> bool:
+        """Whether anything is there, sound or not."""
+
+    def open(self, mode: RecoveryMode) -> Storage:
+        """Open the database, or make an empty one, durably, when nothing is there. Blocks.
+
+        Raises StorageCorrupt (this mode refuses what is there; nothing was changed that matters), StorageLocked,
+        StorageFailed.
+        """
+
+    def manifest_is_torn(self) -> bool:
+        """Whether the manifest is refused, and ends as an append does that the power cut off. Blocks."""
+
+    def cut_manifest(self, folder: str) -> None:
+        """Put the torn manifest into `folder` of the data folder as well, and drop its last record, durably. Raises
+        StorageFailed.
+        """
+
+    def remainder(self) -> Remainder | None:
+        """What would be left where opening would delete tables; None where it would not. The database must not be open.
+        Blocks.
+        """
+
+    def wal_gap(self) -> WalGap | None:
+        """Where the write-ahead log would be replayed over a gap; None without one. The database must not be open.
+        Blocks.
+        """
+
+    def cut_wal(self, gap: WalGap) -> None:
+        """Drop what the write-ahead log has behind a gap, durably. Blocks. Raises StorageFailed."""
+
+    def keep_wal(self, folder: str) -> None:
+        """Put the write-ahead log into `folder` of the data folder as well, as far as the disk lets it."""
+
+    def move(self, folder: str) -> None:
+        """Move the closed database into `folder` of the data folder, durably. Raises StorageFailed."""
+
+    def damage(self) -> str | None:
+        """What a background task of the database said when it met a damaged table and gave up; None if none has."""
+
+    def has_room_for_copy(self) -> bool:
+        """Whether the disk has room for a copy of the database."""
+
+    def salvaging(self) -> AbstractContextManager[Storage]:
+        """What can be read of the closed database, which may not open.
+
+        Raises StorageCorrupt when that is nothing, StorageFailed.
+        """
+
+    def make_copy(self) -> Storage:
+        """Make an empty database beside the present one, in place of an unfinished one. Raises StorageFailed."""
+
+    def copy_id(self) -> bytes | None:
+        """Database id of the closed copy beside the present one; None without a copy, or where it was hardly begun."""
+
+    def take_copy(self) -> None:
+        """Put the closed copy in the place of the database, which was moved away, durably. Raises StorageFailed."""
+
+    def drop_copy(self) -> None:
+        """Delete an unfinished copy; nothing happens without one. Raises StorageFailed."""
+
+
+def _free_bytes(path: Path) -> int:
+    return shutil.disk_usage(path).free
+
+
+class DatabaseFolder:
+    """The folder `db` of a data folder on a disk.
+
+    Args:
+        files: the data folder.
+        opener: how to open a database; see StorageOpener.
+        free_bytes: how many bytes the disk with this folder has left.
+    """
+
+    def __init__(
+        self, files: DataFolder, opener: StorageOpener, free_bytes: Callable[[Path], int] = _free_bytes
+    ) -> None:
+        self._files = files
+        self._opener = opener
+        self._free_bytes = free_bytes
+        self.path = files.path / DATABASE_NAME
+
+    def exists(self) -> bool:
+        """Whether the folder is there."""
+        return self._files.exists(DATABASE_NAME)
+
+    def open(self, mode: RecoveryMode) -> Storage:
+        """Open or make the database; see Database."""
+        names = self._files.list_names(DATABASE_NAME)
+        if names:
+            self._find_manifest()
+        storage = self._opener(self.path, mode)
+        if not names:
+            self._files.sync_folder()
+        return storage
+
+    def _find_manifest(self) -> str:
+        """The name that CURRENT holds. Raises StorageCorrupt unless that manifest is there.
+
+        Without CURRENT RocksDB would take the folder for an empty one, make a new database in it and delete the tables
+        of the old. A missing manifest it reports like any failure of the file system, as if trying again could help.
+        """
+        current = self._files.read(f"{DATABASE_NAME}/CURRENT")
+        if current is None:
+            raise StorageCorrupt(f"database {self.path} has files but no CURRENT among them")
+        manifest = current.decode("utf-8", "replace").strip()
+        if manifest not in self._files.list_names(DATABASE_NAME):
+            raise StorageCorrupt(f"database {self.path} lacks its manifest: CURRENT says {manifest!r}")
+        return manifest
+
+    def manifest_is_torn(self) -> bool:
+        """Look for zeros at its end, which RocksDB takes only behind a whole record; see Database."""
+        zeros = False
+        try:
+            zeros = (self._files.read(f"{DATABASE_NAME}/{self._find_manifest()}") or b"").endswith(_UNWRITTEN)
+            if zeros:
+                read_listing(self.path)
+        except StorageCorrupt:
+            return zeros
+        return False
+
+    def cut_manifest(self, folder: str) -> None:
+        """Cut the zeros off: a record that ends early RocksDB drops by itself; see Database."""
+        name = self._find_manifest()
+        torn = self._files.read(f"{DATABASE_NAME}/{name}") or b""
+        self._files.replace(f"{folder}/{name}", torn)
+        self._files.replace(f"{DATABASE_NAME}/{name}", torn.rstrip(b"\0"))
+
+    def remainder(self) -> Remainder | None:
+        """Compare the `*.sst` files with the manifest; see Database."""
+        tables = {name for name in self._files.list_names(DATABASE_NAME) if name.endswith(".sst")}
+        try:
+            listing = read_listing(self.path)
+            following = listing.following if listing.tables else 1
+            if tables <= listing.tables or following is None:
+                return None
+            logs = (self._files.read(name) or b"" for name in self._logs_from(listing.oldest_log))
+            return Remainder(listing.database_id, follow(logs, following) - 1)
+        except (StorageCorrupt, StorageFailed):
+            return None  # what does not open deletes nothing
+
+    def _logs_from(self, oldest: int) -> list[str]:
+        stems = [name.removesuffix(".log") for name in self._files.list_names(DATABASE_NAME) if name.endswith(".log")]
+        numbers = sorted(int(stem) for stem in stems if stem.isdecimal())
+        return [f"{DATABASE_NAME}/{number:06d}.log" for number in numbers if number >= oldest]
+
+    def wal_gap(self) -> WalGap | None:
+        """Read the `*.log` files; see Database."""
+        try:
+            listing = read_listing(self.path)
+            names = self._logs_from(listing.oldest_log)
+            gap = find_gap((self._files.read(name) or b"" for name in names), listing.following)
+        except (StorageCorrupt, StorageFailed):
+            return None  # opening meets what cannot be read as well, and judges it
+        return None if gap is None else WalGap(names[gap.position], gap.size_bytes, names[gap.position + 1 :])
+
+    def cut_wal(self, gap: WalGap) -> None:
+        """Remove the younger files, and put a shorter one in the place of the first; see Database."""
+        for name in reversed(gap.behind):  # what a crash leaves still has its gap
+            self._files.remove(name)
+        self._files.sync_folder(DATABASE_NAME)
+        self._files.replace(gap.name, (self._files.read(gap.name) or b"")[: gap.size_bytes])
+
+    def keep_wal(self, folder: str) -> None:
+        """Link the `*.log` files, which RocksDB deletes and never changes; see Database."""
+        for source in self.path.glob("*.log"):
+            with suppress(OSError):
+                os.link(source, self._files.path / folder / source.name)
+        self._files.sync_folder(folder)
+
+    def move(self, folder: str) -> None:
+        """Move the folder; see Database."""
+        self._files.move(DATABASE_NAME, f"{folder}/{DATABASE_NAME}")
+
+    def damage(self) -> str | None:
+        """What the mark in the folder says; see Database."""
+        mark = self._files.read(f"{DATABASE_NAME}/{DAMAGED_NAME}")
+        return None if mark is None else mark.decode("utf-8", "replace")
+
+    def has_room_for_copy(self) -> bool:
+        """Compare the sizes of the files with what is free; see Database."""
+        size_bytes = sum(file.stat().st_size for file in self.path.iterdir() if file.is_file())
+        return self._free_bytes(self._files.path) >= size_bytes + size_bytes // 8 + _ROOM_TO_SPARE_BYTES
+
+    @contextmanager
+    def salvaging(self) -> Iterator[Storage]:
+        """Open it, or a copy of it that RocksDB has repaired; see Database. The files themselves are not repaired."""
+        copy = self.path / _REPAIRED_NAME
+        try:
+            storage = self._open_what_is_left(copy)
+            try:
+                yield storage
+            finally:
+                with suppress(StorageFailed):  # nothing was written, so nothing is lost with it
+                    storage.close()
+        finally:
+            shutil.rmtree(copy, ignore_errors=True)
+
+    def _open_what_is_left(self, copy: Path) -> Storage:
+        if (remainder := self.remainder()) is not None:
+            repaired = self._open_repaired(copy)
+            if repaired.sequence_number() > remainder.sequence:
+                return repaired
+            repaired.close()  # they are what a flush or a compaction has left, and may bring old rows back
+        try:
+            self._find_manifest()
+            return self._opener(self.path, RecoveryMode.POINT_IN_TIME)
+        except StorageCorrupt:
+            return self._open_repaired(copy)
+
+    def _open_repaired(self, copy: Path) -> Storage:
+        shutil.rmtree(copy, ignore_errors=True)  # of a start that was cut off
+        _link_files(self.path, copy)
+        repair_files(copy)
+        return self._opener(copy, RecoveryMode.POINT_IN_TIME)
+
+    def make_copy(self) -> Storage:
+        """Make the folder `db.copy`; see Database."""
+        self.drop_copy()
+        storage = self._opener(self._copy_path, RecoveryMode.TOLERATE_TAIL)
+        self._files.replace(_COPY_ID_NAME, storage.database_id())
+        self._files.sync_folder()
+        return storage
+
+    def copy_id(self) -> bytes | None:
+        """Read it beside the tables: to open a database takes room, and a half-made one may have filled the disk."""
+        return self._files.read(_COPY_ID_NAME)
+
+    def take_copy(self) -> None:
+        """Rename the folder; see Database."""
+        self._files.move(COPY_NAME, DATABASE_NAME)
+
+    def drop_copy(self) -> None:
+        """Delete the folder; see Database."""
+        if self._files.exists(COPY_NAME):
+            shutil.rmtree(self._copy_path, ignore_errors=True)
+            self._files.sync_folder()
+
+    @property
+    def _copy_path(self) -> Path:
+        return self._files.path / COPY_NAME
+
+
+def _link_files(source: Path, target: Path) -> None:
+    """Make `target` a copy of what a closed database consists of. That takes no room, and reads nothing that may be
+    unreadable: tables and logs are deleted by RocksDB, and never changed.
+    """
+    try:
+        target.mkdir()
+        for file in source.iterdir():
+            if file.suffix in (".sst", ".log"):
+                try:
+                    os.link(file, target / file.name)
+                except OSError:  # not every file system has hard links, and no later start would fare better
+                    (target / file.name).symlink_to(file.absolute())
+    except OSError as error:
+        raise StorageFailed(f"linking {source} to {target} failed: {error.strerror or error}") from error
+
+
+class MemoryDatabase:
+    """A `MemoryStorage` beside a `MemoryFileSystem`, for tests and the simulator.
+
+    `storage` is the present one, None when nothing is there; `moved` holds what was moved away, by folder. A mode in
+    `refusing` raises StorageCorrupt, as a damaged database does. Its steps count as steps of the file system.
+
+    Args:
+        files: the file system whose crash is also the crash of this database.
+        draw: returns that many random bytes, for the id of a new database.
+        make: makes a storage of that id.
+    """
+
+    def __init__(
+        self,
+        files: MemoryFileSystem,
+        draw: Callable[[int], bytes],
+        make: Callable[[bytes], MemoryStorage] = MemoryStorage,
+    ) -> None:
+        self.storage: MemoryStorage | None = None
+        self.moved: dict[str, MemoryStorage] = {}
+        self.wals_kept: list[str] = []
+        self.refusing: frozenset[RecoveryMode] = frozenset()
+        self.damaged: str | None = None
+        """What `damage` says of the present storage."""
+        self.room_for_copy = True
+        self.copy: MemoryStorage | None = None
+        self._files = files
+        self._draw = draw
+        self._make = make
+        self._open = False
+
+    def exists(self) -> bool:
+        """Whether there is a storage."""
+        return self.storage is not None
+
+    def open(self, mode: RecoveryMode) -> Storage:
+        """Open or make the storage; see Database."""
+        if self.storage is None:
+            self._files.step()
+            self.storage = self._make(self._draw(16))
+        elif mode in self.refusing:
+            raise StorageCorrupt(f"the database in memory refuses {mode.value}")
+        elif self._open:
+            self.storage.reopen()
+        self._open = True
+        return self.storage
+
+    def manifest_is_torn(self) -> bool:
+        """False: there is none; see Database."""
+        return False
+
+    def cut_manifest(self, folder: str) -> None:
+        """Never called; see Database."""
+        raise AssertionError("a database in memory has no manifest")
+
+    def remainder(self) -> Remainder | None:
+        """None: there are no tables; see Database."""
+        return None
+
+    def wal_gap(self) -> WalGap | None:
+        """None: a crash keeps a prefix of what was written; see Database."""
+        return None
+
+    def cut_wal(self, gap: WalGap) -> None:
+        """Never called; see Database."""
+        raise AssertionError("a log in memory has no gap")
+
+    def keep_wal(self, folder: str) -> None:
+        """Remember the folder; see Database."""
+        self._files.step()
+        self.wals_kept.append(folder)
+
+    def move(self, folder: str) -> None:
+        """Remember the storage under the folder; see Database."""
+        assert self.storage is not None, "nothing is there to be moved"
+        self._files.step()
+        self.moved[folder], self.storage = self.storage, None
+        self.damaged = None
+        self.refusing = frozenset()
+        self._open = False
+
+    def damage(self) -> str | None:
+        """Answer `damaged`; see Database."""
+        return self.damaged
+
+    def has_room_for_copy(self) -> bool:
+        """Answer `room_for_copy`; see Database."""
+        return self.room_for_copy
+
+    @contextmanager
+    def salvaging(self) -> Iterator[Storage]:
+        """The present storage; see Database."""
+        assert self.storage is not None, "nothing is there to be salvaged"
+        _reopen(self.storage)
+        yield self.storage
+
+    def make_copy(self) -> Storage:
+        """Make another storage; see Database."""
+        self._files.step()
+        self.copy = self._make(self._draw(16))
+        return self.copy
+
+    def copy_id(self) -> bytes | None:
+        """Database id of the other storage; see Database."""
+        return None if self.copy is None else self.copy.database_id()
+
+    def take_copy(self) -> None:
+        """Put the other storage in place; see Database."""
+        assert self.storage is None, "the place is taken"
+        assert self.copy is not None, "there is no copy"
+        self._files.step()
+        self.storage, self.copy = self.copy, None
+        _reopen(self.storage)
+
+    def drop_copy(self) -> None:
+        """Forget the other storage; see Database."""
+        if self.copy is not None:
+            self._files.step()
+            self.copy = None
+
+    def crash(self, keep: int = 0) -> None:
+        """Cut the power: the storage loses its unsynced batches except the first `keep`."""
+        for storage in (self.storage, self.copy):
+            if storage is not None:
+                storage.crash(keep)
+        self._open = False
+
+
+def _reopen(storage: MemoryStorage) -> None:
+    """Open a storage that is closed, or was in use when the machine crashed, as it is."""
+    storage.crash(storage.unsynced_batches())

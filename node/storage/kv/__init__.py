@@ -1,0 +1,1 @@
+"""The ordered key-value store, on RocksDB and in memory."""

@@ -1,0 +1,419 @@
+"""Storage in RocksDB: the only place that imports rocksdict.
+
+How rocksdict behaves, and what follows (rocksdict 0.3.29, measured):
+
+- write, get and iterators hold the GIL; flush_wal, flush, compact_range, a list get release it. Hence who calls what.
+- A refused write ("Result incomplete" under no_slowdown) has used its batch up, so RocksDB's batch is made from ours at
+  each attempt.
+- An iterator ends silently at a damaged block, and only status() says so; get and list get raise.
+- The lower bound of ReadOptions is ignored, so a scan compares keys itself.
+- A failed sync or write is latched: everything fails until the next opening, and the failed write may be there then.
+- A damaged block fails the reads of the keys in it, also those of other groups, and scans across it even after
+  the keys were written again: a scan reads old versions too. So it does scans beside it: an iterator reads a block of
+  every table to begin with, and one beyond its last key. By key everything else is served, given a filter.
+- Compaction across a damaged block fails, and with it every later write until the next opening, and soon the same
+  again: such a database has to be copied into a new one. `compact_range` itself says nothing. Hence DAMAGED_NAME.
+  An opening that writes is not to be refused for that, nor for many tables that wait. Hence COMPACTION_OFF_OPTION.
+- `flush` waits until compaction has caught up, if it is on.
+- The manifest keeps the last sequence number given out, not that of what is in tables: any flush or compaction lifts
+  the number that a database has after its write-ahead log was lost. Hence _SEQUENCE_KEY. The next log begins behind
+  that number, as if some of it were missing. Hence _OPENED_KEY.
+- Under atomic_flush all families are flushed at one point, except by `flush` of one: then its table is ahead of the
+  others, for which the log before stays alive beside the new one. `compact_range` begins with a flush of all, also
+  where there is nothing to compact.
+- A manifest that has lost its end opens as it was before, and the tables that it does not list are deleted then.
+- `Rdict.repair` leaves out a table with one bad block, and does not miss a table that is gone.
+- A database stays open (and locked) as long as any handle of it lives, a column family's too.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from rocksdict import AccessType, DBRecoveryMode, Options, Rdict, WriteOptions
+from rocksdict import WriteBatch as RocksBatch
+
+from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
+from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, RecoveryMode, WriteBatch
+from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_of_key, meta_key
+from quorumlog.node.storage.kv.rocks_options import (
+    COMPACTION_OFF_OPTION,
+    DEFAULT_MEMORY,
+    LEVEL_ZERO_SLOWDOWN_FILES,
+    MEMTABLES_FULL_MAX,
+    PENDING_COMPACTION_SLOWDOWN_BYTES,
+    MemoryBudget,
+    block_cache,
+    database_options,
+    family_options,
+)
+
+_FAMILY_NAMES: Final = {Family.LOG: "log", Family.INDEX: "index", Family.STATE: "state", Family.META: "meta"}
+"""Names of the column families; on disk, so they never change."""
+
+_SIZE_PROPERTIES: Final = (
+    "rocksdb.total-sst-files-size",
+    "rocksdb.size-all-mem-tables",
+)
+DAMAGED_NAME: Final = "DAMAGED"
+"""A file in the database's folder, made when a background task met a damaged table: says what RocksDB said. Writes will
+fail for ever; what can be read must be copied into a new database."""
+
+_DATABASE_ID_KEY: Final = meta_key(NODE_WIDE, MetaRow.DATABASE_ID)
+_SEQUENCE_KEY: Final = b"sequence"
+"""Alone in the default column family: the number of the last change, written with it, and lost with it. None in a
+database that an earlier release wrote."""
+_OPENED_KEY: Final = b"opened"
+"""Beside it, and in a table at once: the number with which this database was opened last. The log follows it."""
+_BEHIND_ALL_KEYS: Final = b"\xff"
+
+
+class RocksStorage:
+    """`Storage` in the folder `path`, made when it does not exist (its parent must).
+
+    Opening raises StorageLocked when another process has it open, StorageCorrupt when `recovery` refuses what is there,
+    StorageFailed when the file system does.
+    """
+
+    def __init__(
+        self, path: Path, recovery: RecoveryMode = RecoveryMode.TOLERATE_TAIL, memory: MemoryBudget = DEFAULT_MEMORY
+    ) -> None:
+        self.path = path
+        self.syncs = 0
+        options = database_options(memory, getattr(DBRecoveryMode, recovery.value)())
+        cache = block_cache(memory)
+        families = {name: family_options(family, memory, cache) for family, name in _FAMILY_NAMES.items()}
+        families["default"] = family_options(Family.META, memory, cache)  # for _SEQUENCE_KEY and _OPENED_KEY
+        try:
+            self._database = Rdict(str(path), options, families)
+        except Exception as error:
+            raise _opening_error(error, path) from error
+        self._families: tuple[Rdict, ...] = tuple(
+            self._database.get_column_family(_FAMILY_NAMES[family]) for family in Family
+        )
+        self._handles = [self._database.get_column_family_handle(_FAMILY_NAMES[family]) for family in Family]
+        self._write_options = WriteOptions()
+        self._write_options.no_slowdown = True
+        self._pressure: Pressure | None = None
+        self._pressure_bytes_max = memory.log_memtable_bytes // 4
+        self._written_since_bytes = 0
+        self._closed = False
+        try:
+            self._sequence = self._read_sequence()
+            self._begin_log()
+            self._database_id = self._read_or_draw_database_id()
+        except BaseException:
+            self._release()
+            raise
+
+    def new_batch(self) -> WriteBatch:
+        """See Storage."""
+        return WriteBatch()
+
+    def write(self, batch: WriteBatch) -> None:
+        """See Storage."""
+        assert not self._closed, "storage is closed"
+        handles = self._handles
+        changes = RocksBatch(raw_mode=True)
+        put = changes.put
+        for kind, family, key, value in batch.changes:
+            if kind is ChangeKind.PUT:
+                put(key, value, handles[family])
+            elif kind is ChangeKind.DELETE:
+                changes.delete(key, handles[family])
+            else:
+                changes.delete_range(key, value, handles[family])
+        sequence = self._database.latest_sequence_number() + len(batch.changes) + 1
+        put(_SEQUENCE_KEY, sequence.to_bytes(8, "big"))
+        try:
+            self._database.write(changes, self._write_options)
+        except Exception as error:
+            if str(error).startswith("Result incomplete"):
+                self._pressure = None
+                raise StorageBusy(
+                    f"the database in {self.path} is behind with flushing or compaction: {error}"
+                ) from error
+            raise self._failed("write", error) from error
+        self._sequence = sequence
+        self._written_since_bytes += batch.size_bytes()
+        batch.written = True
+
+    def sync(self) -> None:
+        """See Storage."""
+        assert not self._closed, "storage is closed"
+        try:
+            self._database.flush_wal(True)
+        except Exception as error:
+            raise self._failed("sync", error) from error
+        self.syncs += 1
+
+    def get(self, family: Family, key: bytes) -> bytes | None:
+        """See Storage."""
+        table = self._table(family)
+        try:
+            value: bytes | None = table.get(key)
+        except Exception as error:
+            raise self._read_error(error, family, key) from error
+        return value
+
+    def get_many(self, family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
+        """See Storage."""
+        table = self._table(family)
+        try:
+            values: list[bytes | None] | None = table.get(list(keys))
+        except Exception as error:
+            raise self._read_error(error, family, keys[0]) from error
+        assert values is not None, "a list get answers with a list"
+        return values
+
+    def scan(
+        self, family: Family, start: bytes, end_exclusive: bytes, *, reverse: bool = False, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """See Storage."""
+        table = self._table(family)
+        if start >= end_exclusive:
+            return []
+        pairs: list[tuple[bytes, bytes]] = []
+        try:
+            iterator = table.iter()
+            if reverse:
+                iterator.seek_for_prev(end_exclusive)
+                if iterator.valid() and iterator.key() == end_exclusive:
+                    iterator.prev()
+            else:
+                iterator.seek(start)
+            advance = iterator.prev if reverse else iterator.next
+            while (limit is None or len(pairs) < limit) and iterator.valid():
+                key = iterator.key()
+                if not start <= key < end_exclusive:
+                    break
+                pairs.append((key, iterator.value()))
+                advance()
+            iterator.status()  # an iterator is just as invalid at the end as at a damaged block
+        except Exception as error:
+            raise self._read_error(error, family, start) from error
+        return pairs
+
+    def sequence_number(self) -> int:
+        """See Storage."""
+        return self._sequence
+
+    def database_id(self) -> bytes:
+        """See Storage."""
+        return self._database_id
+
+    def pressure(self) -> Pressure:
+        """See Storage; a few microseconds.
+
+        RocksDB answers under its mutex, which it holds for a whole sync of each flush. So it is asked again only where
+        much was written since or a write was refused, or where the pressure was high and may have fallen.
+        """
+        known = self._pressure
+        if known is not None and known.level < 0.5 and self._written_since_bytes < self._pressure_bytes_max:
+            return known
+        self._written_since_bytes = 0
+        level_zero_files = memtables = pending_bytes = 0
+        for family in self._families:
+            level_zero_files = max(level_zero_files, _property(family, "rocksdb.num-files-at-level0"))
+            memtables = max(memtables, _property(family, "rocksdb.num-immutable-mem-table"))
+            pending_bytes = max(pending_bytes, _property(family, "rocksdb.estimate-pending-compaction-bytes"))
+        ratios = (
+            level_zero_files / LEVEL_ZERO_SLOWDOWN_FILES,
+            memtables / MEMTABLES_FULL_MAX,
+            pending_bytes / PENDING_COMPACTION_SLOWDOWN_BYTES,
+        )
+        self._pressure = Pressure(max(ratios), *ratios)
+        return self._pressure
+
+    def size_bytes(self) -> int:
+        """See Storage: tables, and what is still in memory and in the write-ahead log."""
+        return sum(_property(family, name) for family in self._families for name in _SIZE_PROPERTIES)
+
+    def flush(self) -> None:
+        """See Storage."""
+        assert not self._closed, "storage is closed"
+        self._database.compact_range(_BEHIND_ALL_KEYS, None)  # flushes all families at one point; compacts nothing
+
+    def begin_compaction(self) -> None:
+        """See Storage."""
+        assert not self._closed, "storage is closed"
+        try:
+            for family in (self._database, *self._families):
+                family.set_options({COMPACTION_OFF_OPTION: "false"})
+        except Exception as error:
+            raise self._failed("beginning to compact", error) from error
+
+    def reclaim(self, family: Family, ranges: Sequence[tuple[bytes, bytes]]) -> None:
+        """See Storage.
+
+        A deleted range is only a mark until the tables under it are compacted. That would flush by itself, but takes
+        longer for it. One thread at a time.
+        """
+        self.flush()
+        table = self._table(family)
+        for start, end_exclusive in ranges:
+            table.compact_range(start, end_exclusive)
+
+    def close(self) -> None:
+        """See Storage."""
+        if self._closed:
+            return
+        try:
+            self.sync()
+        finally:
+            failure = self._release()
+        if failure is not None:
+            raise self._failed("close", failure) from failure
+
+    def _table(self, family: Family) -> Rdict:
+        assert not self._closed, "storage is closed"
+        return self._families[family]
+
+    def _release(self) -> Exception | None:
+        """Let go of every handle: each keeps the database open, and with it the lock of the folder.
+
+        A database that has failed before says so once more while closing; returns the first such error.
+        """
+        self._closed = True
+        failure: Exception | None = None
+        for database in (*self._families, self._database):
+            try:
+                database.close()
+            except Exception as error:  # noqa: BLE001 # rocksdict raises nothing more specific
+                failure = failure or error
+        self._handles.clear()
+        self._families = ()
+        del self._database
+        return failure
+
+    def _read_sequence(self) -> int:
+        try:
+            stored: bytes | None = self._database.get(_SEQUENCE_KEY)
+        except Exception as error:
+            raise _opening_error(error, self.path) from error
+        return self._database.latest_sequence_number() if stored is None else int.from_bytes(stored, "big")
+
+    def _begin_log(self) -> None:
+        try:
+            self._database.put(_OPENED_KEY, (self._database.latest_sequence_number() + 1).to_bytes(8, "big"))
+            self._database.flush()
+        except Exception as error:
+            raise _opening_error(error, self.path) from error
+
+    def _read_or_draw_database_id(self) -> bytes:
+        stored = self.get(Family.META, _DATABASE_ID_KEY)
+        if stored is not None:
+            return stored
+        drawn = secrets.token_bytes(16)
+        batch = self.new_batch()
+        batch.put(Family.META, _DATABASE_ID_KEY, drawn)
+        self.write(batch)
+        self.sync()
+        return drawn
+
+    def _failed(self, what: str, error: Exception) -> StorageFailed:
+        fix = "Check the disk (space, dmesg), then start the node again"
+        if _tells_damage(str(error)):
+            self._leave_mark(str(error))
+            fix = "Check the disk (dmesg, smartctl); the next start copies what can be read into a new database"
+        return StorageFailed(f"{what} in {self.path} failed, its outcome is unknown: {error}. {fix}")
+
+    def _leave_mark(self, text: str) -> None:
+        try:
+            with open(self.path / DAMAGED_NAME, "w", encoding="utf-8") as file:
+                file.write(text)
+                file.flush()
+                os.fsync(file.fileno())
+        except OSError:
+            pass  # the failure itself is told; after the next start it happens again, and so does this
+
+    def _read_error(self, error: Exception, family: Family, key: bytes) -> StorageError:
+        where = f"{_FAMILY_NAMES[family]} of group {group_of_key(key)}"
+        if _tells_damage(str(error)):
+            return StorageCorrupt(
+                f"the database in {self.path} is damaged in {where}: {error}. Check the disk; the replica must be "
+                "repaired from its peers"
+            )
+        return StorageFailed(
+            f"reading {where} in {self.path} failed: {error}. Check the disk, then start the node again"
+        )
+
+
+class Listing(NamedTuple):
+    """A closed database as its manifest has it, without the write-ahead log."""
+
+    tables: frozenset[str]
+    """Names of the files."""
+    oldest_log: int
+    """Number of the oldest file of the log that is replayed; older ones are only waiting to be deleted."""
+    following: int | None
+    """The sequence number that follows what is in the tables; None where they do not say."""
+    database_id: bytes | None
+    """None where the tables do not say."""
+
+
+def read_listing(path: Path) -> Listing:
+    """Look at the closed database in `path`, and change nothing. Raises StorageCorrupt, StorageFailed."""
+    options = database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time())
+    options.set_wal_dir(str(path.parent))  # which has none: nothing is replayed
+    try:
+        families = {name: Options(raw_mode=True) for name in Rdict.list_cf(str(path), options)}
+        database = Rdict(str(path), options, families, access_type=AccessType.read_only())
+    except Exception as error:
+        raise _opening_error(error, path) from error
+    try:
+        tables = frozenset(Path(file["name"]).name for file in database.live_files())
+        oldest = _property(database, "rocksdb.min-log-number-to-keep")
+        opened, written = (database.get(key) for key in (_OPENED_KEY, _SEQUENCE_KEY))
+        database_id = None
+        with suppress(Exception), closing(database.get_column_family(_FAMILY_NAMES[Family.META])) as meta:
+            database_id = meta.get(_DATABASE_ID_KEY)
+    except Exception as error:
+        raise _opening_error(error, path) from error
+    finally:
+        database.close()
+    following = None if opened is None else int.from_bytes(max(opened, written or b""), "big") + 1
+    return Listing(tables, oldest, following, database_id)
+
+
+def repair_files(path: Path) -> None:
+    """Let RocksDB put together what it can of a database that does not open, in place; blocks.
+
+    What comes out may hold older versions of keys. Raises StorageCorrupt, or StorageFailed where the file system fails.
+    """
+    try:
+        Rdict.repair(str(path), database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time()))
+    except Exception as error:
+        kind = StorageFailed if str(error).startswith("IO error") and not _tells_damage(str(error)) else StorageCorrupt
+        raise kind(f"the database in {path} cannot be repaired: {error}") from error
+
+
+def _property(family: Rdict, name: str) -> int:
+    value = family.property_int_value(name)
+    return 0 if value is None else value
+
+
+def _tells_damage(text: str) -> bool:
+    """Whether a read, by whomever, met a table that is not what was written, is gone, or has a bad sector.
+
+    Reading such a place again brings the same; whoever asked for something else is not concerned.
+    """
+    unreadable = any(sign in text for sign in ("While pread", "While read", "No such file or directory"))
+    return text.startswith("Corruption") or (text.startswith("IO error") and unreadable)
+
+
+def _opening_error(error: Exception, path: Path) -> StorageError:
+    text = str(error)
+    if "lock hold by current process" in text or "Resource temporarily unavailable" in text:
+        return StorageLocked(
+            f"the database in {path} is in use: another node is probably running on this folder. Stop it, or give this "
+            f"node a folder of its own ({text})"
+        )
+    if _tells_damage(text):
+        return StorageCorrupt(f"the database in {path} does not open: {text}")
+    return StorageFailed(f"the database in {path} does not open: {text}. Check that the disk works and has space")

@@ -1,0 +1,134 @@
+"""How RocksDB is tuned: little memory when idle, space given back after retention, stalls that can be seen coming."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from rocksdict import BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options
+
+from quorumlog.node.storage.kv.interface import Family
+
+LEVEL_ZERO_SLOWDOWN_FILES: Final = 20
+"""RocksDB slows writes down at this many files in level 0, which under no_slowdown means that it refuses them."""
+
+PENDING_COMPACTION_SLOWDOWN_BYTES: Final = 8 << 30
+"""The same for data that waits for compaction."""
+
+_MEMTABLES_MAX: Final = 5
+MEMTABLES_FULL_MAX: Final = _MEMTABLES_MAX - 1
+"""The same for full memtables that wait for their flush."""
+
+_LEVEL_ZERO_COMPACTION_FILES: Final = 4
+_LEVEL_ZERO_STOP_FILES: Final = 36
+
+# A compaction keeps its output beside its input until it is done, on a disk that may be nearly full. With these, and
+# memtables and write-ahead log, the database itself never takes as much as DISK_FREE_BYTES_MIN.
+_TABLE_BYTES: Final = 32 << 20
+_LEVEL_ONE_BYTES: Final = 64 << 20
+_COMPACTION_BYTES: Final = 128 << 20
+
+COMPACTION_OFF_OPTION: Final = "disable_auto_compactions"
+"""RocksDB's name of what `family_options` turns on, which can be changed while the database is open."""
+
+_INFO_LOG_BYTES: Final = 1 << 20
+_INFO_LOG_FILES: Final = 3
+_MANIFEST_BYTES: Final = 4 << 20
+_OPEN_FILES_MAX: Final = 512
+_SMOOTHING_BYTES: Final = 1 << 20
+_BACKGROUND_JOBS: Final = 2
+_BLOCK_BYTES: Final = 4 << 10
+_FILTER_BITS_PER_KEY: Final = 24
+"""One in 100,000 keys that a table does not have is looked for in it all the same."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryBudget:
+    """What RocksDB may use. Memtables are allotted as they fill, so an idle node has next to none of it."""
+
+    log_memtable_bytes: int = 16 << 20
+    """One memtable of the LOG family, of up to five: the size of a level 0 file. Of META as well, which gets the end of
+    a log with every append: all families are flushed when one memtable is full."""
+
+    other_memtable_bytes: int = 4 << 20
+    """One memtable of another family."""
+
+    memtables_bytes: int = 96 << 20
+    """All memtables together; beyond it the fullest one is flushed."""
+
+    wal_bytes: int = 128 << 20
+    """Write-ahead log that may wait; beyond it the family with the oldest unflushed write is flushed. Without a bound a
+    family that is hardly written would keep every log file alive."""
+
+    block_cache_bytes: int = 16 << 20
+    """Blocks, indexes and filters of all families."""
+
+
+DEFAULT_MEMORY: Final = MemoryBudget()
+
+
+def database_options(memory: MemoryBudget, recovery: DBRecoveryMode) -> Options:
+    """Options of the database as a whole."""
+    options = Options(raw_mode=True)
+    options.create_if_missing(True)
+    options.create_missing_column_families(True)
+    options.set_wal_recovery_mode(recovery)
+    options.set_paranoid_checks(True)
+    # All families are flushed at one point of the write order: when the log is lost or cut by damage, what is left is
+    # still a prefix of the batches, and the opening does not stumble over one family that is ahead of the log.
+    options.set_atomic_flush(True)
+    options.set_db_write_buffer_size(memory.memtables_bytes)
+    options.set_max_total_wal_size(memory.wal_bytes)
+    options.set_max_background_jobs(_BACKGROUND_JOBS)
+    options.set_max_open_files(_OPEN_FILES_MAX)
+    options.set_bytes_per_sync(
+        _SMOOTHING_BYTES
+    )  # a large flush must not make the next sync of the log wait for all of it
+    options.set_avoid_unnecessary_blocking_io(True)
+    options.set_keep_log_file_num(_INFO_LOG_FILES)
+    options.set_max_log_file_size(_INFO_LOG_BYTES)
+    options.set_max_manifest_file_size(_MANIFEST_BYTES)
+    options.set_stats_dump_period_sec(0)
+    options.set_stats_persist_period_sec(0)
+    options.set_is_fd_close_on_exec(True)
+    return options
+
+
+def block_cache(memory: MemoryBudget) -> Cache:
+    """One for all families. The usual kind is 32 parts, and drops at once what is larger than one of them: the filter
+    of a table of small entries, which every read would read again.
+    """
+    return Cache.new_hyper_clock_cache(memory.block_cache_bytes, _BLOCK_BYTES)
+
+
+def family_options(family: Family, memory: MemoryBudget, cache: Cache) -> Options:
+    """Options of one column family; all share `cache`."""
+    options = Options(raw_mode=True)
+    is_log = family is Family.LOG
+    grows_with_appends = family in (Family.LOG, Family.META)
+    options.set_write_buffer_size(memory.log_memtable_bytes if grows_with_appends else memory.other_memtable_bytes)
+    options.set_max_write_buffer_number(_MEMTABLES_MAX)
+    # Not before an opening has written what it has to: a compaction across a damaged table fails all writes after it,
+    # and while many tables wait for one, writes are refused.
+    options.set_disable_auto_compactions(True)
+    options.set_level_zero_file_num_compaction_trigger(_LEVEL_ZERO_COMPACTION_FILES)
+    options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_SLOWDOWN_FILES)
+    options.set_level_zero_stop_writes_trigger(_LEVEL_ZERO_STOP_FILES)
+    options.set_soft_pending_compaction_bytes_limit(PENDING_COMPACTION_SLOWDOWN_BYTES)
+    options.set_hard_pending_compaction_bytes_limit(4 * PENDING_COMPACTION_SLOWDOWN_BYTES)
+    options.set_target_file_size_base(_TABLE_BYTES)
+    options.set_max_bytes_for_level_base(_LEVEL_ONE_BYTES)
+    options.set_max_compaction_bytes(_COMPACTION_BYTES)
+    # Payloads are compressed by clients; rows of the other families compress well and are many.
+    options.set_compression_type(DBCompressionType.none() if is_log else DBCompressionType.lz4())
+    tables = BlockBasedOptions()
+    tables.set_block_cache(cache)
+    tables.set_cache_index_and_filter_blocks(True)
+    tables.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    if family in (Family.LOG, Family.STATE):
+        # Not for speed: without a filter a damaged block hides the sound keys of older tables that sort between its
+        # own, which may be all that a quiet group has. The last level, most of the database, has nothing to hide.
+        tables.set_bloom_filter(_FILTER_BITS_PER_KEY, False)
+        options.set_optimize_filters_for_hits(is_log)
+    options.set_block_based_table_factory(tables)
+    return options

@@ -1,0 +1,1 @@
+"""The Raft log of one group, with its indexes and caches."""

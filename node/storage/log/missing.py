@@ -1,0 +1,41 @@
+"""The entries that a log has lost with a database, and that are to be mended: one small row, written by whoever copied
+the rest.
+
+    META row MISSING -> ranges, each first u64 | last u64, both inclusive
+
+A log is not read through when it is opened, so without this row nobody would know of them before somebody reads there.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection
+from itertools import groupby
+from typing import Final
+
+from quorumlog.node.errors import LogLost
+from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
+from quorumlog.node.storage.kv.keys import MetaRow, meta_key
+
+_RANGE: Final = struct.Struct(">QQ")
+
+
+def read(storage: Storage, group_id: int) -> set[int]:
+    """Indexes of the entries; raises StorageCorrupt (LogLost for a row that is not one), StorageFailed."""
+    stored = storage.get(Family.META, meta_key(group_id, MetaRow.MISSING)) or b""
+    if len(stored) % _RANGE.size:
+        raise LogLost(group_id, f"its MISSING row has {len(stored)} bytes")
+    return {index for first, last in _RANGE.iter_unpack(stored) for index in range(first, last + 1)}
+
+
+def write(batch: WriteBatch, group_id: int, indexes: Collection[int]) -> None:
+    """Put these in place of the stored ones; the row goes with the last of them."""
+    key = meta_key(group_id, MetaRow.MISSING)
+    if not indexes:
+        batch.delete(Family.META, key)
+        return
+    runs = []
+    for _, places in groupby(enumerate(sorted(indexes)), key=lambda place: place[1] - place[0]):
+        run = [index for _, index in places]
+        runs.append(_RANGE.pack(run[0], run[-1]))
+    batch.put(Family.META, key, b"".join(runs))

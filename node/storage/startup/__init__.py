@@ -1,0 +1,1 @@
+"""Opening a data folder: verification, salvage and quarantine."""

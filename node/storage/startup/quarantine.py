@@ -1,0 +1,48 @@
+"""Reads the databases in `quarantine/` through scratch copies, because RocksDB changes whatever it opens."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from quorumlog.node.storage.datadir.database import DATABASE_NAME, DatabaseFolder, StorageOpener
+from quorumlog.node.storage.datadir.files import DataFolder
+from quorumlog.node.storage.startup.verify import QUARANTINE_NAME
+
+SCRATCH_COPIES_NAME: Final = "retrieving"
+"""The folder of them all, in the data folder."""
+
+
+class ScratchCopies:
+    """The quarantine of a data folder on a disk; see `broker.quarantine.Quarantine`."""
+
+    def __init__(self, data: Path, opener: StorageOpener) -> None:
+        self._data = data
+        self._opener = opener
+
+    def folders(self) -> list[str]:
+        """See Quarantine."""
+        databases = self._data.glob(f"{QUARANTINE_NAME}/*/{DATABASE_NAME}/")
+        return sorted(str(path.parent.relative_to(self._data)) for path in databases)
+
+    def twin(self, folder: str) -> DatabaseFolder:
+        """See Quarantine. Tables and logs take no room: RocksDB deletes them, and never changes them."""
+        files = DataFolder(self._data / SCRATCH_COPIES_NAME / Path(folder).name)
+        twin = DatabaseFolder(files, self._opener)
+        twin.path.mkdir()
+        for file in (self._data / folder / DATABASE_NAME).iterdir():
+            if file.suffix in (".sst", ".log"):
+                os.symlink(file.absolute(), twin.path / file.name)
+            elif file.is_file():
+                shutil.copyfile(file, twin.path / file.name)
+        return twin
+
+    def free_bytes(self) -> int:
+        """See Quarantine."""
+        return shutil.disk_usage(self._data).free
+
+    def drop_scratch_copies(self) -> None:
+        """See Quarantine."""
+        shutil.rmtree(self._data / SCRATCH_COPIES_NAME, ignore_errors=True)

@@ -1,0 +1,256 @@
+"""Copying what can be read of a damaged database into a new one, group by group.
+
+What makes it safe. The identity of an entry is its group, index and term, and each entry carries them under a checksum.
+Which term belongs to which index the term table says, and the row of the log's end carries the checksum of that table.
+So whatever older or deleted versions a broken database brings back: an entry is taken only if the log, as it once
+was, had exactly this one there. What is missing stays a damaged entry of the new log, to be fetched from a peer, and is
+noted with it (`missing`). Who votes follows from the entries as well: rows may come back from different times. A fold
+is known by index and term like an entry: one of a history that `cluster recover` gave up may come back.
+
+Two callers with different rights. A database that opens and is whole, but holds a damaged table, is copied `as whole`:
+nothing that was promised is forgotten, replicas that were whole are. From one that does not open, no replica comes out
+whole: that only saves the traffic of repairing it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from google.protobuf.message import DecodeError
+
+from quorumlog.node.errors import EntryDamaged, LogLost, StorageBusy, StorageCorrupt
+from quorumlog.node.storage.kv.interface import Family, Storage
+from quorumlog.node.storage.kv.keys import (
+    NODE_WIDE,
+    MetaRow,
+    all_groups_range,
+    group_of_key,
+    log_key,
+    meta_key,
+    state_key,
+)
+from quorumlog.node.storage.log import bounds, configurations, missing, sparse_index
+from quorumlog.node.storage.log.bounds import LastRow
+from quorumlog.node.storage.log.entry import payload_of
+from quorumlog.node.storage.log.load import StoredLog, belongs, open_log
+from quorumlog.node.storage.log.raft_log import forget_log
+from quorumlog.node.storage.log.reads import survey
+from quorumlog.node.storage.log.snapshots import find_snapshots
+from quorumlog.node.storage.log.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, TIME_MIN, Milestone
+from quorumlog.node.storage.log.timestamps import max_timestamp_of
+from quorumlog.proto import internal_pb2
+from quorumlog.raft.types import EntryKind
+
+_BATCH_BYTES = 1 << 20
+
+
+@dataclass(slots=True)
+class Saved:
+    """What a copy brought over."""
+
+    groups: int = 0
+    """Replicas with their logs."""
+    entries: int = 0
+    size_bytes: int = 0
+    missing: int = 0
+    """Entries that their logs have and that could not be read."""
+    lost: dict[int, str] = field(default_factory=dict)
+    """Groups whose log could not be told, and why."""
+
+    def in_words(self) -> str:
+        """For a finding."""
+        words = f"{self.entries} entries ({self.size_bytes} bytes) of {self.groups} replicas were copied"
+        if self.missing:
+            words += f", {self.missing} damaged ones were not"
+        if self.lost:
+            words += f"; nothing of groups {', '.join(map(str, sorted(self.lost)))} could be used"
+        return words
+
+
+def copy_database(
+    source: Storage,
+    target: Storage,
+    *,
+    as_whole: bool,
+    known: Iterable[int] = (),
+    only: int | None = None,
+    on_group: Callable[[int], None] = lambda _: None,
+) -> Saved:
+    """Copy all replicas of `source` into the new, empty `target`, synced. Blocks; memory for one slice of entries and
+    the folds of one group.
+
+    Args:
+        source: what is left; reads of it may fail.
+        target: gets everything.
+        as_whole: `source` is whole, apart from what cannot be read.
+        known: ids of all groups that `source` may hold, where META cannot be read through. Others are left behind.
+        only: the id of the one group that is wanted.
+        on_group: hears of each group before it is read; raises StorageCorrupt for one that is not to be.
+
+    Raises StorageCorrupt when `as_whole` and rows of META cannot be read: what they promised is forgotten;
+    StorageFailed.
+    """
+    groups = _groups_of(source, known, as_whole=as_whole) if only is None else [only]
+    return _Copy(source, target, as_whole=as_whole, on_group=on_group).run(groups)
+
+
+def _groups_of(source: Storage, known: Iterable[int], *, as_whole: bool) -> Iterable[int]:
+    try:
+        return sorted({group_of_key(key) for key, _ in source.scan(Family.META, *all_groups_range())})
+    except StorageCorrupt:
+        if as_whole:
+            raise
+        return sorted(known)
+
+
+class _Copy:
+    def __init__(self, source: Storage, target: Storage, *, as_whole: bool, on_group: Callable[[int], None]) -> None:
+        self._source = source
+        self._target = target
+        self._as_whole = as_whole
+        self._on_group = on_group
+        self._batch = target.new_batch()
+        self._saved = Saved()
+
+    def run(self, groups: Iterable[int]) -> Saved:
+        self._target.begin_compaction()  # it is read again before it is complete
+        for row in (MetaRow.BORN_UPTO, MetaRow.OWNER, MetaRow.PEERS, MetaRow.LINEAGE) if self._as_whole else ():
+            self._copy_row(NODE_WIDE, row)
+        logs: dict[int, StoredLog] = {}
+        for group_id in groups:
+            try:
+                self._on_group(group_id)
+                self._copy_row(group_id, MetaRow.HARD_STATE)
+                if self._copy_row(group_id, MetaRow.REPLICA):
+                    logs[group_id] = self._copy_group(group_id)
+            except StorageCorrupt as error:
+                if self._as_whole and not isinstance(error, LogLost):
+                    raise
+                self._saved.lost[group_id] = str(error)
+                forget_log(self._batch, group_id)
+        self._flush()
+        for group_id, log in logs.items():
+            self._on_group(group_id)
+            self._finish_log(group_id, log)
+        self._flush()
+        self._target.flush()  # waits until it has tidied up, for the opening has more to write
+        return self._saved
+
+    # --- one group ---
+
+    def _copy_group(self, group_id: int) -> StoredLog:
+        """Copy rows, folds and entries of a replica; what makes a log of them comes last. Raises StorageCorrupt."""
+        log = open_log(self._source, group_id, max_timestamp_of)
+        if not self._as_whole and (log.epochs_rebuilt or bounds.read_last(self._source, group_id) is None):
+            raise LogLost(group_id, "its term table is not the one that its end was written with")
+        first, last = log.prefix.next_index, log.end.next_index - 1
+        snapshot = self._copy_snapshots(group_id, log)  # whether the log can do without, its replica decides
+        self._copy_row(group_id, MetaRow.COMMIT_HINT)
+        if self._as_whole:
+            self._copy_row(group_id, MetaRow.CONFIGURATIONS)
+            self._copy_row(group_id, MetaRow.WHOLE)
+        elif first > 1:
+            self._copy_first_configuration(group_id, first - 1, snapshot)
+        else:
+            self._put_birth_configuration(group_id)
+        for item in survey(self._source, group_id, first, last):
+            if not isinstance(item, EntryDamaged) and belongs(log.epochs, item):
+                self._put(Family.LOG, log_key(group_id, item[1].index), item[1].data)
+        return log
+
+    def _copy_row(self, group_id: int, row: MetaRow) -> bool:
+        value = self._source.get(Family.META, meta_key(group_id, row))
+        if value is not None:
+            self._put(Family.META, meta_key(group_id, row), value)
+        return value is not None
+
+    def _copy_first_configuration(self, group_id: int, index: int, snapshot: internal_pb2.GroupSnapshot | None) -> None:
+        """Say who voted at `index`, before the log; the entries tell the rest. The row that has all of it may be older
+        than the log. A fold is committed, so a later one serves as well where that of `index` is lost.
+        """
+        rows = [row for row in configurations.read(self._source, group_id) if row[0] <= index][-1:]
+        if snapshot is not None:
+            rows = [(index, snapshot.configuration)]
+        if rows:
+            configurations.write(self._batch, group_id, rows)
+
+    def _put_birth_configuration(self, group_id: int) -> None:
+        """Say who voted when the replica was born; its log, which was never cut, may be later."""
+        row = self._source.get(Family.META, meta_key(group_id, MetaRow.REPLICA))
+        born = internal_pb2.ReplicaDescriptor.FromString(row or b"")
+        configuration = internal_pb2.GroupConfiguration(voters=born.voters, learners=born.learners)
+        configurations.write(self._batch, group_id, [(0, configuration)])
+
+    def _copy_snapshots(self, group_id: int, log: StoredLog) -> internal_pb2.GroupSnapshot | None:
+        """Copy the folds of this log that can be read. Returns the oldest of these."""
+        before = log.prefix.next_index - 1
+        indexes, _ = find_snapshots(self._source, group_id, before, log.end.next_index - 1)
+        oldest = None
+        for index in reversed(indexes):
+            key = state_key(group_id, index)
+            with suppress(DecodeError, StorageCorrupt):
+                value = self._source.get(Family.STATE, key) or b""
+                snapshot = internal_pb2.GroupSnapshot.FromString(value)
+                if snapshot.term == (
+                    log.prefix_term if snapshot.index == before else log.epochs.term_at(snapshot.index)
+                ):
+                    self._put(Family.STATE, key, value)
+                    oldest = snapshot
+        return oldest
+
+    def _finish_log(self, group_id: int, log: StoredLog) -> None:
+        """Count what has arrived, make milestones along it, and write where the log begins and ends."""
+        row = log.prefix
+        milestone: Milestone | None = row
+        lost: list[int] = []
+        known = dict(configurations.read(self._target, group_id))
+        for item in survey(self._target, group_id, log.prefix.next_index, log.end.next_index - 1):
+            if isinstance(item, EntryDamaged):
+                lost.append(item.index)
+                milestone = None
+                continue
+            header, entry = item
+            if entry.kind is EntryKind.CONFIGURATION:
+                known[entry.index] = internal_pb2.GroupConfiguration.FromString(payload_of(entry.data))
+            self._saved.entries += 1
+            self._saved.size_bytes += len(entry.data)
+            # What missing entries add to the totals, only a milestone that was made behind them tells.
+            milestone = milestone or sparse_index.first_row(self._source, group_id, header.index, header.index)
+            if milestone is None or milestone.next_offset != header.base_offset:
+                milestone = None
+                continue
+            far = milestone.next_index - row.next_index >= ENTRIES_PER_ROW
+            if far or milestone.size_bytes - row.size_bytes >= BYTES_PER_ROW:
+                sparse_index.put_row(self._batch, group_id, milestone)
+                row = milestone
+            timestamp_ms = max_timestamp_of(header, entry.data) if header.count else TIME_MIN
+            milestone = milestone.after(header, timestamp_ms, len(entry.data))
+        self._saved.groups += 1
+        self._saved.missing += len(lost)
+        missing.write(self._batch, group_id, lost)
+        if known:
+            configurations.write(self._batch, group_id, sorted(known.items(), key=lambda row: row[0]))
+        log.epochs.rewrite(self._batch)
+        bounds.put_prefix(self._batch, group_id, log.prefix_term, log.prefix)
+        bounds.put_last(self._batch, group_id, LastRow(log.epochs.last_term, log.end, log.epochs.digest))
+        self._flush()
+
+    # --- writing ---
+
+    def _put(self, family: Family, key: bytes, value: bytes) -> None:
+        self._batch.put(family, key, value)
+        if self._batch.size_bytes() >= _BATCH_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        batch, self._batch = self._batch, self._target.new_batch()
+        while not batch.is_empty():
+            try:
+                self._target.write(batch)
+                return
+            except StorageBusy:
+                # Nobody else uses this database: wait until it has tidied up.
+                self._target.flush()
+                self._target.reclaim(Family.LOG, [all_groups_range()])

@@ -1,0 +1,255 @@
+"""Verifies the database at startup against the identity, votes and durability marker files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from quorumlog.node.errors import StorageCorrupt, StorageFailed
+from quorumlog.node.storage.datadir.database import Database
+from quorumlog.node.storage.datadir.files import FileSystem
+from quorumlog.node.storage.datadir.identity import Identity
+from quorumlog.node.storage.datadir.opened import Finding, Severity
+from quorumlog.node.storage.datadir.votes import VotesFile
+from quorumlog.node.storage.datadir.watermark import NO_DATABASE, NOT_REACHED, Mark, Watermark
+from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage
+from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, all_groups_range, group_range, meta_key
+from quorumlog.node.storage.startup.attempts import counted
+from quorumlog.node.storage.startup.replace import finish_copy, replace_whole
+from quorumlog.proto import internal_pb2
+from quorumlog.raft.types import NodeId
+
+QUARANTINE_NAME: Final = "quarantine"
+OWNER_KEY: Final = meta_key(NODE_WIDE, MetaRow.OWNER)
+"""META row of the node: the incarnation that made the database; none in one that an earlier release made."""
+
+_META_START, _META_END = group_range(NODE_WIDE)[0], all_groups_range()[1]
+
+
+class Verifier:
+    """The parts of a data folder that are open so far, what was found, and the verdict on the database.
+
+    Methods that judge return in words what the node has forgotten, None when that is nothing.
+    """
+
+    def __init__(
+        self,
+        files: FileSystem,
+        database: Database,
+        node_id: NodeId,
+        draw: Callable[[int], bytes],
+        cluster_id: bytes | None,
+    ) -> None:
+        self._files = files
+        self._database = database
+        self._node_id = node_id
+        self._draw = draw
+        self._cluster_id = cluster_id
+        self._findings: list[Finding] = []
+        self._storage: Storage | None = None
+        self._foreign = False  # the database that was found belongs to somebody else
+        self._exchanged = False  # and so does the watermark
+        self._votes: VotesFile | None = None
+        self._watermark: Watermark | None = None
+        self._lineage = internal_pb2.Lineage()
+
+    def _judge(self, identity: Identity) -> str | None:
+        """Open watermark and database; return what the node has forgotten, None when the database is whole."""
+        mark = None
+        watermark_lost = ""
+        try:
+            self._watermark = Watermark.open(self._files)
+            mark = self._watermark.mark
+        except StorageCorrupt as error:
+            watermark_lost = str(error)
+        if self._watermark is not None:
+            finish_copy(self._database, self._watermark, self._quarantine)
+        if not self._database.exists():
+            return "the database is missing"
+        self._cut_torn_manifest()
+        refusal = self._spare_tables(mark) or self._open_database()
+        if self._storage is None:
+            return refusal
+        unreadable = self._check_meta(self._storage)
+        if unreadable is not None:
+            return unreadable
+        if self._watermark is None or mark is None:
+            exchanged = self._refuse_owner(self._storage, identity)
+            if exchanged is not None:
+                return f"{watermark_lost}, and {exchanged}"
+            return f"{watermark_lost}, so nobody knows how far the database had come"
+        if self._watermark.slots_valid == 1:
+            self._find(
+                Severity.WARNING,
+                "one of the two slots of the watermark is damaged; the other one was used",
+                "nothing to do after a power cut; otherwise check the disk (dmesg, smartctl)",
+            )
+        return self._compare(self._storage, mark, identity)
+
+    def _cut_torn_manifest(self) -> None:
+        """What a record of the manifest replaces is deleted only once it is synced. If this one was, the database lacks
+        tables or its log, which does not go unnoticed.
+        """
+        if not self._database.manifest_is_torn():
+            return
+        folder = self._quarantine("manifest", "the last record of the manifest was written in part")
+        self._database.cut_manifest(folder)
+        self._find(
+            Severity.WARNING,
+            f"the last record of the manifest is torn; it was cut off, and is kept in {self._files.describe(folder)}",
+            "nothing to do after a power cut, that folder may be removed; otherwise check the disk (dmesg, smartctl)",
+        )
+
+    def _spare_tables(self, mark: Mark | None) -> str | None:
+        """Say why the database is not to be opened, where that would delete tables that it cannot do without.
+
+        Any crash may leave tables that the manifest does not list, but then the log has what is in them.
+        """
+        remainder = self._database.remainder()
+        if remainder is None or mark is None or remainder.sequence >= mark.sequence:
+            return None
+        if mark.database_id != NO_DATABASE and remainder.database_id not in (None, mark.database_id):
+            return None  # that of a stranger is not to be salvaged
+        return f"the database has tables that its manifest does not list, and ends at {remainder.sequence} without them"
+
+    def _refuse_owner(self, storage: Storage, identity: Identity) -> str | None:
+        """Put away a database that another incarnation made, and say so; None for one's own."""
+        owner = storage.get(Family.META, OWNER_KEY)
+        if owner is None or owner == identity.incarnation:
+            return None
+        self._foreign = True
+        self._close_storage()
+        return f"the database belongs to incarnation {owner.hex()}, this node is {identity.incarnation.hex()}"
+
+    def _compare(self, storage: Storage, mark: Mark, identity: Identity) -> str | None:
+        found, sequence = storage.database_id(), storage.sequence_number()
+        if mark.database_id == NO_DATABASE:
+            self._close_storage()  # the lost one, which may open now, or one that is half made
+            return "the node stopped while a new database was being made in place of a lost one"
+        if found != mark.database_id:
+            # It may hold groups of another cluster under the same ids: nothing in it can be used.
+            self._foreign = True
+            self._close_storage()
+            return f"the database has id {found.hex()}, but the watermark belongs to {mark.database_id.hex()}"
+        exchanged = self._refuse_owner(storage, identity)
+        if exchanged is not None:
+            self._exchanged = True  # the votes may be of either node
+            return exchanged
+        if mark.sequence == NOT_REACHED:
+            return "the node stopped while it entered REPAIR, before the database had been given the votes"
+        if sequence < mark.sequence:
+            # A loss cannot be told from the mark that an older copy has set itself, see
+            # broker/repair/rollback_detection.py.
+            return (
+                f"the database ends at sequence number {sequence}, but had safely reached {mark.sequence} (a data "
+                "folder that was restored from a backup reads so too, with nothing damaged)"
+            )
+        return None
+
+    def _check_meta(self, storage: Storage) -> str | None:
+        """Which replicas there are, what they voted and where their logs end: a database without that is put away."""
+        try:
+            storage.scan(Family.META, _META_START, _META_END)
+        except StorageCorrupt as error:
+            with suppress(StorageFailed):
+                self._close_storage()
+            return f"rows of META cannot be read: {error}"
+        return None
+
+    def _replace_damaged(self) -> str | None:
+        """Copy a whole database that takes no more writes; return what is forgotten if that shows only now."""
+        damage = self._database.damage()
+        if damage is None:
+            return None
+        assert self._storage is not None, "a whole database is open"
+        assert self._watermark is not None, "it has judged the database"
+        if not self._database.has_room_for_copy():
+            self._find(
+                Severity.ERROR,
+                f"a table of the database is damaged ({damage}), and the disk has no room for a copy without it. "
+                "Writes will fail as soon as the damage is met again",
+                "free space on this disk, at least as much as the database takes, and start the node again",
+            )
+            return None
+        try:
+            with counted(self._files) as begin:
+                self._storage, saved = replace_whole(
+                    self._database, self._storage, self._watermark, self._quarantine, begin
+                )
+        except StorageCorrupt as error:
+            with suppress(StorageFailed):
+                self._close_storage()
+            return f"the database cannot be copied as a whole: {error}"
+        self._find(
+            Severity.WARNING,
+            f"a table of the database was damaged ({damage}). All else is in a new one, nothing is forgotten: "
+            f"{saved.in_words()}; the old one is in {self._files.describe(QUARANTINE_NAME)}",
+            "damaged entries come back from other nodes by themselves; check the disk (dmesg, smartctl), and "
+            "remove the old database once every group has all its replicas",
+        )
+        return None
+
+    def _open_database(self) -> str:
+        """Open the database in two steps; return why it could not be, with `_storage` still None then."""
+        self._cut_wal_at_gap()
+        try:
+            self._storage = self._database.open(RecoveryMode.TOLERATE_TAIL)
+            return ""
+        except StorageCorrupt as error:
+            refusal = str(error)
+        folder = self._quarantine("wal", f"the database refused its write-ahead log: {refusal}")
+        self._database.keep_wal(folder)
+        try:
+            self._storage = self._database.open(RecoveryMode.POINT_IN_TIME)
+        except StorageCorrupt as error:
+            return f"the database cannot be opened: {error}"
+        self._find(
+            Severity.WARNING,
+            f"the write-ahead log does not end as it should ({refusal}); it was read up to the first record that does "
+            f"not check, and is kept as it was in {self._files.describe(folder)}",
+            "nothing to do after a power cut, that folder may be removed; otherwise check the disk (dmesg, smartctl)",
+        )
+        return ""
+
+    def _cut_wal_at_gap(self) -> None:
+        """Let what is replayed be a prefix of what was written, which the watermark can judge.
+
+        A power cut may spare later pages of the log than the first that was not synced, also in a younger file, and
+        RocksDB replays what it finds.
+        """
+        gap = self._database.wal_gap()
+        if gap is None:
+            return
+        folder = self._quarantine("wal", f"the write-ahead log has a gap after byte {gap.size_bytes} of {gap.name}")
+        self._database.keep_wal(folder)
+        self._database.cut_wal(gap)
+        self._find(
+            Severity.WARNING,
+            f"the write-ahead log has a gap; it was read up to there, and is kept as it was in "
+            f"{self._files.describe(folder)}",
+            "nothing to do after a power cut, that folder may be removed; otherwise check the disk (dmesg, smartctl)",
+        )
+
+    def _quarantine(self, why: str, reason: str) -> str:
+        """Make the next folder in quarantine, with the reason in a file that an operator can read."""
+        stems = [name.partition("-")[0] for name in self._files.list_names(QUARANTINE_NAME)]
+        numbers = [int(stem) for stem in stems if stem.isdecimal()]  # operators may keep files of their own there
+        folder = f"{QUARANTINE_NAME}/{max(numbers, default=0) + 1:04d}-{why}"
+        self._files.replace(f"{folder}/reason.txt", reason.encode() + b"\n")
+        return folder
+
+    def _find(self, severity: Severity, message: str, fix: str) -> None:
+        self._findings.append(Finding(severity, message, fix))
+
+    def _close_storage(self) -> None:
+        storage, self._storage = self._storage, None
+        if storage is not None:
+            storage.close()
+
+    def _close_parts(self) -> None:
+        self._close_storage()
+        for part in (self._votes, self._watermark):
+            if part is not None:
+                part.close()
+        self._votes = self._watermark = None

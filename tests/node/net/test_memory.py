@@ -1,0 +1,196 @@
+"""Who has room, who pauses, and who is hung up on."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack
+from itertools import chain, repeat
+from unittest.mock import patch
+
+import pytest
+
+from quorumlog.node.broker.core.request_memory import CALL_BYTES, Account, MemoryPool
+from quorumlog.node.clock import ManualClock
+from quorumlog.node.listeners.grpc.log_service import LogService
+from quorumlog.node.net.memory_watch import MemoryWatch
+from quorumlog.node.net.metering import CURRENT_RESERVATION
+from quorumlog.node.net.shedding import Holder, Mark, largest
+from quorumlog.node.net.sockets import Accepted, Sockets
+from quorumlog.node.net.throttle import Throttle
+from quorumlog.proto import client_pb2 as pb
+from tests.node.broker.lone_broker import batch
+from tests.node.listeners.grpc.test_client_streams import Call, Host
+
+LIMIT = 64 << 20
+
+
+def test_the_second_half_is_for_those_who_hold_little_and_a_call_that_ends_gives_all_back() -> None:
+    pool = MemoryPool(LIMIT)
+    greedy, beside, modest = pool.open("a"), pool.open("a"), pool.open("b")
+    greedy.hold(LIMIT // 2)
+    assert (greedy.has_room, beside.has_room, modest.has_room) == (False, False, True)
+    greedy.hold(LIMIT // 2)
+    assert not modest.has_room
+    greedy.close()
+    greedy.release(1000)
+    assert (greedy.has_room, beside.has_room, pool.held_bytes) == (False, True, 2 * CALL_BYTES)
+    modest.close()
+    pool.end_round({"a", "b"})
+    assert list(pool.accounts) == ["a"]
+
+
+def test_without_room_a_fetch_is_throttled_and_a_subscription_goes_on_later() -> None:
+    host, reservation = Host(), MemoryPool(LIMIT).open("a")
+    host.lone.create("t")
+    call = Call([pb.ProduceRequest(batches=[pb.PartitionBatch(topic="t", batch=batch([b"x"]))])])
+
+    async def produce() -> None:
+        CURRENT_RESERVATION.set(reservation)
+        reservation.request_bytes = 1000
+        reservation.hold(1000)
+        await LogService(host).Produce(None, call)  # type: ignore[arg-type]  # what it uses of them is there
+
+    asyncio.run(produce())
+    assert reservation.account.held_bytes == CALL_BYTES
+    reservation.hold(LIMIT)
+    answers: list[pb.FetchResponse] = []
+    wanted = [pb.FetchPartition(topic="t")]
+    host.broker.fetching.fetch(pb.FetchRequest(partitions=wanted), answers.append, reservation)
+    error = answers.pop().partitions[0].error
+    assert (error.code, error.retriable) == (pb.THROTTLED, True)
+    assert "raise memory_bytes" in error.hint
+    opening = pb.SubscribeRequest(open=pb.SubscribeOpen(partitions=wanted, credit_bytes=1000))
+    host.broker.subscribing.open(opening, answers.append, reservation)
+    host.lone.pass_time(10)
+    assert not answers
+    reservation.release(LIMIT)
+    host.lone.pass_time(1)
+    assert len(answers[0].partitions[0].batches) == 1
+
+
+def test_only_costly_connections_pause_and_for_as_long_as_they_took() -> None:
+    async def scene() -> None:
+        clock, costly, busy = ManualClock(), Account(), Account()
+        pace = Throttle(clock)
+        for _ in range(10):
+            pace.on_worked(busy, clock.now() - 0.03)
+            await asyncio.sleep(0)
+        for _ in range(2):
+            pace.on_worked(costly, clock.now() - 0.03)
+        clock.advance(0.05)
+        assert (pace.is_paused(costly), pace.is_paused(busy)) == (True, False)
+        clock.advance(0.02)
+        assert not pace.is_paused(costly)
+
+    asyncio.run(scene())
+
+
+def test_the_fewest_are_hung_up_on() -> None:
+    holders = [Holder(size, Accepted(size, 1, "a", 0)) for size in (1, 50, 2, 30)]
+    assert [holder.size_bytes for holder in largest(holders, 10)] == [50, 30]
+    assert largest(holders, 83) == []
+
+
+def test_a_node_that_stays_large_passes_a_mark_once() -> None:
+    mark = Mark(3200, 1 / 2)
+    assert [used for used in (1600, 1700, 1750, 1799, 1801, 1000, 1601) if mark.is_passed(used)] == [1700, 1801, 1601]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
+def test_a_connection_is_found_with_what_it_has_sent_and_hung_up_on() -> None:
+    sockets = Sockets()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        with socket.create_connection(address) as caller, listener.accept()[0] as served:
+            descriptors = range(max(listener.fileno(), served.fileno()) + 1)
+            caller.sendall(b"12345")
+            served.recv(5)
+            (found,) = sockets.accepted_at([address[1]], descriptors)
+            assert (found.address, found.received_bytes) == (f"127.0.0.1:{caller.getsockname()[1]}", 5)
+            sockets.hang_up(found)
+            with pytest.raises(ConnectionResetError):
+                caller.recv(1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
+@pytest.mark.parametrize(
+    ("held_mib", "used_mib", "hung_up"),
+    [(100, [1100, 1400], False), (0, [1300, 1500], False), (0, [1600], True), (0, [1000, 1500], True)],
+)
+def test_a_large_node_hangs_up_for_growth_and_not_for_what_it_has_granted_or_for_its_swing(
+    held_mib: int, used_mib: list[int], hung_up: bool
+) -> None:
+    async def scene() -> None:
+        watch, pool = MemoryWatch(2 << 30), MemoryPool(256 << 20)
+        watch._look(1500 << 20, range(0))
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            address = listener.getsockname()
+            watch._pools[address[1]] = pool
+            with socket.create_connection(address) as caller, listener.accept()[0] as served:
+                reservation = pool.open(f"127.0.0.1:{caller.getsockname()[1]}")
+                reservation.hold(held_mib << 20)
+                for used in used_mib:
+                    watch._look(used << 20, range(served.fileno() + 1))
+                assert reservation.is_over == hung_up
+
+    asyncio.run(scene())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
+def test_a_port_at_which_it_has_hung_up_takes_nobody_new_until_the_memory_is_back() -> None:
+    async def scene() -> None:
+        watch, pool = MemoryWatch(2 << 30), MemoryPool(256 << 20)
+        watch._clock = ManualClock()  # type: ignore[assignment]  # the pause would end by itself
+
+        def is_hung_up_on_at(used_mib: int) -> bool:
+            caller = sockets.enter_context(socket.create_connection(listener.getsockname()))
+            served = sockets.enter_context(listener.accept()[0])
+            reservation = pool.open(f"127.0.0.1:{caller.getsockname()[1]}")
+            watch._recover(used_mib << 20)
+            watch._look(used_mib << 20, range(served.fileno() + 1))
+            return reservation.is_over
+
+        with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as sockets:
+            watch._pools[listener.getsockname()[1]] = pool
+            assert [is_hung_up_on_at(used) for used in (1100, 1500, 1100, 1000)] == [False, True, True, False]
+
+    asyncio.run(scene())
+
+
+def test_the_watch_goes_on_after_a_look_that_failed(caplog: pytest.LogCaptureFixture) -> None:
+    async def scene() -> None:
+        watch, recovered = MemoryWatch(2 << 30), threading.Event()
+        with (
+            patch.object(watch, "_look", side_effect=chain([MemoryError], repeat(None))),
+            patch.object(watch, "_recover", lambda _: recovered.set()),
+        ):
+            watch.start(1, MemoryPool(LIMIT))
+            went_on = await asyncio.to_thread(recovered.wait, 30)
+            watch.stop()
+        assert went_on
+
+    asyncio.run(scene())
+    assert "a look at the memory has failed" in caplog.text
+
+
+def test_framing_does_not_add_up_and_hides_no_unfinished_message() -> None:
+    account, received_bytes = Account(), 0
+    for size_bytes, framing_bytes in [(50, 150), (1 << 20, 2000)] * 1000:
+        account.on_read(size_bytes)
+        received_bytes += size_bytes + framing_bytes
+    assert account.unread_bytes(received_bytes) == 0
+    assert account.unread_bytes(received_bytes + 1000) == 1000
+
+
+def test_connections_leave_files_to_the_database() -> None:
+    program = (
+        "from resource import *; from quorumlog.node.net.open_files import connections_that_fit\n"
+        "setrlimit(RLIMIT_NOFILE, (256, 1000)); print(connections_that_fit(4096), getrlimit(RLIMIT_NOFILE)[0])"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout == "100 1000\n"
+    assert "raise `ulimit -n` to 8992, or lower connections_max" in done.stderr

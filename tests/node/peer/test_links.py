@@ -1,0 +1,283 @@
+"""Streams to peers, over real sockets of this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import math
+import random
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from quorumlog.chaos.faults.proxy import Proxy
+from quorumlog.node.broker.core.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
+from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, NodeConfig
+from quorumlog.node.net.options import CHANNEL_OPTIONS, server_options
+from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.links import PeerLinks
+from quorumlog.node.peer.service import PeerService
+from quorumlog.proto import internal_pb2, peer_pb2
+from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
+from tests.node.peer.test_service import FORMER, Host
+
+SERVER_OPTIONS = server_options(NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0"), MESSAGE_SIZE_BYTES_MAX, 100)
+LARGE = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(2 << 20))])
+
+
+async def serve(host: Host, options: Sequence[tuple[str, int]] = ()) -> tuple[grpc.aio.Server, int]:
+    """Node 1, and its port."""
+    server = grpc.aio.server(options=options)
+    add_PeerServicer_to_server(PeerService(host, 1), server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    return server, port
+
+
+@contextlib.asynccontextmanager
+async def relayed(
+    port: int, passes: Callable[[bytes, int], bool], bytes_per_second: float = math.inf
+) -> AsyncIterator[str]:
+    """An address in front of a port. `passes` sees each chunk, and how many bytes have come that way on its connection;
+    once it says no, nothing more goes there."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        size_bytes = 0
+        while chunk := await reader.read(1 << 16):
+            size_bytes += len(chunk)
+            if not passes(chunk, size_bytes):
+                return
+            await asyncio.sleep(len(chunk) / bytes_per_second)
+            writer.write(chunk)
+
+    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
+        await asyncio.gather(pass_on(reader, far_writer), pass_on(far_reader, writer))
+
+    network = await asyncio.start_server(connect, "127.0.0.1", 0)
+    try:
+        yield f"127.0.0.1:{network.sockets[0].getsockname()[1]}"
+    finally:
+        network.close()
+        for writer in writers:
+            writer.close()
+
+
+def links_of_node_2(reached: asyncio.Queue[int]) -> PeerLinks:
+    """`reached` gets the peer of every lane that comes up."""
+    return PeerLinks(
+        queue_bytes_max=64 << 20,
+        incarnation=FORMER,
+        transport=Transport(None),
+        hello=lambda peer, lane: peer_pb2.Hello(node_id=2, incarnation=FORMER, session_id=5),
+        on_up=lambda peer, session_id: reached.put_nowait(peer),
+        on_down=lambda peer: None,
+        on_waiting_peer=lambda link: asyncio.sleep(0),
+        on_older_copy=lambda refusal: None,
+    )
+
+
+def test_a_peer_is_reached_whose_every_answer_takes_more_than_a_second() -> None:
+    async def scene() -> int:
+        server, port = await serve(Host())
+        reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+        links = links_of_node_2(reached)
+        async with Proxy(lambda own, remote: 2, random.Random(1)) as proxy:
+            proxy.way(1, 2).delay_seconds = 1.3
+            address = f"127.0.0.1:{await proxy.listen(1, ('127.0.0.1', port))}"
+            links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=address)])
+            try:
+                return await asyncio.wait_for(reached.get(), 20)
+            finally:
+                await links.stop()
+                await server.stop(None)
+
+    assert asyncio.run(scene()) == 1
+
+
+def test_a_sign_of_life_does_not_wait_behind_entries_that_are_stuck_in_the_network() -> None:
+    async def scene() -> None:
+        host = Host()
+        server, port = await serve(host)
+        stuck = asyncio.Event()
+
+        def passes(chunk: bytes, size_bytes: int) -> bool:
+            if size_bytes > 1 << 20:
+                stuck.set()
+            return size_bytes <= 1 << 20
+
+        reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+        links = links_of_node_2(reached)
+        try:
+            async with asyncio.timeout(20), relayed(port, passes) as address:
+                links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=address)])
+                for _ in Lane:
+                    await reached.get()
+                    await host.heard.get()
+                links.send(1, Lane.BULK, LARGE)
+                await stuck.wait()
+                links.send(1, Lane.CONTROL, Packet())
+                assert await host.heard.get() == "packet of 2"
+        finally:
+            await links.stop()
+            await server.stop(None)
+
+    asyncio.run(scene())
+
+
+def test_a_stream_that_breaks_while_it_is_written_is_opened_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorumlog.node.peer.links.RECONNECT_SECONDS_MIN", 0.01)
+    monkeypatch.setattr("quorumlog.node.peer.links.RECONNECT_SECONDS_MAX", 1e9)  # a pause that grew would never end
+
+    async def scene() -> None:
+        server, port = await serve(Host())
+        reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+        links = links_of_node_2(reached)
+        links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=f"127.0.0.1:{port}")])
+        too_large = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(5 << 20))])  # for this server
+        try:
+            async with asyncio.timeout(20):
+                await reached.get()
+                for _ in range(16):
+                    await reached.get()
+                    for _ in range(8):
+                        links.send(1, Lane.BULK, too_large)
+        finally:
+            await links.stop()
+            await server.stop(None)
+
+    asyncio.run(scene())
+
+
+class Busy(Host):
+    """Node 1, which reads no frame behind a hello before it has `time`, and keeps the packets that it is given."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.time = asyncio.Event()
+        self.packets: asyncio.Queue[Packet] = asyncio.Queue(maxsize=1000)
+
+    def on_packet(self, peer: int, session_id: int, packet: Packet) -> None:
+        self.packets.put_nowait(packet)
+
+    async def until(self, correlation_id: int) -> list[list[int]]:
+        """What `numbered` packets came, frame by frame, up to this one."""
+        frames: list[list[int]] = []
+        while not frames or correlation_id not in frames[-1]:
+            frames.append([one.correlation_id for one in (await self.packets.get()).forwarded])
+        return frames
+
+
+def test_a_frame_crosses_a_link_on_which_a_ping_waits_too_long_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    quick = dict(CHANNEL_OPTIONS) | {"grpc.keepalive_time_ms": 1000, "grpc.http2.ping_timeout_ms": 400}
+    monkeypatch.setattr("quorumlog.node.peer.links.CHANNEL_OPTIONS", tuple(quick.items()))
+    frame = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(12 << 20))])
+
+    async def scene() -> None:
+        host = Busy()
+        allowing = dict(SERVER_OPTIONS) | {"grpc.http2.min_ping_interval_without_data_ms": 100}
+        server, port = await serve(host, tuple(allowing.items()))
+        reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+        links = links_of_node_2(reached)
+
+        async def send_on_every_stream() -> None:
+            await reached.get()
+            while await reached.get():
+                links.send(1, Lane.BULK, frame)
+
+        sending = asyncio.create_task(send_on_every_stream())
+        try:
+            async with asyncio.timeout(40), relayed(port, lambda *_: True, 2e6) as address:
+                links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=address)])
+                assert (await host.packets.get()).snapshot_chunks == frame.snapshot_chunks
+        finally:
+            sending.cancel()
+            await links.stop()
+            await server.stop(None)
+
+    asyncio.run(scene())
+
+
+def numbered(number: int) -> Packet:
+    return Packet(forwarded=[peer_pb2.Forwarded(correlation_id=number)])
+
+
+@contextlib.asynccontextmanager
+async def linked_to(host: Busy, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[PeerLinks]:
+    receive = PeerService._receive
+
+    async def receive_when_there_is_time(*arguments: Any) -> None:
+        await host.time.wait()
+        await receive(*arguments)
+
+    monkeypatch.setattr(PeerService, "_receive", receive_when_there_is_time)
+    server, port = await serve(host)
+    reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
+    links = links_of_node_2(reached)
+    links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=f"127.0.0.1:{port}")])
+    try:
+        async with asyncio.timeout(30):
+            for _ in Lane:
+                await reached.get()
+            yield links
+    finally:
+        await links.stop()
+        await server.stop(None)
+
+
+@pytest.mark.parametrize("lane", Lane)
+def test_what_is_said_to_a_busy_peer_reaches_it_in_few_frames(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It reads one frame in two turns of its loop, however small: one that gets more falls behind without end."""
+
+    async def scene() -> list[list[int]]:
+        host = Busy()
+        async with linked_to(host, monkeypatch) as links:
+            for number in range(500):
+                links.send(1, lane, numbered(number))
+                await asyncio.sleep(0.002)  # time enough to write it
+            host.time.set()
+            return await host.until(499)
+
+    frames = asyncio.run(scene())
+    assert [number for frame in frames for number in frame] == list(range(500))
+    assert len(frames) < 250
+
+
+@pytest.mark.parametrize("half", [{"size_bytes": PACKET_SIZE_BYTES_MAX // 2}, {"entries": PACKET_ENTRIES_MAX // 2}])
+def test_packets_that_have_waited_make_no_frame_larger_than_a_packet_may_be(
+    half: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene() -> list[list[int]]:
+        host = Busy()
+        host.time.set()
+        async with linked_to(host, monkeypatch) as links:
+            for number in range(5):
+                links.send(1, Lane.BULK, dataclasses.replace(numbered(number), **half))
+            return await host.until(4)
+
+    assert asyncio.run(scene()) == [[0, 1], [2, 3], [4]]
+
+
+@pytest.mark.parametrize("receipts", [True, False], ids=["by receipts alone", "without receipts"])
+def test_frames_keep_going(receipts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("PAUSE_SECONDS", "PAUSE_SECONDS_MAX"):
+        monkeypatch.setattr(f"quorumlog.node.peer.flow_control.{name}", 1e6 if receipts else 0.02)
+    if not receipts:
+        monkeypatch.setattr("quorumlog.node.peer.flow_control.Receipts.on_read", lambda _: None)
+
+    async def scene() -> list[list[int]]:
+        host = Busy()
+        async with linked_to(host, monkeypatch) as links:
+            for number in range(100):
+                links.send(1, Lane.CONTROL, numbered(number))
+                await asyncio.sleep(0.002)
+            host.time.set()
+            return await host.until(99)
+
+    assert [number for frame in asyncio.run(scene()) for number in frame] == list(range(100))

@@ -1,0 +1,81 @@
+"""Imports follow the layers of each package, and form no cycle."""
+
+import ast
+from graphlib import TopologicalSorter
+
+import pytest
+
+from tests.tidy.test_code import SOURCES, Source
+
+# A unit imports only from its own layer and those to its left. `*` stands for all units that are not named.
+LAYERS = {
+    "node": "errors clock timers state_machine < config < tls < storage < metadata groups < replica < coordination"
+    " < broker < api < net < peer < listeners < telemetry < bootstrap < runtime < server < dev commands __main__",
+    "node/storage": "kv < log < datadir < startup",
+    "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < broker",
+    "client": "errors records descriptions < util < waiting futures < core < aio < sync < testing < cli"
+    " < demo __main__",
+    "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"
+    " < sim < outages",
+    "chaos/sim": "cluster < clients < faults < checks < disaster < *",
+}
+
+
+def module_of(name):
+    dotted = name.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+    return "quorumlog" + dotted.removeprefix("client") if name.startswith("client/") else f"quorumlog.{dotted}"
+
+
+FILES = {module_of(source.name): source.name for source in SOURCES}
+
+
+def imported_files(node):
+    """The files that a module imports at run time."""
+    if isinstance(node, ast.Import):
+        yield from (FILES[alias.name] for alias in node.names if alias.name in FILES)
+    elif isinstance(node, ast.ImportFrom) and node.module in FILES:
+        yield from (FILES.get(f"{node.module}.{alias.name}", FILES[node.module]) for alias in node.names)
+    elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+        for child in ast.iter_child_nodes(node):
+            if not isinstance(child, ast.expr):
+                yield from imported_files(child)
+
+
+def layer_of(name, package):
+    """None for a file outside the package, and for its `__init__`."""
+    unit = name.removeprefix(f"{package}/").removesuffix(".py").split("/")[0]
+    if not name.startswith(f"{package}/") or unit == "__init__":
+        return None
+    for layer, units in enumerate(LAYERS[package].split("<")):
+        if {unit, "*"} & set(units.split()):
+            return layer
+    raise AssertionError(f"{package}/{unit} has no layer: add it to LAYERS")
+
+
+def violations(source):
+    for name in imported_files(source.tree):
+        for package in LAYERS:
+            own, other = layer_of(source.name, package), layer_of(name, package)
+            if own is not None and other is not None and other > own:
+                yield f"{source.name} imports {name}, which is in a higher layer"
+
+
+def test_imports_follow_the_layers():
+    assert sorted({line for source in SOURCES for line in violations(source)}) == []
+
+
+def test_there_is_no_import_cycle():
+    graph = {source.name: set(imported_files(source.tree)) - {source.name} for source in SOURCES}
+    assert set(TopologicalSorter(graph).static_order()) == set(graph)
+
+
+@pytest.mark.parametrize(
+    ("name", "code"),
+    [
+        ("node/storage/kv/x.py", "from quorumlog.node.replica import replica"),
+        ("node/broker/core/x.py", "def f():\n  import quorumlog.node.broker.handlers.fetch"),
+        ("client/core/x.py", "from quorumlog.aio import Client"),
+    ],
+)
+def test_a_violation_is_found(name, code):
+    assert list(violations(Source(name, ast.parse(code))))
