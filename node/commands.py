@@ -117,9 +117,9 @@ async def _serve_or_end(config: NodeConfig) -> int:
 async def _serve(config: NodeConfig) -> BaseException | None:
     """Run a node until it is told to stop or fails; returns why it has failed."""
     # Imported here, because `dev` needs none of it and has processes to start.
+    from quorumlog.node.api.readiness import why_not_ready
     from quorumlog.node.server import NodeServer
     from quorumlog.node.storage.startup.interrupt import Interrupted
-    from quorumlog.node.telemetry.readiness import why_not_ready
 
     def on_signal() -> None:
         stopping.set()

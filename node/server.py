@@ -14,6 +14,8 @@ from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from typing import Final
 
+from quorumlog.node.api.authorization import Authorizer
+from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.bootstrap.init import ClusterBootstrap
 from quorumlog.node.bootstrap.join import NodeJoin
 from quorumlog.node.broker.broker import Broker
@@ -26,6 +28,7 @@ from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.errors import PortTaken, StorageFailed
 from quorumlog.node.listeners.grpc.servers import Servers
+from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.handshake import Handshake, KnownPeers
 from quorumlog.node.peer.links import PeerLink, PeerLinks
@@ -87,7 +90,10 @@ class NodeServer:
 
             self._rotation = TlsReloader(config, self._clock)
         self._transport = Transport(None) if self._rotation is None else self._rotation.transport
-        self._servers = Servers(self, self._transport, config)
+        throttle = Throttle(self._clock)
+        authorizer = Authorizer(allow_anonymous=config.tls is None or not config.tls_client_certificates)
+        self.api = ClientApi(self, authorizer=authorizer, memory_bytes=budgets_of(config).clients_bytes, meter=throttle)
+        self._servers = Servers(self, self.api, throttle, self._transport, config)
         self.telemetry = Telemetry(self, self._clock, None if self._rotation is None else self._rotation.time_left)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
@@ -124,7 +130,7 @@ class NodeServer:
         """Open the data folder and serve. Raises NodeError: the message says what is wrong and what to do."""
         config = self.config
         await self.telemetry.start(config.http_address)
-        self._servers.observer = self.telemetry.observer
+        self.api.observer = self.telemetry.observer
         opened = self._opened = await self._open()
         for finding in findings_of_opening(opened, f"node {config.node_id}"):
             log.warning("%s; %s", finding.message, finding.fix)

@@ -43,6 +43,7 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     UNSUPPORTED_VERSION: _ErrorCode.ValueType  # 4
     """protocol version, batch format, flag, enum value or feature this node does not know"""
     WRONG_CLUSTER: _ErrorCode.ValueType  # 5
+    NOT_AUTHORIZED: _ErrorCode.ValueType  # 6
     UNKNOWN_TOPIC: _ErrorCode.ValueType  # 10
     UNKNOWN_PARTITION: _ErrorCode.ValueType  # 11
     TOPIC_EXISTS: _ErrorCode.ValueType  # 12
@@ -106,6 +107,7 @@ INVALID_NAME: ErrorCode.ValueType  # 3
 UNSUPPORTED_VERSION: ErrorCode.ValueType  # 4
 """protocol version, batch format, flag, enum value or feature this node does not know"""
 WRONG_CLUSTER: ErrorCode.ValueType  # 5
+NOT_AUTHORIZED: ErrorCode.ValueType  # 6
 UNKNOWN_TOPIC: ErrorCode.ValueType  # 10
 UNKNOWN_PARTITION: ErrorCode.ValueType  # 11
 TOPIC_EXISTS: ErrorCode.ValueType  # 12

@@ -59,6 +59,7 @@ _ROWS: Final = (
         "check the bootstrap and the advertised addresses: another cluster answers there",
         retriable=True,
     ),
+    _kind(pb.NOT_AUTHORIZED, "PERMISSION_DENIED", _NOT, "connect with a client certificate of this cluster"),
     # Not retriable, so that a misspelt name fails at once. A node that may merely be behind says NOT_YET_AVAILABLE.
     _kind(pb.UNKNOWN_TOPIC, "NOT_FOUND", _NOT, "create it: quorumlog topic create NAME", refresh=True),
     _kind(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
@@ -53,12 +53,14 @@ from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.settings import GroupSettings
+from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, Node
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, GROUPS_TOPIC, Node
 from quorumlog.node.replica.hooks import ReplicaHooks
+from quorumlog.node.replica.machine import CommandMachine, Machine
 from quorumlog.node.replica.multi_raft import MultiRaft, Syncer
-from quorumlog.node.replica.partition import Trimmed
+from quorumlog.node.replica.partition import PartitionMachine, Trimmed
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.node.storage.kv.interface import Family, WriteBatch
@@ -78,6 +80,14 @@ CAMPAIGN_AGAIN_PER_GROUP_SECONDS: Final = 0.001
 """Before new groups ask for votes a second time. The more there are, the longer the others are busy with them."""
 
 Reclaim = Callable[[Family, bytes, bytes], None]
+
+
+class InternalTopic(NamedTuple):
+    """The state machine of an internal topic, and the coordinator that hears of its entries and snapshots."""
+
+    make_machine: Callable[[], Machine]
+    on_applied: Callable[[Replica, int, object], None]
+    on_installed: Callable[[Replica], None]
 
 
 class Broker(ReplicaHooks):
@@ -118,7 +128,7 @@ class Broker(ReplicaHooks):
     ) -> None:
         self.node_id = config.node_id
         self.config = config
-        clock = self.clock = ClusterClock(clock)
+        self.clock = ClusterClock(clock)
         self.timers = timers
         self.founding = founding
         self.catalogue = Catalogue()
@@ -144,21 +154,36 @@ class Broker(ReplicaHooks):
         self._register_at = 0.0
         self._registered: Node | None = None  # what the catalogue said of this node when there was nothing to tell it
 
-        storage = self._storage = opened.storage
+        self._storage = opened.storage
+        self._statement = Statement(opened.storage, opened.lineage, session_id)
+        self._build_core(opened, syncer, coordination)
+        self._build_leadership()
+        self._build_repair(opened, cold_reader, quarantine)
+        self._build_handlers(opened, cold_reader, group_settings)
+        self._build_controller(opened)
+        self._build_cleanup()
+        self._build_health(opened)
+        self._internal_topics = {
+            CLUSTER_TOPIC: InternalTopic(self._cluster_machine, self._on_cluster_applied, self._on_cluster_installed),
+            GROUPS_TOPIC: InternalTopic(
+                lambda: CommandMachine(GroupsState()),
+                lambda replica, _index, _value: self.groups.on_applied(replica),
+                self.groups.on_applied,
+            ),
+        }
+
+    def _build_core(self, opened: Opened, syncer: Syncer, coordination: CoordinationView) -> None:
         self.multi = MultiRaft(
-            storage=storage,
+            storage=self._storage,
             votes=opened.votes,
             syncer=syncer,
             send=self.outbox.raft,
             on_synced=self._on_synced,
-            tails_bytes_max=budgets_of(config).tails_bytes,
+            tails_bytes_max=budgets_of(self.config).tails_bytes,
         )
-        self.liveness = Liveness(self.multi, clock.now())
-        self.catch_up = CatchUpTracker(self.node_id, self.multi, self.catalogue, self.liveness)
-        self.lag = LoopLag(clock, timers)
+        self.liveness = Liveness(self.multi, self.clock.now())
+        self.lag = LoopLag(self.clock, self.timers)
         self.ticker = Ticker(self.multi, self.catalogue, self.liveness, self.lag)
-        self.rollback_detector = RollbackDetector(storage)
-        self._statement = Statement(storage, opened.lineage, session_id)
         self.router = Router(
             node_id=self.node_id,
             catalogue=self.catalogue,
@@ -170,12 +195,12 @@ class Broker(ReplicaHooks):
         self.cluster = MetadataGroup(
             catalogue=self.catalogue,
             multi=self.multi,
-            clock=clock,
-            timers=timers,
+            clock=self.clock,
+            timers=self.timers,
             leader_of=self.router.leader_of,
             send_forward=self._send_forward,
             send_result=self._send_result,
-            first_correlation_id=rng.getrandbits(48) << 15,
+            first_correlation_id=self._rng.getrandbits(48) << 15,
         )
         self.replica_manager = ReplicaManager(
             opened=opened,
@@ -183,136 +208,35 @@ class Broker(ReplicaHooks):
             catalogue=self.catalogue,
             raft_config=Config(
                 node_id=NodeId(self.node_id),
-                election_ticks=config.election_ticks,
-                heartbeat_ticks=config.heartbeat_ticks,
+                election_ticks=self.config.election_ticks,
+                heartbeat_ticks=self.config.heartbeat_ticks,
             ),
-            rng=rng,
+            rng=self._rng,
             hooks=self,
+            make_machine=self._make_machine,
             on_removed=self._on_removed,
         )
-        self.admin = AdminHandler(
-            router=self.router,
-            cluster=self.cluster,
-            multi=self.multi,
-            liveness=self.liveness,
-            gate=self.gate,
-            clock=clock,
-            rng=rng,
-            incarnation=opened.identity.incarnation,
-        )
-        self.members = NodesHandler(
-            node_id=self.node_id,
-            catalogue=self.catalogue,
-            cluster=self.cluster,
-            liveness=self.liveness,
-            admin=self.admin,
-        )
-        self.node_admission = NodeAdmission(
-            catalogue=self.catalogue,
-            cluster=self.cluster,
-            router=self.router,
-            liveness=self.liveness,
-            rollback_detector=self.rollback_detector,
-        )
-        self.scheduler = ReassignmentScheduler(
-            catalogue=self.catalogue,
-            cluster=self.cluster,
-            clock=clock,
-            timers=timers,
-            unfit=self.admin.unfit_to_vote,
-            full=self.admin.full,
-            is_led=lambda group_id: self.router.leader_of(group_id) is not None,
-            may_hand_over=self.node_admission.may_hand_over,
-            groups_max=config.moving_groups_max,
-        )
+
+    def _build_leadership(self) -> None:
+        self.catch_up = CatchUpTracker(self.node_id, self.multi, self.catalogue, self.liveness)
         self.transfers = Transfers(
             router=self.router,
             multi=self.multi,
             liveness=self.liveness,
-            clock=clock,
-            timers=timers,
+            clock=self.clock,
+            timers=self.timers,
             ticker=self.ticker,
-            election_timeout_seconds=config.election_ticks * config.tick_seconds,
+            election_timeout_seconds=self.config.election_ticks * self.config.tick_seconds,
         )
-        clients_reads = TimedReads(cold_reader, clock)
-        reader = PartitionReader(self.router, clients_reads)
-        self.fetching = FetchHandler(reader, clock, timers)
-        self.subscribing = SubscribeHandler(reader, clock, timers)
-        self.offsets = ListOffsetsHandler(self.router, clients_reads)
         self.shutdown = ControlledShutdown(
             multi=self.multi,
             liveness=self.liveness,
-            clock=clock,
-            timers=timers,
-            timeout_seconds=config.stop_timeout_seconds,
-        )
-        self.producing = ProduceHandler(
-            router=self.router,
-            multi=self.multi,
-            liveness=self.liveness,
-            clock=clock,
-            timers=timers,
-            gate=self.gate,
-            shutdown=self.shutdown,
-            timeout_seconds=config.produce_timeout_seconds,
-            limits=produce_limits(config),
-        )
-        self.groups = GroupsHandler(
-            router=self.router,
-            multi=self.multi,
-            clock=clock,
-            rng=rng,
-            settings=group_settings or GroupSettings(retention_seconds=config.group_retention_seconds),
-            catch_up=self.cluster.catch_up,
-        )
-        self.snapshots = SnapshotTransfer(
-            multi=self.multi,
-            outbox=self.outbox,
-            liveness=self.liveness,
-            clock=clock,
-            bytes_per_second=config.snapshot_bytes_per_second,
-        )
-        self.retention = Retention(
-            snapshots=self.snapshots,
-            multi=self.multi,
-            catalogue=self.catalogue,
-            liveness=self.liveness,
-            clock=clock,
-            catch_up=self.cluster.catch_up,
-            check_seconds=config.retention_check_seconds,
+            clock=self.clock,
+            timers=self.timers,
+            timeout_seconds=self.config.stop_timeout_seconds,
         )
         self.balance = LeaderBalancer(
             node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness, lag=self.lag
-        )
-        self.entry_repair = EntryRepair(
-            multi=self.multi, storage=opened.storage, outbox=self.outbox, liveness=self.liveness
-        )
-        self.scrubber = Scrubber(
-            multi=self.multi,
-            cold=cold_reader,
-            clock=clock,
-            bytes_per_second=config.scrub_bytes_per_second,
-            period_seconds=config.scrub_period_seconds,
-        )
-        self.recovery = UnsafeRecovery(
-            identity=opened.identity,
-            router=self.router,
-            multi=self.multi,
-            replica_manager=self.replica_manager,
-            restore=QuarantineRestore(
-                quarantine=quarantine, cold=cold_reader, multi=self.multi, replica_manager=self.replica_manager
-            ),
-            gate=self.gate,
-            clock=clock,
-        )
-        self.reassigner = Reassigner(
-            incarnation=opened.identity.incarnation,
-            multi=self.multi,
-            catalogue=self.catalogue,
-            cluster=self.cluster,
-            clock=clock,
-            timers=timers,
-            full=self.admin.full,
         )
         self.claims = StartupElection(
             node_id=self.node_id, multi=self.multi, catalogue=self.catalogue, liveness=self.liveness, ticker=self.ticker
@@ -323,9 +247,125 @@ class Broker(ReplicaHooks):
             catalogue=self.catalogue,
             liveness=self.liveness,
             ticker=self.ticker,
-            clock=clock,
-            timers=timers,
+            clock=self.clock,
+            timers=self.timers,
         )
+
+    def _build_repair(self, opened: Opened, cold_reader: ColdReader, quarantine: Quarantine) -> None:
+        self.rollback_detector = RollbackDetector(self._storage)
+        self.snapshots = SnapshotTransfer(
+            multi=self.multi,
+            outbox=self.outbox,
+            liveness=self.liveness,
+            clock=self.clock,
+            bytes_per_second=self.config.snapshot_bytes_per_second,
+        )
+        self.entry_repair = EntryRepair(
+            multi=self.multi, storage=opened.storage, outbox=self.outbox, liveness=self.liveness
+        )
+        self.scrubber = Scrubber(
+            multi=self.multi,
+            cold=cold_reader,
+            clock=self.clock,
+            bytes_per_second=self.config.scrub_bytes_per_second,
+            period_seconds=self.config.scrub_period_seconds,
+        )
+        self.recovery = UnsafeRecovery(
+            identity=opened.identity,
+            router=self.router,
+            multi=self.multi,
+            replica_manager=self.replica_manager,
+            restore=QuarantineRestore(
+                quarantine=quarantine, cold=cold_reader, multi=self.multi, replica_manager=self.replica_manager
+            ),
+            gate=self.gate,
+            clock=self.clock,
+        )
+
+    def _build_handlers(self, opened: Opened, cold_reader: ColdReader, group_settings: GroupSettings | None) -> None:
+        self.admin = AdminHandler(
+            router=self.router,
+            cluster=self.cluster,
+            multi=self.multi,
+            liveness=self.liveness,
+            gate=self.gate,
+            clock=self.clock,
+            rng=self._rng,
+            incarnation=opened.identity.incarnation,
+        )
+        self.members = NodesHandler(
+            node_id=self.node_id,
+            catalogue=self.catalogue,
+            cluster=self.cluster,
+            liveness=self.liveness,
+            admin=self.admin,
+        )
+        self._clients_reads = TimedReads(cold_reader, self.clock)
+        reader = PartitionReader(self.router, self._clients_reads)
+        self.fetching = FetchHandler(reader, self.clock, self.timers)
+        self.subscribing = SubscribeHandler(reader, self.clock, self.timers)
+        self.offsets = ListOffsetsHandler(self.router, self._clients_reads)
+        self.producing = ProduceHandler(
+            router=self.router,
+            multi=self.multi,
+            liveness=self.liveness,
+            clock=self.clock,
+            timers=self.timers,
+            gate=self.gate,
+            shutdown=self.shutdown,
+            timeout_seconds=self.config.produce_timeout_seconds,
+            limits=produce_limits(self.config),
+        )
+        self.groups = GroupsHandler(
+            router=self.router,
+            multi=self.multi,
+            clock=self.clock,
+            rng=self._rng,
+            settings=group_settings or GroupSettings(retention_seconds=self.config.group_retention_seconds),
+            catch_up=self.cluster.catch_up,
+        )
+
+    def _build_controller(self, opened: Opened) -> None:
+        self.node_admission = NodeAdmission(
+            catalogue=self.catalogue,
+            cluster=self.cluster,
+            router=self.router,
+            liveness=self.liveness,
+            rollback_detector=self.rollback_detector,
+        )
+        self.scheduler = ReassignmentScheduler(
+            catalogue=self.catalogue,
+            cluster=self.cluster,
+            clock=self.clock,
+            timers=self.timers,
+            unfit=self.admin.unfit_to_vote,
+            full=self.admin.full,
+            is_led=lambda group_id: self.router.leader_of(group_id) is not None,
+            may_hand_over=self.node_admission.may_hand_over,
+            groups_max=self.config.moving_groups_max,
+        )
+        self.reassigner = Reassigner(
+            incarnation=opened.identity.incarnation,
+            multi=self.multi,
+            catalogue=self.catalogue,
+            cluster=self.cluster,
+            clock=self.clock,
+            timers=self.timers,
+            full=self.admin.full,
+        )
+
+    def _build_cleanup(self) -> None:
+        self.retention = Retention(
+            snapshots=self.snapshots,
+            multi=self.multi,
+            catalogue=self.catalogue,
+            liveness=self.liveness,
+            clock=self.clock,
+            catch_up=self.cluster.catch_up,
+            check_seconds=self.config.retention_check_seconds,
+        )
+
+    def _build_health(self, opened: Opened) -> None:
         self.findings = Findings(
             opened=opened,
             catalogue=self.catalogue,
@@ -336,10 +376,10 @@ class Broker(ReplicaHooks):
             gate=self.gate,
             full=self.admin.full,
             stalled=self.cluster.stalled,
-            reads=clients_reads,
+            reads=self._clients_reads,
             lag=self.lag,
             entry_repair=self.entry_repair,
-            clock=clock,
+            clock=self.clock,
         )
         self.reporting = StatusHandler(
             opened=opened,
@@ -354,7 +394,7 @@ class Broker(ReplicaHooks):
             snapshots=self.snapshots,
             scrubber=self.scrubber,
             entry_repair=self.entry_repair,
-            clock=clock,
+            clock=self.clock,
         )
 
     def start(self) -> None:
@@ -519,12 +559,22 @@ class Broker(ReplicaHooks):
         if replica.partition is not None:
             if header.kind is EntryKind.RECORDS or isinstance(value, Trimmed):
                 self._progressed[replica.group_id] = replica
-        elif replica.group_id == CLUSTER_GROUP_ID:
-            if isinstance(value, CatalogueChange):
-                self._on_catalogue(header.index, value)
-            self.cluster.on_applied(header.index)
-        elif replica.descriptor.topic == GROUPS_TOPIC:
-            self.groups.on_applied(replica)
+        else:
+            self._internal_topics[replica.descriptor.topic].on_applied(replica, header.index, value)
+
+    def _make_machine(self, topic: str) -> Machine:
+        internal = self._internal_topics.get(topic)
+        return PartitionMachine() if internal is None else internal.make_machine()
+
+    def _cluster_machine(self) -> Machine:
+        # A replica that is reset or recovered applies its entries again, and some of them count.
+        self.catalogue.restore(Catalogue().snapshot())
+        return CommandMachine(self.catalogue)
+
+    def _on_cluster_applied(self, _: Replica, index: int, value: object) -> None:
+        if isinstance(value, CatalogueChange):
+            self._on_catalogue(index, value)
+        self.cluster.on_applied(index)
 
     def _on_catalogue(self, index: int, change: CatalogueChange) -> None:
         self._on_born(self.replica_manager.on_applied(index, change.born))
@@ -575,16 +625,17 @@ class Broker(ReplicaHooks):
         if replica.partition is not None:
             self._progressed[replica.group_id] = replica
             self._trimmed[replica.group_id] = replica
-        elif replica.group_id == CLUSTER_GROUP_ID:
-            index = replica.applied
-            born, gone = self.replica_manager.on_installed(index)
-            self._on_born(born)
-            self._on_gone(gone)
-            self.groups.on_catalogue_changed()
-            self._on_nodes_changed()
-            self.cluster.on_applied(index)
-        elif replica.descriptor.topic == GROUPS_TOPIC:
-            self.groups.on_applied(replica)
+        else:
+            self._internal_topics[replica.descriptor.topic].on_installed(replica)
+
+    def _on_cluster_installed(self, replica: Replica) -> None:
+        index = replica.applied
+        born, gone = self.replica_manager.on_installed(index)
+        self._on_born(born)
+        self._on_gone(gone)
+        self.groups.on_catalogue_changed()
+        self._on_nodes_changed()
+        self.cluster.on_applied(index)
 
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
         """Take notice of a replica that remembers everything again."""
@@ -644,8 +695,7 @@ class Broker(ReplicaHooks):
         else:
             self.outbox.control(node_id).forwarded_results.append(result)
 
-    # ----------------------------------------------------------------------------------------------------------
-    # stopping
+    # ------------------------------------------------------------------------------------------------------- stopping
 
     def begin_stop(self) -> None:
         """Hand leadership over, and take no more records after that. A second call does nothing."""

@@ -46,6 +46,14 @@ def certified_node(context: Context) -> int | None:
     return node_named(name.decode(errors="replace") for name in context.auth_context().get("peer_dns", ()))
 
 
+def certified_name(context: Context) -> str | None:
+    """The common name in the caller's certificate, which may be empty; None without a certificate."""
+    properties = context.auth_context()
+    if "x509_pem_cert" not in properties:
+        return None
+    return next(iter(properties.get("x509_common_name", ())), b"").decode(errors="replace")
+
+
 class Guard(grpc.aio.ServerInterceptor):
     """Holds every call of a server to `RULES`."""
 

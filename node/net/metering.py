@@ -1,13 +1,12 @@
-"""Every call of a port has a tab in its ledger. A request is parsed when there is room, and after its items were
-counted; an answer is held until gRPC has written it."""
+"""Each RPC reserves memory from its listener's pool. A request is parsed only while the pool has capacity, and after
+its items were counted; a response stays reserved until gRPC has written it."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
 from traceback import clear_frames
@@ -26,7 +25,6 @@ from quorumlog.node.broker.core.request_memory import (
     Reservation,
     no_room,
 )
-from quorumlog.node.clock import SystemClock
 from quorumlog.node.net.grpc_errors import fail
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.proto import client_pb2
@@ -35,31 +33,17 @@ from quorumlog.proto.items import count_items
 
 CURRENT_RESERVATION: Final = ContextVar("reservation", default=UNLIMITED)
 """That of the call which is being served."""
-_CURRENT_THROTTLE: Final[ContextVar[Throttle | None]] = ContextVar("pace", default=None)
-
-
-@contextmanager
-def working() -> Iterator[None]:
-    """Around what the loop does for a request without waiting."""
-    if (throttle := _CURRENT_THROTTLE.get()) is None:
-        yield
-        return
-    began = throttle.clock.now()
-    try:
-        yield
-    finally:
-        throttle.on_worked(CURRENT_RESERVATION.get().account, began)
 
 
 class Meter(grpc.aio.ServerInterceptor):
     """Serves all calls as streams of bytes, which is the same on the wire: of a unary call gRPC would tell nothing
     until it has read and parsed the request."""
 
-    def __init__(self, pool: MemoryPool, *, size_bytes_max: int, items_max: int) -> None:
+    def __init__(self, pool: MemoryPool, throttle: Throttle, *, size_bytes_max: int, items_max: int) -> None:
         self._pool = pool
         self.size_bytes_max = size_bytes_max
         self.items_max = items_max
-        self.throttle = Throttle(SystemClock())
+        self.throttle = throttle
         logging.getLogger("grpc._cython.cygrpc").addFilter(_is_news)
 
     async def intercept_service(
@@ -77,7 +61,6 @@ class Meter(grpc.aio.ServerInterceptor):
         assert task is not None
         task.add_done_callback(lambda _: reservation.close())  # gRPC writes the last answer in this task
         CURRENT_RESERVATION.set(reservation)
-        _CURRENT_THROTTLE.set(self.throttle)
         if handler is None:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         if not reservation.has_room:
@@ -140,8 +123,9 @@ class _MeteredCall:
                 raise asyncio.CancelledError  # as gRPC is about to
             await asyncio.sleep(NO_ROOM_RETRY_MS / 1000)  # waking all who wait at each release would cost more
         reservation.account.on_read(len(data))
-        with working():
-            request = self._parse(parse.__self__, data)
+        began = meter.throttle.clock.now()
+        request = self._parse(parse.__self__, data)
+        meter.throttle.on_worked(reservation.account, began)
         if isinstance(request, client_pb2.Error):
             if self._handler.request_streaming:
                 request.outcome = client_pb2.OUTCOME_UNKNOWN  # of what came before it

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import NamedTuple
 
+from quorumlog.node.api.host import ApiHost
+from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cold_reads import ColdReader
-from quorumlog.node.listeners.grpc.service import ClientHost
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.groups import survey_groups
 from quorumlog.node.telemetry.metrics import Metric, Sample
-from quorumlog.node.telemetry.readiness import why_not_ready
 from quorumlog.node.telemetry.survey import survey_database, survey_plane, survey_process, survey_replicas
 from quorumlog.node.telemetry.traffic import Traffic
 
@@ -29,7 +29,7 @@ class _Member(NamedTuple):
 class Sampler:
     """Of a node that is no member there is only its traffic, its process and its certificate."""
 
-    def __init__(self, host: ClientHost, traffic: Traffic, certificate_left: Callable[[], timedelta] | None) -> None:
+    def __init__(self, host: ApiHost, traffic: Traffic, certificate_left: Callable[[], timedelta] | None) -> None:
         self._host = host
         self._traffic = traffic
         self._certificate_left = certificate_left

@@ -13,15 +13,15 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
+from quorumlog.node.api.host import ApiHost
+from quorumlog.node.api.observer import Observer
+from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cold_reads import ColdReader
 from quorumlog.node.clock import Clock
-from quorumlog.node.listeners.grpc.observing import Observer
-from quorumlog.node.listeners.grpc.service import ClientHost
 from quorumlog.node.listeners.http.server import HttpServer, Page
 from quorumlog.node.replica.multi_raft import Syncer
 from quorumlog.node.storage.kv.interface import Storage
-from quorumlog.node.telemetry.readiness import why_not_ready
 from quorumlog.node.telemetry.sampling import Sampler
 from quorumlog.node.telemetry.threads import in_own_thread
 from quorumlog.node.telemetry.traffic import TimedSyncer, Traffic
@@ -43,7 +43,7 @@ FAREWELL_SECONDS: Final = 2.0
 class Telemetry:
     """What is wrong with its variables is logged, and keeps no node from serving."""
 
-    def __init__(self, host: ClientHost, clock: Clock, certificate_left: Callable[[], timedelta] | None) -> None:
+    def __init__(self, host: ApiHost, clock: Clock, certificate_left: Callable[[], timedelta] | None) -> None:
         self._host = host
         self._clock = clock
         self._traffic = Traffic(clock)

@@ -13,7 +13,7 @@ from quorumlog.chaos.sim.clients.producers import Metadata
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.channel import CLIENTS, Channel
 from quorumlog.chaos.sim.cluster.failures import Violation
-from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.swarm import Swarm
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
@@ -227,7 +227,7 @@ def test_nothing_is_taken_from_the_quarantine_of_a_removed_node_which_in_earnest
     drain(world, node.node_id)
     request = pb.RemoveNodeRequest(node_id=node.node_id)
     world.run(10.0)
-    assert operators.decide(story.field, "it goes", lambda broker, reply: broker.members.remove_node(request, reply))
+    assert operators.decide(story.field, "it goes", lambda api, reply: api.remove_node(CALLER, request, reply))
     world.run(1.0)
     assert not story.recoveries.from_quarantine(story.field, rng)
 
@@ -244,7 +244,7 @@ def test_a_deleted_topic_has_promised_nothing_should_a_recovered_cluster_know_it
     promise = written.group_id, written.at, written.results[0].leader_epoch
     assert story.losses.stands(*promise)
     request = pb.DeleteTopicRequest(name="t")
-    assert operators.decide(story.field, "it goes", lambda broker, reply: broker.admin.delete_topic(request, reply))
+    assert operators.decide(story.field, "it goes", lambda api, reply: api.delete_topic(CALLER, request, reply))
     world.run(1.0)
     assert not story.losses.stands(*promise)
 

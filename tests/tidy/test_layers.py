@@ -54,6 +54,10 @@ def layer_of(name, package):
 
 def violations(source):
     for name in imported_files(source.tree):
+        if source.name.startswith("node/listeners/"):
+            listener = "/".join(source.name.split("/")[:3])
+            if name.startswith(("node/broker/", "node/listeners/")) and not name.startswith(listener):
+                yield f"{source.name} imports {name}: go through node/api"
         for package in LAYERS:
             own, other = layer_of(source.name, package), layer_of(name, package)
             if own is not None and other is not None and other > own:
@@ -74,6 +78,7 @@ def test_there_is_no_import_cycle():
     [
         ("node/storage/kv/x.py", "from quorumlog.node.replica import replica"),
         ("node/broker/core/x.py", "def f():\n  import quorumlog.node.broker.handlers.fetch"),
+        ("node/listeners/http/x.py", "from quorumlog.node.broker.broker import Broker"),
         ("client/core/x.py", "from quorumlog.aio import Client"),
     ],
 )

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from quorumlog.chaos.sim.clients.producers import Metadata
 from quorumlog.chaos.sim.cluster.channel import Channel, GroupStream
+from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.swarm import BRIEF
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.consumer.cursor import Chunk, Cursor
@@ -83,7 +84,7 @@ class Fetcher(ABC):
 
         assert not lookup.stops.partitions, "nobody has a stop here"
         self.channel.ask(
-            lookup.address, lambda broker, reply: broker.offsets.list_offsets(lookup.starts, reply), answered, lost
+            lookup.address, lambda api, reply: api.list_offsets(CALLER, lookup.starts, reply), answered, lost
         )
 
     def _fetch(self, fetch: Fetch) -> None:
@@ -98,9 +99,7 @@ class Fetcher(ABC):
             self.core.failed(fetch, _broken(fetch.address), self.world.clock.now())
             self.pump()
 
-        self.channel.ask(
-            fetch.address, lambda broker, reply: _keep(broker.fetching.fetch(request, reply)), answered, lost
-        )
+        self.channel.ask(fetch.address, lambda api, reply: api.fetch(CALLER, request, reply), answered, lost)
 
     @abstractmethod
     def _handle(self) -> None:
@@ -194,7 +193,7 @@ class SimMember(Fetcher):
 
         self.channel.ask(
             self.channel.anyone(),
-            lambda broker, reply: reply(broker.groups.find_coordinator(request)),
+            lambda api, reply: api.find_coordinator(CALLER, request, reply),
             answered,
             self._again,
         )
@@ -443,7 +442,3 @@ def _positions(cursors: list[Cursor]) -> Positions:
 
 def _broken(address: str) -> ConnectionFailed:
     return ConnectionFailed("the stream broke", address=address, stage="tcp", hint="")
-
-
-def _keep(give_up: Callable[[], None]) -> None:
-    """The answer comes by itself; nobody gives a fetch up here."""

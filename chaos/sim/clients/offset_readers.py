@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.chaos.sim.cluster.channel import Channel
 from quorumlog.chaos.sim.cluster.failures import Violation
+from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.proto import client_pb2 as pb
 
@@ -50,7 +51,7 @@ class OffsetReader:
         self.world.count("operations")
         self.channel.ask(
             self._coordinator or self.channel.anyone(),
-            lambda broker, reply: broker.groups.fetch_offsets(request, reply),
+            lambda api, reply: api.fetch_offsets(CALLER, request, reply),
             lambda response: self._answered(response, known),
             self._lost,
         )

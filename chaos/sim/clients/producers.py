@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from quorumlog.chaos.sim.cluster.channel import Channel
+from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.metadata import MetadataCache
 from quorumlog.core.producer.batch import PendingBatch
@@ -92,7 +93,7 @@ class Metadata:
         address = self.channel.anyone()
         if self._failures >= DRAWS_MAX:
             address = list(world.nodes.values())[self._failures % len(world.nodes)].address
-        self.channel.ask(address, lambda broker, reply: broker.admin.metadata(request, reply), answered, lost)
+        self.channel.ask(address, lambda api, reply: api.metadata(CALLER, request, reply), answered, lost)
 
 
 class SimProducer:
@@ -126,7 +127,7 @@ class SimProducer:
 
         self.channel.ask(
             self.channel.anyone(),
-            lambda broker, reply: broker.admin.init_producer(reply),
+            lambda api, reply: api.init_producer(CALLER, pb.InitProducerRequest(), reply),
             answered,
             lambda: self.world.after(full_jitter(3, self.rng), self._init),
         )
@@ -228,9 +229,7 @@ class SimProducer:
                 core.lost(attempt, cause, self.world.clock.now())
             self.pump()
 
-        self.channel.ask(
-            address, lambda broker, reply: broker.producing.produce(request, reply), answered, lost, len(attempts)
-        )
+        self.channel.ask(address, lambda api, reply: api.produce(CALLER, request, reply), answered, lost, len(attempts))
 
     def _on_result(self, core: ProducerCore, attempt: Attempt, result: pb.ProduceResult, address: str) -> None:
         sender = attempt.sender

@@ -11,8 +11,9 @@ from quorumlog.chaos.sim.clients.producers import SimProducer
 from quorumlog.chaos.sim.cluster.channel import Channel
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.logs import Stored
+from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.node.broker.broker import Broker
+from quorumlog.node.api.client_api import ClientApi
 from quorumlog.proto import client_pb2 as pb
 
 VISIT_SECONDS_MAX: Final = 2.0
@@ -50,25 +51,26 @@ class Subscriber:
     def _visit_later(self) -> None:
         self.world.after(self._rng.uniform(0.0, 0.5), self._visit)
 
-    def _subscribe(self, address: str, broker: Broker, reply: Callable[[list[pb.FetchResponse]], None]) -> None:
+    def _subscribe(self, address: str, api: ClientApi, reply: Callable[[list[pb.FetchResponse]], None]) -> None:
         """On the node: all that a subscription pushes in a while is one answer."""
         node, pushed = self.world.node_at(address), list[pb.FetchResponse]()
         credit_bytes = self._rng.choice([300, 1 << 20])
         opening = pb.SubscribeOpen(
             partitions=[self._wanted], credit_bytes=credit_bytes, any_replica=True, format=pb.ROWS
         )
-        subscription = broker.subscribing.open(pb.SubscribeRequest(open=opening), pushed.append)
-        assert subscription is not None, pushed
+        broker, stream = node.broker, api.subscribe(CALLER, pushed.append)
+        opened = stream.on_request(pb.SubscribeRequest(open=opening))
+        assert opened, pushed
 
         def end() -> None:
-            broker.subscribing.close(subscription)
+            stream.close()
             reply(pushed)
 
-        def later(seconds: float, action: Callable[[], None]) -> None:
+        def later(seconds: float, action: Callable[[], object]) -> None:
             self.world.after(seconds, lambda: node.enter(action) if node.broker is broker else None)
 
         seconds = self._rng.uniform(0.0, VISIT_SECONDS_MAX)
-        later(seconds / 2, partial(subscription.grant, credit_bytes))
+        later(seconds / 2, partial(stream.on_request, pb.SubscribeRequest(credit_bytes=credit_bytes)))
         later(seconds, end)
 
     def _on_pushed(self, pushed: list[pb.FetchResponse]) -> None:
@@ -99,5 +101,5 @@ class Subscriber:
 
         for node in self.world.nodes.values():
             self._channel.ask(
-                node.address, lambda broker, reply: broker.offsets.list_offsets(request, reply), answered, lambda: None
+                node.address, lambda api, reply: api.list_offsets(CALLER, request, reply), answered, lambda: None
             )

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.streams import GroupSession
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.handlers.groups import MemberStream
 from quorumlog.proto import client_pb2 as pb
 
 PATIENCE_SECONDS = 0.4
@@ -20,7 +21,7 @@ LATE_JOINS = 10
 CLIENTS = 0
 """Stands for all clients in `World.cut`: (CLIENTS, node) and (node, CLIENTS)."""
 
-Send = Callable[[Broker, Callable[[Any], None]], object]
+Send = Callable[[ClientApi, Callable[[Any], None]], object]
 
 
 class Call:
@@ -38,7 +39,7 @@ class Call:
         self._on_lost = on_lost
 
     def begin(self, send: Send, arrives_in: float) -> None:
-        """Send it; `send` hands it to the broker when it arrives."""
+        """Send it; `send` hands it to the API when it arrives."""
         world, node = self.world, self.node
         session_id = node.session_id
         draw = world.rng.random()
@@ -58,7 +59,7 @@ class Call:
                 world.after(PATIENCE_SECONDS, self.lose)
             else:
                 node.calls.append(self)
-                node.enter(lambda: send(broker, self._answer))
+                node.enter(lambda: send(node.api, self._answer))
 
         world.after(arrives_in, arrive)
 
@@ -112,7 +113,7 @@ class Channel:
         on_lost: Callable[[], None],
         answers: int = 1,
     ) -> None:
-        """Send a request; `send` hands it to the broker when it arrives."""
+        """Send a request; `send` hands it to the API when it arrives."""
         now = self.world.clock.now()
         arrival = max(now + delay(self.world), self._last_arrival.get(address, 0.0))
         self._last_arrival[address] = arrival
@@ -143,7 +144,7 @@ class GroupStream:
         self._on_end = on_end
         self._session_id = node.session_id
         self._up = self._down = 0.0
-        self._session: MemberStream | None = None
+        self._session: GroupSession | None = None
         node.streams.append(self)
 
     def write(self, request: pb.GroupRequest) -> None:
@@ -171,9 +172,9 @@ class GroupStream:
         if broker is None:
             return
         if self._session is None:
-            self._session = MemberStream(self._send, self._close)
+            self._session = self.node.api.group_session(CALLER, self._send, self._close)
         session = self._session
-        self.node.enter(lambda: broker.groups.on_request(session, request))
+        self.node.enter(lambda: session.on_request(request))
 
     def _broker(self) -> Broker | None:
         return self.node.broker if self.node.session_id == self._session_id else None
@@ -213,7 +214,7 @@ class GroupStream:
     def _tell_node(self) -> None:
         broker, session = self._broker(), self._session
         if broker is not None and session is not None:
-            self.node.enter(lambda: broker.groups.on_session_closed(session))
+            self.node.enter(session.close)
 
     def lose(self) -> None:
         """The process at the other end is gone, or has ended the stream."""

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
 from quorumlog.chaos.sim.cluster.storage import Past, SimQuarantine
 from quorumlog.chaos.sim.cluster.watching import WatchedBroker
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.outbox import Lane, Packet
 from quorumlog.node.broker.repair.entry_repair import ENTRY_COST_BYTES
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
     from quorumlog.chaos.sim.cluster.world import World
 
 T = TypeVar("T")
+
+CALLER: Final = RequestContext("simulator")
 
 AGAIN_SECONDS: Final = 0.0005
 """Until a broker that has more to do is called again."""
@@ -82,10 +86,14 @@ class SimNode(WatchedNode):
     """A node whose broker is carried from here, with no event loop and no threads."""
 
     world: World
+    version = "simulated"
+    starting = False
+    expelled = None
 
     def __init__(self, world: World, node_id: int) -> None:
         super().__init__(world, node_id)
         self.address = f"node{node_id}:7070"
+        self.api = ClientApi(self)
         self.timers = Timers()
         self.sync_held = False
         self.sync_slowness = 1.0
@@ -110,6 +118,9 @@ class SimNode(WatchedNode):
         self._backlog: list[Callable[[], object]] = []
         self._wake_at: float | None = None
         self._in_burst = False
+
+    def wake(self) -> None:
+        """See ApiHost. Requests arrive through `enter`, which pumps the broker anyway."""
 
     def lose_disk(self) -> None:
         """See WatchedNode."""

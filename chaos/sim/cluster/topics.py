@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.proto import client_pb2 as pb
 
@@ -23,7 +24,7 @@ def create_topic(
             return
         for node in world.nodes.values():
             if node.broker is not None and node.broker.cluster.decides:
-                node.broker.admin.create_topic(request, answers.append)
+                node.api.create_topic(CALLER, request, answers.append)
                 node.pump()
         assert not answers or not answers[0].HasField("error") or answers[0].error.retriable, answers
         world.after(0.5, ask)

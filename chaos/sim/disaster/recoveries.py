@@ -7,7 +7,7 @@ from functools import partial
 from itertools import permutations
 from typing import Final, NamedTuple
 
-from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
 from quorumlog.chaos.sim.cluster.watching import Watcher
 from quorumlog.chaos.sim.cluster.world import World
@@ -85,7 +85,7 @@ class Recoveries(Watcher):
         assert node.broker is not None
         answers: list[pb.RecoverResponse] = []
         request = pb.RecoverRequest(topic=place.topic, partition=place.partition, accept_loss=True)
-        node.enter(partial(node.broker.recovery.recover, request, answers.append))
+        node.enter(partial(node.api.recover, CALLER, request, answers.append))
         if answers and answers[0].HasField("error"):
             return None
         if place == CLUSTER:
@@ -160,7 +160,7 @@ class Recoveries(Watcher):
 
         assert node.broker is not None
         field.tell(f"{topic}[{partition}] is to be taken from {folder} of node {node.node_id}")
-        node.enter(partial(node.broker.recovery.recover, request, answered))
+        node.enter(partial(node.api.recover, CALLER, request, answered))
         return True
 
     def after_a_move(self, field: FaultContext, rng: random.Random) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from quorumlog.chaos.sim.cluster.failures import NotConverged
-from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.settled import is_placed, laggard
 from quorumlog.chaos.sim.disaster.recoveries import CLUSTER, Recoveries
 from quorumlog.chaos.sim.faults.context import FaultContext
@@ -120,12 +120,12 @@ class Rescue:
     def _remove(self, node_id: int) -> None:
         drain, remove = pb.DrainNodeRequest(node_id=node_id), pb.RemoveNodeRequest(node_id=node_id)
         who = f"node {node_id}, which is gone,"
-        decide(self.field, f"{who} is to be drained", lambda broker, reply: broker.members.drain_node(drain, reply))
-        decide(self.field, f"{who} is to be removed", lambda broker, reply: broker.members.remove_node(remove, reply))
+        decide(self.field, f"{who} is to be drained", lambda api, reply: api.drain_node(CALLER, drain, reply))
+        decide(self.field, f"{who} is to be removed", lambda api, reply: api.remove_node(CALLER, remove, reply))
 
     def _add(self, node: SimNode) -> None:
         found, what = node.descriptor(), f"node {node.node_id} is to be added"
-        decide(self.field, what, lambda broker, reply: broker.members.add_node(found, reply))
+        decide(self.field, what, lambda api, reply: api.admit(CALLER, "add_node").members.add_node(found, reply))
 
     def _delete_lost(self, catalogue: Catalogue) -> None:
         """A partition that was recovered from a replica with a damaged entry, which no other one has, is led but cannot
@@ -160,16 +160,16 @@ class Rescue:
             self._use_again(node_id)  # as the refusal would advise
         if request.placements:
             what = "what has lost all its nodes is to be elsewhere"
-            decide(self.field, what, lambda broker, reply: broker.members.reassign(request, reply))
+            decide(self.field, what, lambda api, reply: api.reassign(CALLER, request, reply))
 
     def _use_again(self, node_id: int) -> None:
         request, what = pb.DrainNodeRequest(node_id=node_id, end=True), f"node {node_id} is used again"
-        decide(self.field, what, lambda broker, reply: broker.members.drain_node(request, reply))
+        decide(self.field, what, lambda api, reply: api.drain_node(CALLER, request, reply))
         self.world.run(1.0)
 
     def _delete(self, name: str) -> None:
         request, what = pb.DeleteTopicRequest(name=name), f"{name} is lost, and deleted"
-        decide(self.field, what, lambda broker, reply: broker.admin.delete_topic(request, reply))
+        decide(self.field, what, lambda api, reply: api.delete_topic(CALLER, request, reply))
 
 
 def _is_ahead(node: SimNode, decider: Broker) -> bool:

@@ -7,8 +7,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.faults.context import FaultContext
-from quorumlog.node.broker.broker import Broker
+from quorumlog.node.api.client_api import ClientApi
 from quorumlog.proto import client_pb2 as pb
 
 NODES_MAX: Final = 8
@@ -27,13 +28,9 @@ def transfer(field: FaultContext, rng: random.Random) -> bool:
         to_node_id=rng.choice(sorted(field.world.nodes)),
     )
     field.tell(f"{topic}[{request.partition}] is to be led by node {request.to_node_id}")
-
-    def ask(broker: Broker) -> None:
-        broker.transfers.transfer(request, lambda _: None)
-
     for node in field.nodes():
         if node.broker is not None:
-            node.enter(partial(ask, node.broker))
+            node.enter(partial(node.api.transfer_leadership, CALLER, request, _ignore))
     return True
 
 
@@ -64,7 +61,7 @@ def reassign(field: FaultContext, rng: random.Random) -> bool:
     """A partition is to move to nodes of an operator's choice, or everything is to be evened out."""
     if rng.random() >= 0.8:
         request, what = pb.ReassignRequest(), "everything is to be evened out"
-        return decide(field, what, lambda broker, reply: broker.members.reassign(request, reply))
+        return decide(field, what, lambda api, reply: api.reassign(CALLER, request, reply))
     topic = rng.choice(sorted(field.topics))
     nodes = sorted(node.node_id for node in field.nodes() if not node.dead)
     chosen = rng.sample(nodes, min(rng.choice([field.replicas, 3, 5]), len(nodes)))
@@ -75,7 +72,7 @@ def move(field: FaultContext, topic: str, partition: int, node_ids: list[int]) -
     """A partition is to move to these nodes."""
     request, what = pb.ReassignRequest(), f"{topic}[{partition}] is to be on nodes {node_ids}"
     request.placements.add(topic=topic, partition=partition, replicas=node_ids)
-    return decide(field, what, lambda broker, reply: broker.members.reassign(request, reply))
+    return decide(field, what, lambda api, reply: api.reassign(CALLER, request, reply))
 
 
 def drain(field: FaultContext, rng: random.Random) -> bool:
@@ -86,10 +83,10 @@ def drain(field: FaultContext, rng: random.Random) -> bool:
     again = pb.DrainNodeRequest(node_id=node.node_id, end=True)
 
     def end() -> None:
-        if not decide(field, f"{who} is used again", lambda broker, reply: broker.members.drain_node(again, reply)):
+        if not decide(field, f"{who} is used again", lambda api, reply: api.drain_node(CALLER, again, reply)):
             field.world.after(1.0, end)
 
-    if decide(field, f"{who} is to be drained", lambda broker, reply: broker.members.drain_node(request, reply)):
+    if decide(field, f"{who} is to be drained", lambda api, reply: api.drain_node(CALLER, request, reply)):
         field.world.after(rng.uniform(5.0, 30.0), end)
         return True
     return False
@@ -110,7 +107,7 @@ def add_node(field: FaultContext, rng: random.Random) -> bool:
         if node.opened is not None:
             found = node.descriptor()
             who = f"node {node.node_id} is to be added"
-            decide(field, who, lambda broker, reply: broker.members.add_node(found, reply))
+            decide(field, who, lambda api, reply: api.admit(CALLER, "add_node").members.add_node(found, reply))
         field.world.after(2.0, ask)
 
     ask()
@@ -130,7 +127,7 @@ def remove_node(field: FaultContext, rng: random.Random) -> bool:
     drained = pb.DrainNodeRequest(node_id=node_id)
     again = pb.DrainNodeRequest(node_id=node_id, end=True)
     removed = pb.RemoveNodeRequest(node_id=node_id)
-    if not decide(field, f"{who} is to go", lambda broker, reply: broker.members.drain_node(drained, reply)):
+    if not decide(field, f"{who} is to go", lambda api, reply: api.drain_node(CALLER, drained, reply)):
         return False
     field.leaving.add(node_id)
     until = world.clock.now() + GOING_SECONDS
@@ -158,22 +155,22 @@ def remove_node(field: FaultContext, rng: random.Random) -> bool:
             world.after(lingers, switch_off)
             return
         if field.over or world.clock.now() >= until:
-            decide(field, f"{who} stays", lambda broker, _: broker.members.drain_node(again, on_staying))
+            decide(field, f"{who} stays", lambda api, _: api.drain_node(CALLER, again, on_staying))
         else:
-            decide(field, f"{who} is to be removed", lambda broker, reply: broker.members.remove_node(removed, reply))
+            decide(field, f"{who} is to be removed", lambda api, reply: api.remove_node(CALLER, removed, reply))
         world.after(2.0, go_on)
 
     world.after(2.0, go_on)
     return True
 
 
-def decide(field: FaultContext, what: str, ask: Callable[[Broker, Callable[[object], None]], None]) -> bool:
+def decide(field: FaultContext, what: str, ask: Callable[[ClientApi, Callable[[object], None]], None]) -> bool:
     """Ask the leader of `__cluster` something, if there is one now."""
     for node in field.nodes():
         broker = node.broker
         if broker is not None and broker.cluster.takes_requests and not node.paused:
             field.tell(what)
-            node.enter(partial(ask, broker, _ignore))
+            node.enter(partial(ask, node.api, _ignore))
             return True
     return False
 

@@ -24,13 +24,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from quorumlog.node.errors import EntryDamaged, LogLost
-from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, GROUPS_TOPIC, HostedGroup
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, HostedGroup
 from quorumlog.node.replica.hooks import ReplicaHooks
-from quorumlog.node.replica.machine import CommandMachine, Machine
+from quorumlog.node.replica.machine import Machine
 from quorumlog.node.replica.multi_raft import MultiRaft
-from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
 from quorumlog.node.storage.datadir.identity import FormatTooNew
 from quorumlog.node.storage.datadir.opened import Opened
@@ -64,6 +62,7 @@ class ReplicaManager:
 
     Args:
         hooks: of every replica.
+        make_machine: returns a new state machine for a replica of the named topic.
         on_removed: hears of a replica that was removed.
     """
 
@@ -76,6 +75,7 @@ class ReplicaManager:
         raft_config: Config,
         rng: random.Random,
         hooks: ReplicaHooks,
+        make_machine: Callable[[str], Machine],
         on_removed: Callable[[Replica], None],
     ) -> None:
         self._opened = opened
@@ -85,6 +85,7 @@ class ReplicaManager:
         self._raft_config = raft_config
         self._rng = rng
         self._hooks = hooks
+        self._make_machine = make_machine
         self._on_removed = on_removed
         self.node_id = opened.identity.node_id
         self.incarnation = opened.identity.incarnation
@@ -465,7 +466,7 @@ class ReplicaManager:
             node_id=NodeId(self.node_id),
             storage=storage,
             log=stored,
-            machine=self._machine(descriptor),
+            machine=self._make_machine(descriptor.topic),
             hard_state=hard_state,
             # Replicas are born by applying __cluster, so there every node wants to know at once.
             config=replace(self._raft_config, prompt_commit=descriptor.group_id == CLUSTER_GROUP_ID),
@@ -475,12 +476,3 @@ class ReplicaManager:
             whole=whole,
             hooks=hooks,
         )
-
-    def _machine(self, descriptor: internal_pb2.ReplicaDescriptor) -> Machine:
-        if descriptor.group_id == CLUSTER_GROUP_ID:
-            # Where the group begins anew or is recovered, its entries are applied again, and some count.
-            self._catalogue.restore(Catalogue().snapshot())
-            return CommandMachine(self._catalogue)
-        if descriptor.topic == GROUPS_TOPIC:
-            return CommandMachine(GroupsState())
-        return PartitionMachine()

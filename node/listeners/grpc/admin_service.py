@@ -2,92 +2,111 @@
 
 from __future__ import annotations
 
-from quorumlog.node.listeners.grpc.service import ClientService
-from quorumlog.node.net.grpc_errors import Context, fail, unknown_fields
+from typing import Protocol
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.listeners.grpc.service import ClientService, api_call, checked, reject_unknown_fields
+from quorumlog.node.net.grpc_errors import Context
 from quorumlog.proto import client_pb2
 from quorumlog.proto.client_pb2_grpc import AdminServicer
+
+
+class AdminHost(Protocol):
+    """The operations that the server runs itself, because they need IO or work without a cluster."""
+
+    async def init_cluster(self, request: client_pb2.InitClusterRequest) -> client_pb2.InitClusterResponse:
+        """Bootstrap a cluster."""
+
+    async def add_node(self, request: client_pb2.AddNodeRequest) -> client_pb2.AddNodeResponse:
+        """Add an uninitialized node to the cluster."""
+
+    def status(self) -> client_pb2.StatusResponse:
+        """The state of the node."""
 
 
 class AdminService(ClientService, AdminServicer):
     """Cluster, topics, status."""
 
+    def __init__(self, api: ClientApi, host: AdminHost) -> None:
+        super().__init__(api)
+        self._host = host
+
     async def InitCluster(  # noqa: N802 # the name in the contract
         self, request: client_pb2.InitClusterRequest, context: Context
     ) -> client_pb2.InitClusterResponse:
         """Found a cluster."""
-        await self.started(context)
-        strange = unknown_fields(request)
-        if strange is not None:
-            await fail(context, strange)
-        return await self.checked(await self.host.init_cluster(request), context)
+        async with api_call(context) as caller:
+            self.api.authorize(caller, "init_cluster")
+        await reject_unknown_fields(request, context)
+        return await checked(await self._host.init_cluster(request), context)
 
     async def CreateTopic(  # noqa: N802 # the name in the contract
         self, request: client_pb2.CreateTopicRequest, context: Context
     ) -> client_pb2.CreateTopicResponse:
         """A new topic."""
-        return await self.unary(request, context, lambda broker, reply: broker.admin.create_topic(request, reply))
+        return await self.unary(request, context, self.api.create_topic)
 
     async def AlterTopic(  # noqa: N802 # the name in the contract
         self, request: client_pb2.AlterTopicRequest, context: Context
     ) -> client_pb2.AlterTopicResponse:
         """New configs."""
-        return await self.unary(request, context, lambda broker, reply: broker.admin.alter_topic(request, reply))
+        return await self.unary(request, context, self.api.alter_topic)
 
     async def DeleteTopic(  # noqa: N802 # the name in the contract
         self, request: client_pb2.DeleteTopicRequest, context: Context
     ) -> client_pb2.DeleteTopicResponse:
         """The end of a topic."""
-        return await self.unary(request, context, lambda broker, reply: broker.admin.delete_topic(request, reply))
+        return await self.unary(request, context, self.api.delete_topic)
 
     async def DescribeTopic(  # noqa: N802 # the name in the contract
         self, request: client_pb2.DescribeTopicRequest, context: Context
     ) -> client_pb2.DescribeTopicResponse:
         """A topic with all its configs."""
-        return await self.unary(request, context, lambda broker, reply: broker.admin.describe_topic(request, reply))
+        return await self.unary(request, context, self.api.describe_topic)
 
     async def Status(  # noqa: N802 # the name in the contract
         self, request: client_pb2.StatusRequest, context: Context
     ) -> client_pb2.StatusResponse:
         """What this node sees."""
-        await self.started(context)
-        return self.host.status()
+        async with api_call(context) as caller:
+            self.api.authorize(caller, "status")
+        return self._host.status()
 
     async def TransferLeadership(  # noqa: N802 # the name in the contract
         self, request: client_pb2.TransferLeadershipRequest, context: Context
     ) -> client_pb2.TransferLeadershipResponse:
         """Move a partition's leadership."""
-        return await self.unary(request, context, lambda broker, reply: broker.transfers.transfer(request, reply))
+        return await self.unary(request, context, self.api.transfer_leadership)
 
     async def Recover(  # noqa: N802 # the name in the contract
         self, request: client_pb2.RecoverRequest, context: Context
     ) -> client_pb2.RecoverResponse:
         """Let a group go on from the replica here."""
-        return await self.unary(request, context, lambda broker, reply: broker.recovery.recover(request, reply))
+        return await self.unary(request, context, self.api.recover)
 
     async def AddNode(  # noqa: N802 # the name in the contract
         self, request: client_pb2.AddNodeRequest, context: Context
     ) -> client_pb2.AddNodeResponse:
         """Take a node in."""
-        await self.broker(context)
-        strange = unknown_fields(request)
-        if strange is not None:
-            await fail(context, strange)
-        return await self.checked(await self.host.add_node(request), context)
+        async with api_call(context) as caller:
+            self.api.admit(caller, "add_node")
+        await reject_unknown_fields(request, context)
+        return await checked(await self._host.add_node(request), context)
 
     async def RemoveNode(  # noqa: N802 # the name in the contract
         self, request: client_pb2.RemoveNodeRequest, context: Context
     ) -> client_pb2.RemoveNodeResponse:
         """Take a node out."""
-        return await self.unary(request, context, lambda broker, reply: broker.members.remove_node(request, reply))
+        return await self.unary(request, context, self.api.remove_node)
 
     async def DrainNode(  # noqa: N802 # the name in the contract
         self, request: client_pb2.DrainNodeRequest, context: Context
     ) -> client_pb2.DrainNodeResponse:
         """Empty a node, or place on it again."""
-        return await self.unary(request, context, lambda broker, reply: broker.members.drain_node(request, reply))
+        return await self.unary(request, context, self.api.drain_node)
 
     async def Reassign(  # noqa: N802 # the name in the contract
         self, request: client_pb2.ReassignRequest, context: Context
     ) -> client_pb2.ReassignResponse:
         """Move partitions."""
-        return await self.unary(request, context, lambda broker, reply: broker.members.reassign(request, reply))
+        return await self.unary(request, context, self.api.reassign)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.handlers.groups import MemberStream
-from quorumlog.node.listeners.grpc.service import STREAM_QUEUE_MAX, ClientService, Outgoing, read_and_write
+from quorumlog.node.api import streams
+from quorumlog.node.listeners.grpc.service import STREAM_QUEUE_MAX, ClientService, Outgoing, api_call, read_and_write
 from quorumlog.node.net.grpc_errors import Context, unknown_fields
-from quorumlog.node.net.metering import working
 from quorumlog.proto import client_pb2
 from quorumlog.proto.client_pb2_grpc import GroupsServicer
 
@@ -18,22 +16,21 @@ class GroupsService(ClientService, GroupsServicer):
         self, request: client_pb2.FindCoordinatorRequest, context: Context
     ) -> client_pb2.FindCoordinatorResponse:
         """Who coordinates a group."""
-        return await self.unary(request, context, lambda broker, reply: reply(broker.groups.find_coordinator(request)))
+        return await self.unary(request, context, self.api.find_coordinator)
 
     async def GroupSession(  # type: ignore[override]  # noqa: N802 # as above
         self, request_iterator: object, context: Context
     ) -> None:
         """A member's life."""
-        broker = await self.broker(context)
         outgoing = Outgoing()
-        session = MemberStream(outgoing.put, outgoing.close)
+        async with api_call(context) as caller:
+            session = self.api.group_session(caller, outgoing.put, outgoing.close)
         try:
-            await read_and_write(self._read_member(broker, session, context, outgoing), _write_each(context, outgoing))
+            await read_and_write(self._read_member(session, context, outgoing), _write_each(context, outgoing))
         finally:
-            broker.groups.on_session_closed(session)
-            self.host.wake()
+            session.close()
 
-    async def _read_member(self, broker: Broker, session: MemberStream, context: Context, outgoing: Outgoing) -> None:
+    async def _read_member(self, session: streams.GroupSession, context: Context, outgoing: Outgoing) -> None:
         while True:
             request = await context.read()
             if not isinstance(request, client_pb2.GroupRequest):
@@ -44,9 +41,7 @@ class GroupsService(ClientService, GroupsServicer):
                 outgoing.put(client_pb2.GroupResponse(error=strange))
                 outgoing.close()
                 return
-            with working():
-                broker.groups.on_request(session, request)
-            self.host.wake()
+            session.on_request(request)
             while len(outgoing) > STREAM_QUEUE_MAX:
                 await outgoing.changed()
 
@@ -54,31 +49,31 @@ class GroupsService(ClientService, GroupsServicer):
         self, request: client_pb2.CommitOffsetsRequest, context: Context
     ) -> client_pb2.CommitOffsetsResponse:
         """Commit without membership."""
-        return await self.unary(request, context, lambda broker, reply: broker.groups.commit_offsets(request, reply))
+        return await self.unary(request, context, self.api.commit_offsets)
 
     async def FetchOffsets(  # noqa: N802 # the name in the contract
         self, request: client_pb2.FetchOffsetsRequest, context: Context
     ) -> client_pb2.FetchOffsetsResponse:
         """Committed offsets."""
-        return await self.unary(request, context, lambda broker, reply: broker.groups.fetch_offsets(request, reply))
+        return await self.unary(request, context, self.api.fetch_offsets)
 
     async def ListGroups(  # noqa: N802 # the name in the contract
         self, request: client_pb2.ListGroupsRequest, context: Context
     ) -> client_pb2.ListGroupsResponse:
         """The groups coordinated here."""
-        return await self.unary(request, context, lambda broker, reply: broker.groups.list_groups(reply))
+        return await self.unary(request, context, self.api.list_groups)
 
     async def DescribeGroup(  # noqa: N802 # the name in the contract
         self, request: client_pb2.DescribeGroupRequest, context: Context
     ) -> client_pb2.DescribeGroupResponse:
         """One group."""
-        return await self.unary(request, context, lambda broker, reply: broker.groups.describe_group(request, reply))
+        return await self.unary(request, context, self.api.describe_group)
 
     async def DeleteGroup(  # noqa: N802 # the name in the contract
         self, request: client_pb2.DeleteGroupRequest, context: Context
     ) -> client_pb2.DeleteGroupResponse:
         """Delete a group without members."""
-        return await self.unary(request, context, lambda broker, reply: broker.groups.delete_group(request, reply))
+        return await self.unary(request, context, self.api.delete_group)
 
 
 async def _write_each(context: Context, outgoing: Outgoing) -> None:

@@ -8,36 +8,19 @@ from typing import Final
 import grpc
 from grpc_health.v1 import health_pb2
 
-from quorumlog.node.listeners.grpc.service import ClientHost
+from quorumlog.node.api.host import ApiHost
+from quorumlog.node.api.readiness import WHOLE_NODE, why_not_serving
 from quorumlog.node.net.grpc_errors import Context
 from quorumlog.proto import client_pb2
 
 SERVICES: Final = tuple(service.full_name for service in client_pb2.DESCRIPTOR.services_by_name.values())
-ADMIN: Final = client_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
-WHOLE_NODE: Final = ""
 WATCH_SECONDS: Final = 0.2
-
-
-def why_not_serving(host: ClientHost, service: str | None = None) -> str | None:
-    """Why a service, by default one of records or groups, is of no use here now; None where it is."""
-    if host.starting:
-        return "it is still opening its database"
-    if service == ADMIN:
-        return None  # it tells the state of a node that stops, and founds one that waits
-    broker = host.broker
-    if broker is not None and broker.gate.stopping:
-        return "it is stopping"
-    if service == WHOLE_NODE:
-        return None
-    if broker is None:
-        return "it belongs to no cluster and waits: see `quorumlog cluster init` and `quorumlog cluster add`"
-    return host.expelled
 
 
 class HealthService:
     """grpc.health.v1.Health."""
 
-    def __init__(self, host: ClientHost) -> None:
+    def __init__(self, host: ApiHost) -> None:
         self._host = host
 
     def _health(self, service: str) -> health_pb2.HealthCheckResponse:

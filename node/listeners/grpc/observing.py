@@ -1,34 +1,17 @@
-"""How telemetry learns what clients ask. While it is off there is no observer, and nothing of this runs."""
+"""Reports the duration and status of each gRPC call to telemetry."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import Any
 
 import grpc
 
-from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.handlers.produce import Reply
-from quorumlog.node.clock import Clock
+from quorumlog.node.api.observer import Observer
 from quorumlog.proto import client_pb2
 
 Handler = Callable[[Any, Any], Awaitable[Any]]
-
-
-class Observer(Protocol):
-    """Is called on the loop. Times are those of its clock."""
-
-    clock: Clock
-
-    def on_call(self, method: str, status: str, began: float) -> None:
-        """A call of the client contract has ended with a status of gRPC."""
-
-    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
-        """Do what `ProduceHandler.produce` does, and watch."""
-
-    def on_fetched(self, response: client_pb2.FetchResponse) -> None:
-        """Records are about to be sent to a reader."""
 
 
 class CallWatch(grpc.aio.ServerInterceptor):

@@ -9,21 +9,23 @@ import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from quorumlog.node.broker.core.request_memory import MemoryPool
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import MemoryPool
+from quorumlog.node.api.observer import Observer
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, NodeConfig, split_address
 from quorumlog.node.errors import PortTaken
-from quorumlog.node.listeners.grpc.admin_service import AdminService
+from quorumlog.node.listeners.grpc.admin_service import AdminHost, AdminService
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
-from quorumlog.node.listeners.grpc.observing import CallWatch, Observer
-from quorumlog.node.listeners.grpc.service import ClientHost
+from quorumlog.node.listeners.grpc.observing import CallWatch
 from quorumlog.node.net.access import Guard
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import Meter
 from quorumlog.node.net.open_files import connections_that_fit
 from quorumlog.node.net.options import server_options
+from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.service import PeerHost, PeerService
 from quorumlog.proto.client_pb2_grpc import (
@@ -38,22 +40,24 @@ STRANGER_BYTES_MAX: Final = 1 << 20
 """Of a message at the peer port that is not on the stream of a member."""
 
 
-class Host(ClientHost, PeerHost, Protocol):
+class Host(AdminHost, PeerHost, Protocol):
     """A node, as both servers need it."""
 
 
 class Servers:
     """Listens for clients and peers."""
 
-    def __init__(self, host: Host, transport: Transport, config: NodeConfig) -> None:
+    def __init__(
+        self, host: Host, api: ClientApi, throttle: Throttle, transport: Transport, config: NodeConfig
+    ) -> None:
         self._config = config
         self._budgets = budgets_of(config)
         self._connections_max = connections_that_fit(self._budgets.connections)
         self._memory = MemoryWatch(self._budgets.memory_bytes)
         self._host = host
         self._transport = transport
-        self.observer: Observer | None = None
-        """Is told what clients ask, if it is there before they are answered."""
+        self._api = api
+        self._throttle = throttle
         self._for_clients: grpc.aio.Server | None = None
         self._for_peers: grpc.aio.Server | None = None
         self.peers: PeerService | None = None
@@ -66,13 +70,15 @@ class Servers:
         """Answer clients from now on, if only that the node starts. A second call does nothing. Raises PortTaken."""
         if self._for_clients is not None:
             return
-        config, pool = self._config, MemoryPool(self._budgets.clients_bytes)
-        meter = Meter(pool, size_bytes_max=self._budgets.request_bytes, items_max=config.request_items_max)
-        server = self._server(meter, meter.size_bytes_max, self.observer)
-        add_LogServicer_to_server(LogService(self._host, self.observer), server)
-        add_GroupsServicer_to_server(GroupsService(self._host), server)
-        add_AdminServicer_to_server(AdminService(self._host), server)
-        health_pb2_grpc.add_HealthServicer_to_server(HealthService(self._host), server)
+        config, pool = self._config, self._api.pool
+        meter = Meter(
+            pool, self._throttle, size_bytes_max=self._budgets.request_bytes, items_max=config.request_items_max
+        )
+        server = self._server(meter, meter.size_bytes_max, self._api.observer)
+        add_LogServicer_to_server(LogService(self._api), server)
+        add_GroupsServicer_to_server(GroupsService(self._api), server)
+        add_AdminServicer_to_server(AdminService(self._api, self._host), server)
+        health_pb2_grpc.add_HealthServicer_to_server(HealthService(self._api.host), server)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
         self.client_address = self._listen(
             server, config.client_address, "client_address", certificates_required=config.tls_client_certificates
@@ -84,7 +90,9 @@ class Servers:
     def listen_for_peers(self) -> None:
         """Take the port, so that the address is known; nobody is answered there yet. Raises PortTaken."""
         config, pool = self._config, MemoryPool(self._budgets.strangers_bytes)
-        meter = Meter(pool, size_bytes_max=STRANGER_BYTES_MAX, items_max=config.request_items_max)
+        meter = Meter(
+            pool, Throttle(self._throttle.clock), size_bytes_max=STRANGER_BYTES_MAX, items_max=config.request_items_max
+        )
         server = self._server(meter, MESSAGE_SIZE_BYTES_MAX)  # whatever another node has taken
         self.peers = PeerService(self._host, config.node_id)
         add_PeerServicer_to_server(self.peers, server)

@@ -1,19 +1,21 @@
-"""What the services of the client contract share. Every answer comes from the broker; here is only the carrying."""
+"""What the gRPC services share: unary calls into the API, and the response queue of a stream."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, Protocol, TypeVar
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.request_memory import ITEM_BYTES
+from quorumlog.node.api.client_api import Cancel, ClientApi
+from quorumlog.node.api.context import ITEM_BYTES, RequestContext, RequestRejected
+from quorumlog.node.net.access import certified_name
 from quorumlog.node.net.grpc_errors import Context, fail, unknown_fields
-from quorumlog.node.net.metering import CURRENT_RESERVATION, working
+from quorumlog.node.net.metering import CURRENT_RESERVATION
 from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import make_error
 
@@ -22,69 +24,24 @@ log = logging.getLogger(__name__)
 STREAM_QUEUE_MAX: Final = 4096
 """Answers of one stream waiting to be written; beyond it the stream is not read."""
 
+RequestT = TypeVar("RequestT", bound=Message)
 ResponseT = TypeVar("ResponseT", bound=Message)
 
 
-class ClientHost(Protocol):
-    """What the services need of the node."""
-
-    node_id: int
-    version: str
-    starting: bool
-
-    @property
-    def broker(self) -> Broker | None:
-        """None while the node waits to be founded."""
-
-    @property
-    def expelled(self) -> str | None:
-        """Why this node is no member any more; None while it is one, or waits."""
-
-    def wake(self) -> None:
-        """Have the broker pumped soon."""
-
-    async def init_cluster(self, request: client_pb2.InitClusterRequest) -> client_pb2.InitClusterResponse:
-        """Found a cluster."""
-
-    async def add_node(self, request: client_pb2.AddNodeRequest) -> client_pb2.AddNodeResponse:
-        """Have a node that waits admitted."""
-
-    def status(self) -> client_pb2.StatusResponse:
-        """The state of the node, founded or not."""
-
-
 class ClientService:
-    """What the three services share."""
+    """Base of the gRPC services."""
 
-    def __init__(self, host: ClientHost) -> None:
-        self.host = host
-
-    async def started(self, context: Context) -> None:
-        """The call fails while the node does not even know whether it is a member."""
-        if self.host.starting:
-            message = f"node {self.host.node_id} is still opening its database"
-            await fail(context, make_error(client_pb2.STARTING, message))
-
-    async def broker(self, context: Context) -> Broker:
-        """The broker; the call fails while the node waits to be founded, and when it was removed: it would tell clients
-        of the cluster as it was then, for ever."""
-        await self.started(context)
-        broker = self.host.broker
-        if broker is None:
-            error = make_error(client_pb2.NOT_FOUNDED, f"node {self.host.node_id} belongs to no cluster yet: it waits")
-            await fail(context, error)
-        if (reason := self.host.expelled) is not None:
-            await fail(context, make_error(client_pb2.NOT_A_MEMBER, reason))
-        return broker
+    def __init__(self, api: ClientApi) -> None:
+        self.api = api
 
     async def unary(
-        self, request: Message, context: Context, ask: Callable[[Broker, Callable[[ResponseT], None]], Any]
+        self,
+        request: RequestT,
+        context: Context,
+        method: Callable[[RequestContext, RequestT, Callable[[ResponseT], None]], Cancel | None],
     ) -> ResponseT:
-        """Ask the broker and wait for its answer; an error of the whole call becomes its status."""
-        broker = await self.broker(context)
-        strange = unknown_fields(request)
-        if strange is not None:
-            await fail(context, strange)
+        """Call an API method and wait for its response; an error of the whole call becomes its status."""
+        await reject_unknown_fields(request, context)
         answer: asyncio.Future[ResponseT] = asyncio.get_running_loop().create_future()
 
         def reply(response: ResponseT) -> None:
@@ -92,27 +49,48 @@ class ClientService:
                 answer.set_result(response)
 
         try:
-            with working():
-                give_up = ask(broker, reply)
+            cancel = method(caller_of(context), request, reply)
+        except RequestRejected as rejected:
+            await fail(context, rejected.error)
         except Exception:
             name = type(request).__name__
-            log.exception("a %s brought out a bug", name)
-            await fail(context, make_error(client_pb2.UNKNOWN, f"node {self.host.node_id} failed at a {name}"))
-        self.host.wake()
+            log.exception("internal error while handling %s", name)
+            message = f"internal error on node {self.api.host.node_id} while handling {name}"
+            await fail(context, make_error(client_pb2.UNKNOWN, message))
         try:
             response = await answer
         except asyncio.CancelledError:
-            if callable(give_up):
-                give_up()
+            if cancel is not None:
+                cancel()
             raise
-        return await self.checked(response, context)
+        return await checked(response, context)
 
-    async def checked(self, response: ResponseT, context: Context) -> ResponseT:
-        """The response; the call fails when it is an error as a whole."""
-        names = response.DESCRIPTOR.fields_by_name
-        if "error" in names and response.HasField("error"):
-            await fail(context, response.error)  # type: ignore[attr-defined]  # looked up by its descriptor
-        return response
+
+def caller_of(context: Context) -> RequestContext:
+    """The API context of the gRPC call that is being served."""
+    return RequestContext("grpc", certified_name(context), CURRENT_RESERVATION.get())
+
+
+@asynccontextmanager
+async def api_call(context: Context) -> AsyncIterator[RequestContext]:
+    """Give the caller's context, and turn a rejection by the API into the status of the call."""
+    try:
+        yield caller_of(context)
+    except RequestRejected as rejected:
+        await fail(context, rejected.error)
+
+
+async def reject_unknown_fields(request: Message, context: Context) -> None:
+    """Fail the call if the request has a field of a newer release."""
+    if (error := unknown_fields(request)) is not None:
+        await fail(context, error)
+
+
+async def checked(response: ResponseT, context: Context) -> ResponseT:
+    """The response; the call fails when it is an error as a whole."""
+    if "error" in response.DESCRIPTOR.fields_by_name and response.HasField("error"):
+        await fail(context, response.error)  # type: ignore[attr-defined]  # looked up by its descriptor
+    return response
 
 
 class Outgoing:

@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
+from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.broker.core.request_memory import CALL_BYTES, Account, MemoryPool
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.listeners.grpc.log_service import LogService
@@ -52,7 +53,7 @@ def test_without_room_a_fetch_is_throttled_and_a_subscription_goes_on_later() ->
         CURRENT_RESERVATION.set(reservation)
         reservation.request_bytes = 1000
         reservation.hold(1000)
-        await LogService(host).Produce(None, call)  # type: ignore[arg-type]  # what it uses of them is there
+        await LogService(ClientApi(host)).Produce(None, call)  # type: ignore[arg-type]  # what it uses of them is there
 
     asyncio.run(produce())
     assert reservation.account.held_bytes == CALL_BYTES

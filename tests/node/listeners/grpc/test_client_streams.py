@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.broker.handlers.subscribe import Subscription
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.log_service import LogService
@@ -28,6 +29,9 @@ class Call:
         self.client_reads = asyncio.Event()
         self.client_reads.set()
         self.answered = asyncio.Event()
+
+    def auth_context(self):
+        return {}
 
     async def read(self) -> object:
         await asyncio.sleep(0)
@@ -71,7 +75,7 @@ def test_a_produce_stream_goes_on_after_more_failures_at_once_than_may_wait_to_b
 
     async def run() -> Call:
         call = Call([many, good])
-        await LogService(host).Produce(None, call)  # type: ignore[arg-type]  # what it uses of them is there
+        await LogService(ClientApi(host)).Produce(None, call)  # type: ignore[arg-type]  # what it uses of them is there
         return call
 
     results = [result for answer in asyncio.run(run()).written for result in answer.results]
@@ -88,7 +92,7 @@ def test_a_member_that_does_not_read_is_not_read_either() -> None:
 
     async def run() -> Call:
         call = Call([join, *[commit] * (2 * STREAM_QUEUE_MAX)])
-        session = asyncio.create_task(GroupsService(host).GroupSession(None, call))  # type: ignore[arg-type]
+        session = asyncio.create_task(GroupsService(ClientApi(host)).GroupSession(None, call))  # type: ignore[arg-type]
         await call.answered.wait()
         call.client_reads.clear()
         await turns(3 * STREAM_QUEUE_MAX)
@@ -111,7 +115,7 @@ def test_a_subscriber_that_does_not_read_is_not_read_either() -> None:
     async def run() -> Call:
         call = Call([pb.SubscribeRequest(open=pb.SubscribeOpen(credit_bytes=1)), *[change] * changes])
         call.client_reads.clear()
-        stream = asyncio.create_task(LogService(host).Subscribe(None, call))  # type: ignore[arg-type]
+        stream = asyncio.create_task(LogService(ClientApi(host)).Subscribe(None, call))  # type: ignore[arg-type]
         await turns(5 * changes)
         assert call.read_count <= changes // 2 + 5
         assert not stream.done()
@@ -135,7 +139,7 @@ def test_a_group_session_ends_when_reading_breaks(monkeypatch: pytest.MonkeyPatc
 
     async def run() -> None:
         call = Call([pb.GroupRequest(join=pb.GroupJoin(group="g", topics=["t"]))])
-        session = asyncio.create_task(GroupsService(host).GroupSession(None, call))  # type: ignore[arg-type]
+        session = asyncio.create_task(GroupsService(ClientApi(host)).GroupSession(None, call))  # type: ignore[arg-type]
         await turns(100)
         assert session.done()
         await session
@@ -163,7 +167,7 @@ def test_a_subscription_ends_when_writing_breaks(monkeypatch: pytest.MonkeyPatch
         silence = asyncio.get_running_loop().create_future()
         reads = iter((first, silence))
         monkeypatch.setattr(call, "read", lambda: next(reads))
-        stream = asyncio.create_task(LogService(host).Subscribe(None, call))  # type: ignore[arg-type]
+        stream = asyncio.create_task(LogService(ClientApi(host)).Subscribe(None, call))  # type: ignore[arg-type]
         await turns(100)
         assert stream.done()
         await stream

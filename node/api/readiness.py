@@ -2,12 +2,33 @@
 
 from __future__ import annotations
 
-from quorumlog.node.listeners.grpc.health import why_not_serving
-from quorumlog.node.listeners.grpc.service import ClientHost
+from typing import Final
+
+from quorumlog.node.api.host import ApiHost
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
+from quorumlog.proto import client_pb2
+
+ADMIN: Final = client_pb2.DESCRIPTOR.services_by_name["Admin"].full_name
+WHOLE_NODE: Final = ""
 
 
-def why_not_ready(host: ClientHost) -> str | None:
+def why_not_serving(host: ApiHost, service: str | None = None) -> str | None:
+    """Why a service, by default one of records or groups, is of no use here now; None where it is."""
+    if host.starting:
+        return "it is still opening its database"
+    if service == ADMIN:
+        return None  # it tells the state of a node that stops, and founds one that waits
+    broker = host.broker
+    if broker is not None and broker.gate.stopping:
+        return "it is stopping"
+    if service == WHOLE_NODE:
+        return None
+    if broker is None:
+        return "it belongs to no cluster and waits: see `quorumlog cluster init` and `quorumlog cluster add`"
+    return host.expelled
+
+
+def why_not_ready(host: ApiHost) -> str | None:
     """None for a member that serves, has forgotten nothing, hears a leader of `__cluster`, and has caught up."""
     if (reason := why_not_serving(host)) is not None:
         return reason

@@ -1,0 +1,259 @@
+"""The operations that clients can request of a node, whatever protocol they speak."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final, TypeAlias, TypeVar
+
+from quorumlog.node.api.authorization import Authorizer
+from quorumlog.node.api.context import MemoryPool, RequestContext, RequestRejected
+from quorumlog.node.api.host import ApiHost, WorkMeter
+from quorumlog.node.api.observer import Observer
+from quorumlog.node.api.streams import GroupSession, SubscribeStream
+from quorumlog.node.broker.broker import Broker
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+PROTOCOL_VERSION: Final = 1
+
+T = TypeVar("T")
+Reply: TypeAlias = Callable[[T], None]
+Cancel: TypeAlias = Callable[[], None]
+
+
+class ClientApi:
+    """Each method runs on the event loop and never blocks; `reply` may run before it returns.
+
+    A method raises RequestRejected, and does not reply, if the node is not ready or the caller not authorized.
+    """
+
+    def __init__(
+        self,
+        host: ApiHost,
+        *,
+        authorizer: Authorizer | None = None,
+        memory_bytes: int = sys.maxsize,
+        meter: WorkMeter | None = None,
+    ) -> None:
+        self.host = host
+        self.pool = MemoryPool(memory_bytes)
+        """All client listeners reserve from it."""
+        self.observer: Observer | None = None
+        self._authorizer = authorizer or Authorizer()
+        self._meter = meter
+
+    def authorize(self, context: RequestContext, operation: str) -> None:
+        """Check an operation that an uninitialized node serves too."""
+        self._authorizer.check(context, operation)
+        if self.host.starting:
+            raise RequestRejected(make_error(pb.STARTING, f"node {self.host.node_id} is still opening its database"))
+
+    def admit(self, context: RequestContext, operation: str) -> Broker:
+        """Check an operation that needs a cluster member. A removed node would serve stale metadata for ever."""
+        self.authorize(context, operation)
+        if (broker := self.host.broker) is None:
+            raise RequestRejected(make_error(pb.NOT_FOUNDED, f"node {self.host.node_id} belongs to no cluster yet"))
+        if (reason := self.host.expelled) is not None:
+            raise RequestRejected(make_error(pb.NOT_A_MEMBER, reason))
+        return broker
+
+    @contextmanager
+    def working(self, context: RequestContext) -> Iterator[None]:
+        """Account the enclosed time to the caller's connection, then wake the broker."""
+        meter = self._meter
+        began = 0.0 if meter is None else meter.clock.now()
+        try:
+            yield
+        finally:
+            if meter is not None:
+                meter.on_worked(context.reservation.account, began)
+            self.host.wake()
+
+    @contextmanager
+    def serving(self, context: RequestContext, operation: str) -> Iterator[Broker]:
+        """What encloses each call of a handler."""
+        broker = self.admit(context, operation)
+        with self.working(context):
+            yield broker
+
+    def hello(self, context: RequestContext, request: pb.HelloRequest) -> pb.HelloResponse:
+        """Check the client's protocol version and cluster id."""
+        cluster_id, node_id = self.admit(context, "hello").founding.cluster_id, self.host.node_id
+        if not 0 < request.protocol_version <= PROTOCOL_VERSION:
+            message = f"protocol version {request.protocol_version} is not supported, version {PROTOCOL_VERSION} is"
+            raise RequestRejected(make_error(pb.UNSUPPORTED_VERSION, message))
+        if request.cluster_id and request.cluster_id != cluster_id:
+            message = f"node {node_id} belongs to cluster {cluster_id.hex()}, not {request.cluster_id.hex()}"
+            raise RequestRejected(make_error(pb.WRONG_CLUSTER, message))
+        return pb.HelloResponse(
+            protocol_version=PROTOCOL_VERSION, cluster_id=cluster_id, node_id=node_id, version=self.host.version
+        )
+
+    def produce(self, context: RequestContext, request: pb.ProduceRequest, reply: Reply[pb.ProduceResult]) -> None:
+        """Append batches. `reply` gets one result per batch, in any order."""
+        with self.serving(context, "produce") as broker:
+            # Each batch keeps its share of the request's memory until it is answered, beyond the next request.
+            reservation, batches = context.reservation, len(request.batches)
+            share_bytes = reservation.request_bytes // max(1, batches)
+            reservation.request_bytes -= share_bytes * batches
+
+            def release_and_reply(result: pb.ProduceResult) -> None:
+                reservation.release(share_bytes)
+                reply(result)
+
+            if self.observer is None:
+                broker.producing.produce(request, release_and_reply)
+            else:
+                self.observer.produce(broker, request, release_and_reply)
+
+    def fetch(self, context: RequestContext, request: pb.FetchRequest, reply: Reply[pb.FetchResponse]) -> Cancel:
+        """Read records, with a long poll."""
+        with self.serving(context, "fetch") as broker:
+            return broker.fetching.fetch(request, self._counted(reply), context.reservation)
+
+    def subscribe(self, context: RequestContext, send: Reply[pb.FetchResponse]) -> SubscribeStream:
+        """Open a stream of records."""
+        handler = self.admit(context, "subscribe").subscribing
+        return SubscribeStream(handler, partial(self.working, context), self._counted(send), context.reservation)
+
+    def _counted(self, send: Reply[pb.FetchResponse]) -> Reply[pb.FetchResponse]:
+        if (observer := self.observer) is None:
+            return send
+
+        def count_and_send(response: pb.FetchResponse) -> None:
+            observer.on_fetched(response)
+            send(response)
+
+        return count_and_send
+
+    def list_offsets(
+        self, context: RequestContext, request: pb.ListOffsetsRequest, reply: Reply[pb.ListOffsetsResponse]
+    ) -> None:
+        """The earliest or latest offset, or the first at a time."""
+        with self.serving(context, "list_offsets") as broker:
+            broker.offsets.list_offsets(request, reply, context.reservation)
+
+    def group_session(
+        self, context: RequestContext, send: Reply[pb.GroupResponse], close: Callable[[], None]
+    ) -> GroupSession:
+        """Open the stream of a consumer group member. `close` is called when the node ends it."""
+        return GroupSession(self.admit(context, "group_session").groups, partial(self.working, context), send, close)
+
+    def metadata(self, context: RequestContext, request: pb.MetadataRequest, reply: Reply[pb.MetadataResponse]) -> None:
+        """Topics and their leaders."""
+        with self.serving(context, "metadata") as broker:
+            broker.admin.metadata(request, reply)
+
+    def init_producer(
+        self, context: RequestContext, request: pb.InitProducerRequest, reply: Reply[pb.InitProducerResponse]
+    ) -> None:
+        """Allocate a producer id."""
+        with self.serving(context, "init_producer") as broker:
+            broker.admin.init_producer(reply)
+
+    def create_topic(
+        self, context: RequestContext, request: pb.CreateTopicRequest, reply: Reply[pb.CreateTopicResponse]
+    ) -> None:
+        """Create a topic."""
+        with self.serving(context, "create_topic") as broker:
+            broker.admin.create_topic(request, reply)
+
+    def alter_topic(
+        self, context: RequestContext, request: pb.AlterTopicRequest, reply: Reply[pb.AlterTopicResponse]
+    ) -> None:
+        """Change a topic's configs."""
+        with self.serving(context, "alter_topic") as broker:
+            broker.admin.alter_topic(request, reply)
+
+    def delete_topic(
+        self, context: RequestContext, request: pb.DeleteTopicRequest, reply: Reply[pb.DeleteTopicResponse]
+    ) -> None:
+        """Delete a topic."""
+        with self.serving(context, "delete_topic") as broker:
+            broker.admin.delete_topic(request, reply)
+
+    def describe_topic(
+        self, context: RequestContext, request: pb.DescribeTopicRequest, reply: Reply[pb.DescribeTopicResponse]
+    ) -> None:
+        """A topic with all its configs."""
+        with self.serving(context, "describe_topic") as broker:
+            broker.admin.describe_topic(request, reply)
+
+    def find_coordinator(
+        self, context: RequestContext, request: pb.FindCoordinatorRequest, reply: Reply[pb.FindCoordinatorResponse]
+    ) -> None:
+        """The node that coordinates a consumer group."""
+        with self.serving(context, "find_coordinator") as broker:
+            reply(broker.groups.find_coordinator(request))
+
+    def commit_offsets(
+        self, context: RequestContext, request: pb.CommitOffsetsRequest, reply: Reply[pb.CommitOffsetsResponse]
+    ) -> None:
+        """Commit offsets without group membership."""
+        with self.serving(context, "commit_offsets") as broker:
+            broker.groups.commit_offsets(request, reply)
+
+    def fetch_offsets(
+        self, context: RequestContext, request: pb.FetchOffsetsRequest, reply: Reply[pb.FetchOffsetsResponse]
+    ) -> None:
+        """A group's committed offsets."""
+        with self.serving(context, "fetch_offsets") as broker:
+            broker.groups.fetch_offsets(request, reply)
+
+    def list_groups(
+        self, context: RequestContext, request: pb.ListGroupsRequest, reply: Reply[pb.ListGroupsResponse]
+    ) -> None:
+        """The groups that this node coordinates."""
+        with self.serving(context, "list_groups") as broker:
+            broker.groups.list_groups(reply)
+
+    def describe_group(
+        self, context: RequestContext, request: pb.DescribeGroupRequest, reply: Reply[pb.DescribeGroupResponse]
+    ) -> None:
+        """A group with its members."""
+        with self.serving(context, "describe_group") as broker:
+            broker.groups.describe_group(request, reply)
+
+    def delete_group(
+        self, context: RequestContext, request: pb.DeleteGroupRequest, reply: Reply[pb.DeleteGroupResponse]
+    ) -> None:
+        """Delete a group that has no members."""
+        with self.serving(context, "delete_group") as broker:
+            broker.groups.delete_group(request, reply)
+
+    def remove_node(
+        self, context: RequestContext, request: pb.RemoveNodeRequest, reply: Reply[pb.RemoveNodeResponse]
+    ) -> None:
+        """Remove a node from the cluster."""
+        with self.serving(context, "remove_node") as broker:
+            broker.members.remove_node(request, reply)
+
+    def drain_node(
+        self, context: RequestContext, request: pb.DrainNodeRequest, reply: Reply[pb.DrainNodeResponse]
+    ) -> None:
+        """Move all replicas off a node, or allow replicas there again."""
+        with self.serving(context, "drain_node") as broker:
+            broker.members.drain_node(request, reply)
+
+    def reassign(self, context: RequestContext, request: pb.ReassignRequest, reply: Reply[pb.ReassignResponse]) -> None:
+        """Move partitions."""
+        with self.serving(context, "reassign") as broker:
+            broker.members.reassign(request, reply)
+
+    def transfer_leadership(
+        self,
+        context: RequestContext,
+        request: pb.TransferLeadershipRequest,
+        reply: Reply[pb.TransferLeadershipResponse],
+    ) -> None:
+        """Move a partition's leadership."""
+        with self.serving(context, "transfer_leadership") as broker:
+            broker.transfers.transfer(request, reply)
+
+    def recover(self, context: RequestContext, request: pb.RecoverRequest, reply: Reply[pb.RecoverResponse]) -> None:
+        """Continue a Raft group without a quorum from this node's replica."""
+        with self.serving(context, "recover") as broker:
+            broker.recovery.recover(request, reply)

@@ -1,0 +1,37 @@
+"""What the API needs of the process that it runs in."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.core.request_memory import Account
+from quorumlog.node.clock import Clock
+
+
+class ApiHost(Protocol):
+    """A server process, or a simulated node."""
+
+    node_id: int
+    version: str
+    starting: bool
+
+    @property
+    def broker(self) -> Broker | None:
+        """None while the node is uninitialized."""
+
+    @property
+    def expelled(self) -> str | None:
+        """Why this node was removed from its cluster, if it was."""
+
+    def wake(self) -> None:
+        """Have the broker pumped soon."""
+
+
+class WorkMeter(Protocol):
+    """Accounts event-loop time to connections."""
+
+    clock: Clock
+
+    def on_worked(self, account: Account, began: float) -> None:
+        """The loop has worked for this connection from `began` until now."""
