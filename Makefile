@@ -128,8 +128,8 @@ bench: setup ## throughput and latency of three nodes on this machine
 	$(BIN)/quorumlog bench produce --output json
 	$(BIN)/quorumlog bench latency --output json
 
-lock: ## resolve the lock file anew (needs uv)
-	uv pip compile --quiet --generate-hashes --python-version 3.11 --no-header --no-annotate --upgrade \
+lock: ## update the lock files (needs uv); UPGRADE=--upgrade also moves to the newest versions
+	uv pip compile --quiet --generate-hashes --python-version 3.11 --no-header --no-annotate $(UPGRADE) \
 		--extra dev --extra node --extra fast --output-file $(LOCK) pyproject.toml
 	printf '%s\n' 'atheris==3.0.0; python_version < "3.12"' 'atheris==3.1.0; python_version >= "3.12"' \
 		| uv pip compile --quiet --generate-hashes --universal --python-version 3.11 --no-header --no-annotate --output-file $(FUZZ_LOCK) -

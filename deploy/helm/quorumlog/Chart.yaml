@@ -2,7 +2,7 @@ apiVersion: v2
 name: quorumlog
 description: A distributed replicated log, with mutual TLS
 type: application
-version: 0.1.0
-appVersion: 0.1.0
+version: 0.2.0
+appVersion: 0.2.0
 # For sidecar containers, ordinals that begin at 1, and the label with a pod's ordinal.
 kubeVersion: ">=1.29.0-0"
