@@ -33,10 +33,13 @@ class Founding(_message.Message):
     VOTERS_FIELD_NUMBER: _builtins.int
     GROUPS_PARTITIONS_FIELD_NUMBER: _builtins.int
     FOUNDED_AT_MS_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     groups_partitions: _builtins.int
     """16, for ever"""
     founded_at_ms: _builtins.int
+    feature_level: _builtins.int
+    """the highest that all founding nodes support; not set for level 1"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeDescriptor]:
         """all founding nodes"""
@@ -53,10 +56,11 @@ class Founding(_message.Message):
         voters: _abc.Iterable[_builtins.int] | None = ...,
         groups_partitions: _builtins.int = ...,
         founded_at_ms: _builtins.int = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "founded_at_ms", b"founded_at_ms", "groups_partitions", b"groups_partitions", "nodes", b"nodes", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "feature_level", b"feature_level", "founded_at_ms", b"founded_at_ms", "groups_partitions", b"groups_partitions", "nodes", b"nodes", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -255,6 +259,8 @@ class ClusterCommand(_message.Message):
     CHANGE_VOTERS_FIELD_NUMBER: _builtins.int
     SKIP_IDS_FIELD_NUMBER: _builtins.int
     INHERIT_REPLICA_FIELD_NUMBER: _builtins.int
+    RAISE_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    ADD_PARTITIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def found_cluster(self) -> Global___FoundCluster: ...
     @_builtins.property
@@ -283,6 +289,10 @@ class ClusterCommand(_message.Message):
     def skip_ids(self) -> Global___SkipIds: ...
     @_builtins.property
     def inherit_replica(self) -> Global___InheritReplica: ...
+    @_builtins.property
+    def raise_feature_level(self) -> Global___RaiseFeatureLevel: ...
+    @_builtins.property
+    def add_partitions(self) -> Global___AddPartitions: ...
     def __init__(
         self,
         *,
@@ -300,12 +310,14 @@ class ClusterCommand(_message.Message):
         change_voters: Global___ChangeVoters | None = ...,
         skip_ids: Global___SkipIds | None = ...,
         inherit_replica: Global___InheritReplica | None = ...,
+        raise_feature_level: Global___RaiseFeatureLevel | None = ...,
+        add_partitions: Global___AddPartitions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -491,6 +503,60 @@ class AlterTopic(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AlterTopic: _TypeAlias = AlterTopic  # noqa: Y015
+
+@_typing.final
+class AddPartitions(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    PLACEMENTS_FIELD_NUMBER: _builtins.int
+    CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    topic_id: _builtins.bytes
+    catalogue_version: _builtins.int
+    @_builtins.property
+    def placements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Placement]:
+        """one per new partition"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        topic_id: _builtins.bytes = ...,
+        placements: _abc.Iterable[Global___Placement] | None = ...,
+        catalogue_version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "name", b"name", "placements", b"placements", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddPartitions: _TypeAlias = AddPartitions  # noqa: Y015
+
+@_typing.final
+class RaiseFeatureLevel(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEVEL_FIELD_NUMBER: _builtins.int
+    CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    level: _builtins.int
+    catalogue_version: _builtins.int
+    """the leader checked the nodes of this version; another one is refused"""
+    def __init__(
+        self,
+        *,
+        level: _builtins.int = ...,
+        catalogue_version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "level", b"level"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaiseFeatureLevel: _TypeAlias = RaiseFeatureLevel  # noqa: Y015
 
 @_typing.final
 class DeleteTopic(_message.Message):
@@ -832,11 +898,14 @@ class ClusterSnapshot(_message.Message):
     VOTERS_FIELD_NUMBER: _builtins.int
     VOTERS_VERSION_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     next_group_id: _builtins.int
     next_producer_id: _builtins.int
     catalogue_version: _builtins.int
     voters_version: _builtins.int
+    feature_level: _builtins.int
+    """not set for level 1"""
     @_builtins.property
     def founding(self) -> Global___Founding: ...
     @_builtins.property
@@ -862,10 +931,11 @@ class ClusterSnapshot(_message.Message):
         voters: _abc.Iterable[_builtins.int] | None = ...,
         voters_version: _builtins.int = ...,
         draining: _abc.Iterable[_builtins.int] | None = ...,
+        feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -72,7 +72,9 @@ class Hello(_message.Message):
     lineage: _builtins.bytes
     """internal.Lineage of the sender's data folder, see node/broker/witness.py"""
     @_builtins.property
-    def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """"level=N": the highest cluster feature level that the sender supports"""
+
     def __init__(
         self,
         *,
@@ -640,6 +642,7 @@ class IdentifyResponse(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     RACK_FIELD_NUMBER: _builtins.int
     GREETED_BY_FIELD_NUMBER: _builtins.int
+    FEATURES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     incarnation: _builtins.bytes
     cluster_id: _builtins.bytes
@@ -652,6 +655,10 @@ class IdentifyResponse(_message.Message):
     def greeted_by(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hello]:
         """while it waits: the last hello of each node that takes it for a member"""
 
+    @_builtins.property
+    def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in Hello"""
+
     def __init__(
         self,
         *,
@@ -663,10 +670,11 @@ class IdentifyResponse(_message.Message):
         host: _builtins.str = ...,
         rack: _builtins.str = ...,
         greeted_by: _abc.Iterable[Global___Hello] | None = ...,
+        features: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "cluster_id", b"cluster_id", "greeted_by", b"greeted_by", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "cluster_id", b"cluster_id", "features", b"features", "greeted_by", b"greeted_by", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

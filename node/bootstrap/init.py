@@ -13,6 +13,7 @@ from quorumlog.node.bootstrap.discovery import founders_in, look_around
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.metadata import decisions
+from quorumlog.node.metadata.features import NEWEST, supported_level
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.bootstrap_calls import descriptor_of, identify_all, init_at, refuse_astray
 from quorumlog.node.storage.datadir.identity import Founder, Founding, FoundingRefused, save_identity
@@ -154,6 +155,7 @@ class ClusterBootstrap:
             cluster_id=request.cluster_id,
             rng=random.Random(secrets.randbits(64)),
             now_ms=self._clock.wall_ms(),
+            feature_level=min([NEWEST, *(supported_level(answer.features) for answer in answers)]),
         )
         if isinstance(record, client_pb2.Error):
             return client_pb2.InitClusterResponse(error=record)

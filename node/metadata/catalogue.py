@@ -15,6 +15,7 @@ from dataclasses import replace
 
 from quorumlog.node.metadata import membership
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent
+from quorumlog.node.metadata.features import loaded_level, stored_level
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.stored import loaded_topic, sorted_configs, stored_topic
 from quorumlog.node.metadata.topics import (
@@ -100,6 +101,7 @@ class Catalogue(CatalogueState):
             return inconsistent(wrong)
         self.founding = internal_pb2.Founding()
         self.founding.CopyFrom(founding)
+        self.feature_level = loaded_level(founding.feature_level)
         self.nodes = nodes
         self.voters = tuple(sorted(founding.voters))
         groups = self._allot(
@@ -221,6 +223,7 @@ class Catalogue(CatalogueState):
             voters=self.voters,
             voters_version=self.voters_version,
             draining=sorted(self.draining),
+            feature_level=stored_level(self.feature_level),
         )
         return state.SerializeToString(deterministic=True)
 
@@ -236,6 +239,7 @@ class Catalogue(CatalogueState):
         self.voters = tuple(state.voters) or tuple(sorted(state.founding.voters))
         self.voters_version = state.voters_version
         self.draining = set(state.draining)
+        self.feature_level = loaded_level(state.feature_level)
         self.topics = {}
         self._names_by_id = {}
         self._partitions_by_group = {}

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
 from quorumlog.node.metadata.configs import altered, validate_configs
+from quorumlog.node.metadata.features import NEWEST, stored_level
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, ID_BYTES, Node, Topic
 from quorumlog.proto import client_pb2 as pb
@@ -150,7 +151,12 @@ def allocate_producer_ids(
 
 
 def founding(
-    nodes: Sequence[internal_pb2.NodeDescriptor], *, cluster_id: bytes, rng: random.Random, now_ms: int
+    nodes: Sequence[internal_pb2.NodeDescriptor],
+    *,
+    cluster_id: bytes,
+    rng: random.Random,
+    now_ms: int,
+    feature_level: int = NEWEST,
 ) -> internal_pb2.Founding | pb.Error:
     """Decide on the founding record: `cluster_id` (empty: drawn) and the voters of `__cluster` among `nodes`.
 
@@ -176,6 +182,7 @@ def founding(
         voters=sorted(place(candidates, 1, voters, rng)[0]),
         groups_partitions=GROUPS_PARTITIONS,
         founded_at_ms=now_ms,
+        feature_level=stored_level(feature_level),
     )
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import islice
 
 from quorumlog.node.metadata.changes import moved_on
+from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.metadata.topics import (
     CLUSTER_GROUP_ID,
     FIRST_GROUP_ID,
@@ -42,6 +43,7 @@ class CatalogueState:
         self.next_group_id = FIRST_GROUP_ID
         self.next_producer_id = 1
         self.catalogue_version = 0
+        self.feature_level: int = FeatureLevel.BASE.value
         self.voters: tuple[int, ...] = ()
         """Who shall vote in `__cluster`, by node id. Every other member learns."""
         self.voters_version = 0
@@ -54,6 +56,12 @@ class CatalogueState:
     def cluster_id(self) -> bytes:
         """The cluster's id (16 bytes); empty until founded."""
         return self.founding.cluster_id if self.founding is not None else b""
+
+    def require(self, needed: FeatureLevel, feature: str) -> pb.Error | None:
+        """Return the error for using `feature` below its level, or None if it is available."""
+        if self.founding is None:
+            return make_error(pb.NOT_YET_AVAILABLE, "this node has not loaded the cluster metadata yet")
+        return require_level(self.feature_level, needed, feature)
 
     def topic(self, name: str) -> Topic | None:
         """Return the topic of this name, if there is one."""

@@ -7,6 +7,7 @@ from typing import Final
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.outbox import Lane
+from quorumlog.node.metadata.features import ADVERTISED
 from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import internal_pb2, peer_pb2
 
@@ -37,6 +38,7 @@ class Handshake:
         known_at = catalogue.catalogue_version if catalogue.refuse_stranger(me.node_id, me.incarnation) is None else 0
         return peer_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,
+            features=ADVERTISED,
             cluster_id=broker.founding.cluster_id,
             node_id=self.descriptor.node_id,
             incarnation=self.descriptor.incarnation,
@@ -66,6 +68,7 @@ class Handshake:
             host=self.descriptor.host,
             rack=self.descriptor.rack,
             greeted_by=greeted_by,
+            features=ADVERTISED,
         )
 
     def refuse(self, hello: peer_pb2.Hello, broker: Broker | None) -> peer_pb2.Refusal | None:
