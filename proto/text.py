@@ -1,0 +1,67 @@
+"""Decodes text files as editors save them, and escapes untrusted text for terminals and logs."""
+
+import codecs
+from pathlib import Path
+from typing import Final
+
+FILE_BYTES_MAX: Final = 16 << 20
+
+# The mark of UTF-32-LE starts with that of UTF-16-LE, so it comes first.
+BYTE_ORDER_MARKS: Final = {
+    codecs.BOM_UTF8: "utf-8",
+    codecs.BOM_UTF32_LE: "utf-32-le",
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+}
+
+
+class TextInvalid(ValueError):
+    """A file is not readable text. The message gives the cause and the fix; the caller adds the file's name."""
+
+
+def split_bom(data: bytes) -> tuple[str, bytes]:
+    """Return the encoding that the byte order mark names (UTF-8 without one), and the data after the mark."""
+    for mark, encoding in BYTE_ORDER_MARKS.items():
+        if data.startswith(mark):
+            return encoding, data[len(mark) :]
+    return "utf-8", data
+
+
+def decode_text(data: bytes) -> str:
+    """Decode UTF-8, or UTF-16 or UTF-32 with a byte order mark. Marks are removed and all line ends become LF.
+
+    Raises:
+        TextInvalid: the data is binary, or in another encoding.
+    """
+    encoding, data = split_bom(data)
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = data[: error.start].decode(encoding).count("\n") + 1
+        raise TextInvalid(f"line {line} is not valid {encoding.upper()}; save the file as UTF-8") from None
+    if "\0" in text:
+        raise TextInvalid("it has NUL bytes (binary data, or UTF-16 without a byte order mark); save the file as UTF-8")
+    # Concatenated files, such as a certificate chain, have a mark at the start of each part.
+    return text.replace("\r\n", "\n").replace("\r", "\n").replace("\n\ufeff", "\n").lstrip("\ufeff")
+
+
+def read_text(path: Path, max_bytes: int = FILE_BYTES_MAX) -> str:
+    """Read a file and decode it with `decode_text`.
+
+    Raises:
+        OSError: the file cannot be read.
+        TextInvalid: it is not text, or is larger than `max_bytes`.
+    """
+    with path.open("rb") as file:
+        data = file.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        raise TextInvalid(f"it is larger than the limit of {max_bytes} bytes; check that it is the right file")
+    return decode_text(data)
+
+
+def printable(text: str, keep: str = "") -> str:
+    r"""Replace control and other invisible characters, except those in `keep`, with escapes such as `\x1b`."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() or char in keep else ascii(char)[1:-1] for char in text)

@@ -1,0 +1,90 @@
+"""Parses durations (`250ms`, `1h30m`, `7d`) and sizes (`512MiB`, `1.5GB`)."""
+
+import re
+from fractions import Fraction
+from typing import Final
+
+_CHARACTERS_MAX: Final = 64
+_NUMBER: Final = r"(?:[0-9]+(?:_[0-9]+)*\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,2})?"
+_TERM: Final = re.compile(rf"({_NUMBER})\s*([a-zA-Zµ]*)\s*")
+
+_SECONDS: Final = {
+    name: Fraction(length)
+    for names, length in (
+        ("us µs", "0.000001"),
+        ("ms millisecond milliseconds", "0.001"),
+        ("s sec secs second seconds", "1"),
+        ("m min mins minute minutes", "60"),
+        ("h hr hrs hour hours", "3600"),
+        ("d day days", "86400"),
+        ("w week weeks", "604800"),
+    )
+    for name in names.split()
+}
+
+# A lone K, M or G is left out: it means 1000 to Kubernetes and 1024 to Java and Docker.
+_BYTES: Final[dict[str, int]] = dict.fromkeys(("", "b", "byte", "bytes"), 1) | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("kmgtp", 1)
+    for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
+}
+
+
+class UnitInvalid(ValueError):
+    """A duration or size cannot be parsed. `message` says what is wrong and `hint` what to write."""
+
+    def __init__(self, message: str, hint: str) -> None:
+        super().__init__(message, hint)
+        self.message = message
+        self.hint = hint
+
+    def __str__(self) -> str:
+        return f"{self.message}: {self.hint}"
+
+
+def parse_duration(text: str) -> float:
+    """Return a duration in seconds. A number without a unit is seconds. Raises UnitInvalid."""
+    return float(_duration(text, "seconds"))
+
+
+def parse_milliseconds(text: str) -> int:
+    """Return a duration in whole milliseconds. A number without a unit is milliseconds. Raises UnitInvalid."""
+    value = _duration(text, "milliseconds") * 1000
+    if value.denominator != 1:
+        raise UnitInvalid(f"{text!r} is not a whole number of milliseconds", "round it, or add a unit as in 1.5s")
+    return int(value)
+
+
+def parse_size(text: str) -> int:
+    """Return a size in bytes. kB, MB and GB are powers of 1000; KiB, MiB and GiB of 1024. Raises UnitInvalid."""
+    terms = _terms(text)
+    if len(terms) == 1:
+        number, unit = terms[0]
+        factor = _BYTES.get(unit.lower())
+        if factor is not None and (factor > 1 or "." not in text):
+            return int(number * factor)
+    raise UnitInvalid(
+        f"{text[:_CHARACTERS_MAX]!r} is not a size",
+        "write a whole number of bytes, or use kB, MB, GB, TB, KiB, MiB, GiB or TiB, as in 512MiB",
+    )
+
+
+def _duration(text: str, default_unit: str) -> Fraction:
+    terms = _terms(text)
+    if len(terms) == 1 and not terms[0][1]:
+        return terms[0][0] * _SECONDS[default_unit]
+    # A capital M often means months.
+    if terms and all(unit != "M" and unit.lower() in _SECONDS for _, unit in terms):
+        return sum((number * _SECONDS[unit.lower()] for number, unit in terms), Fraction())
+    raise UnitInvalid(
+        f"{text[:_CHARACTERS_MAX]!r} is not a duration",
+        f"write a number of {default_unit}, or use ms, s, m, h, d or w, as in 1h30m",
+    )
+
+
+def _terms(text: str) -> list[tuple[Fraction, str]]:
+    """Split into (number, unit) pairs; empty if anything else is in the text."""
+    text = text.strip().removeprefix("+")
+    if len(text) > _CHARACTERS_MAX or _TERM.sub("", text):
+        return []
+    return [(Fraction(number), unit) for number, unit in _TERM.findall(text)]
