@@ -9,6 +9,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -1121,10 +1122,13 @@ class CommittedOffset(_message.Message):
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     COMMITTED_AT_MS_FIELD_NUMBER: _builtins.int
+    KAFKA_LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     leader_epoch: _builtins.int
     metadata: _builtins.str
     committed_at_ms: _builtins.int
+    kafka_leader_epoch: _builtins.int
+    """as a Kafka client committed it"""
     @_builtins.property
     def partition(self) -> Global___TopicPartitionId: ...
     def __init__(
@@ -1135,13 +1139,19 @@ class CommittedOffset(_message.Message):
         leader_epoch: _builtins.int | None = ...,
         metadata: _builtins.str = ...,
         committed_at_ms: _builtins.int = ...,
+        kafka_leader_epoch: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "leader_epoch", b"leader_epoch", "partition", b"partition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_kafka_leader_epoch", b"_kafka_leader_epoch", "_leader_epoch", b"_leader_epoch", "kafka_leader_epoch", b"kafka_leader_epoch", "leader_epoch", b"leader_epoch", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "committed_at_ms", b"committed_at_ms", "leader_epoch", b"leader_epoch", "metadata", b"metadata", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_kafka_leader_epoch", b"_kafka_leader_epoch", "_leader_epoch", b"_leader_epoch", "committed_at_ms", b"committed_at_ms", "kafka_leader_epoch", b"kafka_leader_epoch", "leader_epoch", b"leader_epoch", "metadata", b"metadata", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__kafka_leader_epoch: _TypeAlias = _typing.Literal["kafka_leader_epoch"]  # noqa: Y015
+    _WhichOneofArgType__kafka_leader_epoch: _TypeAlias = _typing.Literal["_kafka_leader_epoch", b"_kafka_leader_epoch"]  # noqa: Y015
     _WhichOneofReturnType__leader_epoch: _TypeAlias = _typing.Literal["leader_epoch"]  # noqa: Y015
     _WhichOneofArgType__leader_epoch: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__kafka_leader_epoch) -> _WhichOneofReturnType__kafka_leader_epoch | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__leader_epoch) -> _WhichOneofReturnType__leader_epoch | None: ...
 
 Global___CommittedOffset: _TypeAlias = CommittedOffset  # noqa: Y015
@@ -1158,6 +1168,8 @@ class GroupCommand(_message.Message):
     COMMIT_OFFSETS_FIELD_NUMBER: _builtins.int
     DELETE_GROUP_FIELD_NUMBER: _builtins.int
     EXPIRE_GROUPS_FIELD_NUMBER: _builtins.int
+    SET_CLASSIC_FIELD_NUMBER: _builtins.int
+    KAFKA_COMMIT_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     @_builtins.property
     def add_member(self) -> Global___AddMember: ...
@@ -1175,6 +1187,10 @@ class GroupCommand(_message.Message):
     def expire_groups(self) -> Global___ExpireGroups:
         """concerns all of the partition, `group` is empty"""
 
+    @_builtins.property
+    def set_classic(self) -> Global___ClassicState: ...
+    @_builtins.property
+    def kafka_commit(self) -> Global___KafkaCommit: ...
     def __init__(
         self,
         *,
@@ -1186,12 +1202,14 @@ class GroupCommand(_message.Message):
         commit_offsets: Global___CommitOffsets | None = ...,
         delete_group: Global___DeleteGroup | None = ...,
         expire_groups: Global___ExpireGroups | None = ...,
+        set_classic: Global___ClassicState | None = ...,
+        kafka_commit: Global___KafkaCommit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "delete_group", b"delete_group", "expire_groups", b"expire_groups", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "set_target", b"set_target"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "delete_group", b"delete_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "set_classic", b"set_classic", "set_target", b"set_target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "delete_group", b"delete_group", "expire_groups", b"expire_groups", "group", b"group", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "set_target", b"set_target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "delete_group", b"delete_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "set_classic", b"set_classic", "set_target", b"set_target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -1207,11 +1225,14 @@ class AddMember(_message.Message):
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     SESSION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    KAFKA_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
     client_id: _builtins.str
     session_timeout_ms: _builtins.int
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def kafka(self) -> Global___KafkaMember: ...
     def __init__(
         self,
         *,
@@ -1219,14 +1240,229 @@ class AddMember(_message.Message):
         client_id: _builtins.str = ...,
         topics: _abc.Iterable[_builtins.str] | None = ...,
         session_timeout_ms: _builtins.int = ...,
+        kafka: Global___KafkaMember | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["kafka", b"kafka"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "member_id", b"member_id", "session_timeout_ms", b"session_timeout_ms", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "kafka", b"kafka", "member_id", b"member_id", "session_timeout_ms", b"session_timeout_ms", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AddMember: _TypeAlias = AddMember  # noqa: Y015
+
+@_typing.final
+class KafkaMember(_message.Message):
+    """What a member that speaks Kafka's consumer protocol (KIP-848) has beyond a native one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    RACK_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_HOST_FIELD_NUMBER: _builtins.int
+    REBALANCE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    TOPIC_NAMES_FIELD_NUMBER: _builtins.int
+    TOPIC_REGEX_FIELD_NUMBER: _builtins.int
+    AWAY_FIELD_NUMBER: _builtins.int
+    instance_id: _builtins.str
+    """empty: not a static member"""
+    rack_id: _builtins.str
+    client_host: _builtins.str
+    rebalance_timeout_ms: _builtins.int
+    topic_regex: _builtins.str
+    away: _builtins.bool
+    """a static member that has left and may come back"""
+    @_builtins.property
+    def topic_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the member's `topics` are these and the matches of `topic_regex`"""
+
+    def __init__(
+        self,
+        *,
+        instance_id: _builtins.str = ...,
+        rack_id: _builtins.str = ...,
+        client_host: _builtins.str = ...,
+        rebalance_timeout_ms: _builtins.int = ...,
+        topic_names: _abc.Iterable[_builtins.str] | None = ...,
+        topic_regex: _builtins.str = ...,
+        away: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "client_host", b"client_host", "instance_id", b"instance_id", "rack_id", b"rack_id", "rebalance_timeout_ms", b"rebalance_timeout_ms", "topic_names", b"topic_names", "topic_regex", b"topic_regex"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KafkaMember: _TypeAlias = KafkaMember  # noqa: Y015
+
+@_typing.final
+class ClassicState(_message.Message):
+    """The whole membership of a group that uses Kafka's classic protocol (JoinGroup, SyncGroup)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Phase:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ClassicState._Phase.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        EMPTY: ClassicState._Phase.ValueType  # 0
+        PREPARING_REBALANCE: ClassicState._Phase.ValueType  # 1
+        COMPLETING_REBALANCE: ClassicState._Phase.ValueType  # 2
+        STABLE: ClassicState._Phase.ValueType  # 3
+
+    class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
+    EMPTY: ClassicState.Phase.ValueType  # 0
+    PREPARING_REBALANCE: ClassicState.Phase.ValueType  # 1
+    COMPLETING_REBALANCE: ClassicState.Phase.ValueType  # 2
+    STABLE: ClassicState.Phase.ValueType  # 3
+
+    @_typing.final
+    class MembersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___ClassicMember: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___ClassicMember | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    PHASE_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    PROTOCOL_TYPE_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    phase: Global___ClassicState.Phase.ValueType
+    generation: _builtins.int
+    protocol_type: _builtins.str
+    protocol: _builtins.str
+    leader: _builtins.str
+    @_builtins.property
+    def members(self) -> _containers.MessageMap[_builtins.str, Global___ClassicMember]:
+        """by member id"""
+
+    def __init__(
+        self,
+        *,
+        phase: Global___ClassicState.Phase.ValueType = ...,
+        generation: _builtins.int = ...,
+        protocol_type: _builtins.str = ...,
+        protocol: _builtins.str = ...,
+        leader: _builtins.str = ...,
+        members: _abc.Mapping[_builtins.str, Global___ClassicMember] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "leader", b"leader", "members", b"members", "phase", b"phase", "protocol", b"protocol", "protocol_type", b"protocol_type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClassicState: _TypeAlias = ClassicState  # noqa: Y015
+
+@_typing.final
+class ClassicMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Protocol(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: _builtins.int
+        METADATA_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
+        metadata: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            name: _builtins.str = ...,
+            metadata: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "name", b"name"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_HOST_FIELD_NUMBER: _builtins.int
+    SESSION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    REBALANCE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    PROTOCOLS_FIELD_NUMBER: _builtins.int
+    ASSIGNMENT_FIELD_NUMBER: _builtins.int
+    instance_id: _builtins.str
+    """empty: not a static member"""
+    client_id: _builtins.str
+    client_host: _builtins.str
+    session_timeout_ms: _builtins.int
+    rebalance_timeout_ms: _builtins.int
+    assignment: _builtins.bytes
+    @_builtins.property
+    def protocols(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassicMember.Protocol]:
+        """the preferred one first"""
+
+    def __init__(
+        self,
+        *,
+        instance_id: _builtins.str = ...,
+        client_id: _builtins.str = ...,
+        client_host: _builtins.str = ...,
+        session_timeout_ms: _builtins.int = ...,
+        rebalance_timeout_ms: _builtins.int = ...,
+        protocols: _abc.Iterable[Global___ClassicMember.Protocol] | None = ...,
+        assignment: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "client_host", b"client_host", "client_id", b"client_id", "instance_id", b"instance_id", "protocols", b"protocols", "rebalance_timeout_ms", b"rebalance_timeout_ms", "session_timeout_ms", b"session_timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClassicMember: _TypeAlias = ClassicMember  # noqa: Y015
+
+@_typing.final
+class KafkaCommit(_message.Message):
+    """Kafka's OffsetCommit."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    member_id: _builtins.str
+    generation: _builtins.int
+    """or the member epoch; negative: without membership"""
+    instance_id: _builtins.str
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommittedOffset]: ...
+    def __init__(
+        self,
+        *,
+        member_id: _builtins.str = ...,
+        generation: _builtins.int = ...,
+        instance_id: _builtins.str = ...,
+        offsets: _abc.Iterable[Global___CommittedOffset] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "instance_id", b"instance_id", "member_id", b"member_id", "offsets", b"offsets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KafkaCommit: _TypeAlias = KafkaCommit  # noqa: Y015
 
 @_typing.final
 class RemoveMembers(_message.Message):
@@ -1426,6 +1662,7 @@ class GroupState(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
     LAST_ACTIVE_HOUR_FIELD_NUMBER: _builtins.int
+    CLASSIC_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     group_epoch: _builtins.int
     target_epoch: _builtins.int
@@ -1435,6 +1672,8 @@ class GroupState(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberState]: ...
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommittedOffset]: ...
+    @_builtins.property
+    def classic(self) -> Global___ClassicState: ...
     def __init__(
         self,
         *,
@@ -1444,10 +1683,11 @@ class GroupState(_message.Message):
         members: _abc.Iterable[Global___MemberState] | None = ...,
         offsets: _abc.Iterable[Global___CommittedOffset] | None = ...,
         last_active_hour: _builtins.int = ...,
+        classic: Global___ClassicState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["classic", b"classic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "group_epoch", b"group_epoch", "last_active_hour", b"last_active_hour", "members", b"members", "offsets", b"offsets", "target_epoch", b"target_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "last_active_hour", b"last_active_hour", "members", b"members", "offsets", b"offsets", "target_epoch", b"target_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1464,6 +1704,7 @@ class MemberState(_message.Message):
     MEMBER_EPOCH_FIELD_NUMBER: _builtins.int
     OWNED_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
+    KAFKA_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
     client_id: _builtins.str
     session_timeout_ms: _builtins.int
@@ -1474,6 +1715,8 @@ class MemberState(_message.Message):
     def owned(self) -> _containers.RepeatedCompositeFieldContainer[Global___OwnedPartition]: ...
     @_builtins.property
     def target(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartitionId]: ...
+    @_builtins.property
+    def kafka(self) -> Global___KafkaMember: ...
     def __init__(
         self,
         *,
@@ -1484,10 +1727,11 @@ class MemberState(_message.Message):
         member_epoch: _builtins.int = ...,
         owned: _abc.Iterable[Global___OwnedPartition] | None = ...,
         target: _abc.Iterable[Global___TopicPartitionId] | None = ...,
+        kafka: Global___KafkaMember | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["kafka", b"kafka"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "session_timeout_ms", b"session_timeout_ms", "target", b"target", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "kafka", b"kafka", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "session_timeout_ms", b"session_timeout_ms", "target", b"target", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
