@@ -25,22 +25,20 @@ def add_bootstrap(parser: argparse.ArgumentParser) -> None:
         "-b",
         "--bootstrap",
         metavar="HOST:PORT[,...]",
-        help="any nodes of the cluster (default: $QUORUMLOG_BOOTSTRAP, else localhost:7070)",
+        help="address of one or more nodes (default: $QUORUMLOG_BOOTSTRAP, else localhost:7070)",
     )
     parser.add_argument(
         "--tls",
         type=Path,
         default=os.environ.get(VARIABLE) or None,
         metavar="FOLDER",
-        help=f"with ca.crt, tls.crt and tls.key, as `quorumlog cert` makes it (default: ${VARIABLE}, else plain text)",
+        help=f"folder with ca.crt, tls.crt and tls.key from `quorumlog cert` (default: ${VARIABLE}, else no TLS)",
     )
 
 
 def add_output(parser: argparse.ArgumentParser) -> None:
     """Add `--output`."""
-    parser.add_argument(
-        "--output", choices=("table", "json"), default="table", help="table for people, json for programs"
-    )
+    parser.add_argument("--output", choices=("table", "json"), default="table", help="output format (default table)")
 
 
 class _Timeout(argparse.Action):
@@ -54,14 +52,14 @@ def add_common(parser: argparse.ArgumentParser, *, waits: bool = False) -> None:
     """Add what every command that asks the cluster has. `waits`: it asks until something is done, or its `deadline`."""
     add_bootstrap(parser)
     add_output(parser)
-    default = ": 30 for each answer, no limit for the whole" if waits else " 30"
+    default = ": 30s per request, no overall limit" if waits else " 30s"
     parser.add_argument(
         "--timeout",
         action=_Timeout,
         type=duration,
         default=30.0,
-        metavar="SECONDS",
-        help=f"give up then (default{default})",
+        metavar="DURATION",
+        help=f"fail after this long (default{default})",
     )
     parser.set_defaults(deadline=Deadline(None))
 

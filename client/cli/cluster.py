@@ -20,40 +20,40 @@ HANDING_OVER_SECONDS = 5.0
 
 
 def cluster(parser: argparse.ArgumentParser) -> None:
-    """Found a cluster, look at its nodes, add, drain and remove them, move partitions and leaderships."""
+    """Initialize a cluster, manage its nodes, and move partitions and leaders."""
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
-    init = verbs.add_parser("init", help="found a cluster, once, from nodes that wait; -b is the client address of one")
+    init = verbs.add_parser("init", help="create a cluster from uninitialized nodes; -b is the address of one")
     founders = init.add_mutually_exclusive_group(required=True)
     founders.add_argument(
         "--node",
         type=pair,
         action="append",
         metavar="ID=PEER_ADDRESS",
-        help="one for each node: its node_id and peer_address",
+        help="a node's node_id and peer_address; repeat for each node",
     )
     founders.add_argument(
         "--expect",
         type=positive_32,
         metavar="NODES",
-        help="wait until so many are found by the setting `peers` of the one that is asked",
+        help="wait until this many nodes are discovered through the `peers` setting of the node at -b",
     )
     init.set_defaults(run=run_init)
 
-    status = verbs.add_parser("status", help="what every node says about itself, and what is wrong")
+    status = verbs.add_parser("status", help="show the state of each node, and any problems")
     status.set_defaults(run=run_status)
 
     transfer = verbs.add_parser(
         "transfer",
-        help="let another replica lead a partition, and wait until it does",
-        description="Let another replica lead a partition, and wait until it does. It is not for good: the preferred "
-        "leader (the first of the partition's replicas) is given the leadership back within seconds while it is up "
+        help="transfer the leadership of a partition to another replica",
+        description="Transfer the leadership of a partition and wait for it. This is temporary: the preferred "
+        "leader (the first of the partition's replicas) takes the leadership back within seconds if it is up "
         "and not overloaded.",
     )
-    transfer.add_argument("topic")
-    transfer.add_argument("partition", type=whole_32)
-    transfer.add_argument("--to", type=whole_32, required=True, metavar="NODE_ID")
-    transfer.add_argument("-d", "--dry-run", action="store_true", help="say what would be done, and do nothing")
+    transfer.add_argument("topic", help="topic name")
+    transfer.add_argument("partition", type=whole_32, help="partition number")
+    transfer.add_argument("--to", type=whole_32, required=True, metavar="NODE_ID", help="the new leader")
+    transfer.add_argument("-d", "--dry-run", action="store_true", help="show the change without making it")
     transfer.set_defaults(run=run_transfer)
 
     for verb in (init, status, transfer):
@@ -62,7 +62,7 @@ def cluster(parser: argparse.ArgumentParser) -> None:
 
 
 def run_init(arguments: argparse.Namespace) -> int:
-    """Found a cluster."""
+    """Initialize a cluster."""
     nodes: dict[int, str] = {}
     for number, address in arguments.node or ():
         try:
@@ -71,14 +71,14 @@ def run_init(arguments: argparse.Namespace) -> int:
             message = f"--node {number}={address}: {number!r} is not a node_id"
             raise UsageError(message, "write --node 1=HOST:PORT") from None
         if node_id in nodes:
-            raise UsageError(f"--node {number} is given twice", "each node has a node_id of its own")
+            raise UsageError(f"--node {number} is given twice", "give each node a different node_id")
         nodes[node_id] = address
     status, founded_before = asyncio.run(_init(arguments, nodes or arguments.expect))
     if arguments.output == "json":
         members = [node.node_id for node in status.nodes]
         print_json({"cluster_id": status.cluster_id.hex(), "nodes": members, "founded_before": founded_before})
         return 0
-    founded = "already founded: it has" if founded_before else "founded from"
+    founded = "already initialized: it has" if founded_before else "initialized with"
     print(f"cluster {status.cluster_id.hex()} {founded} {len(status.nodes)} nodes\n")
     rows = [(node.node_id, node.address, node.host, node.rack, node.error or node.state) for node in status.nodes]
     print_table(("node", "address", "host", "rack", "state"), rows)
@@ -101,7 +101,7 @@ async def _init(arguments: argparse.Namespace, nodes: dict[int, str] | int) -> t
     try:
         return await _once_led(arguments, arguments.timeout), False
     except QuorumlogError as error:
-        message = f"cluster {cluster_id.hex()} is founded, but has no leader yet: {error.message}"
+        message = f"cluster {cluster_id.hex()} is initialized, but has no leader yet: {error.message}"
         raise CommandFailed(message, "see quorumlog doctor") from error
 
 
@@ -110,8 +110,8 @@ def _as_meant(status: ClusterStatus, nodes: dict[int, str] | int) -> ClusterStat
     members = [node.node_id for node in status.nodes]
     if len(members) >= nodes if isinstance(nodes, int) else nodes.keys() <= set(members):
         return status
-    message = f"cluster {status.cluster_id.hex()} was founded before, and has only the nodes {members}"
-    raise CommandFailed(message, "have the others added: quorumlog cluster add PEER_ADDRESS")
+    message = f"cluster {status.cluster_id.hex()} is already initialized, and has only the nodes {members}"
+    raise CommandFailed(message, "add the others: quorumlog cluster add PEER_ADDRESS")
 
 
 async def _once_led(arguments: argparse.Namespace, timeout_seconds: float) -> ClusterStatus:
@@ -131,7 +131,7 @@ def run_status(arguments: argparse.Namespace) -> int:
     if arguments.output == "json":
         print_json(status_json(status))
         return 0
-    leader = f"node {status.leader}" if status.leader is not None else "nobody just now"
+    leader = f"node {status.leader}" if status.leader is not None else "no node at the moment"
     print(f"cluster {status.cluster_id.hex()}, led by {leader}\n")
     print_table(
         ("node", "address", "host", "state", "version", "replicas", "leads", "stored", "disk free", "syncs"),
@@ -141,9 +141,9 @@ def run_status(arguments: argparse.Namespace) -> int:
         if not node.reachable:
             print(f"\nnode {node.node_id}: {node.error}")
     if status.moving:
-        print("\nnot yet as they shall be:\n")
+        print("\nreassignments in progress:\n")
         print_table(
-            ("topic", "partition", "shall be on", "leaving", "missing"), [_moving_row(one) for one in status.moving]
+            ("topic", "partition", "target replicas", "leaving", "missing"), [_moving_row(one) for one in status.moving]
         )
     sys.stdout.flush()  # a second look takes seconds
     for trouble in asyncio.run(_troubles(arguments)):
@@ -156,7 +156,7 @@ async def _troubles(arguments: argparse.Namespace) -> list[str]:
         async with asyncio.timeout(arguments.deadline.left()):
             _, diagnoses = await consult(arguments.bootstrap, arguments.tls)
     except TimeoutError:
-        return ["--timeout has left no time to look for troubles: see quorumlog doctor"]
+        return ["--timeout expired before the health check finished: run quorumlog doctor"]
     return [describe_diagnosis(diagnosis) for diagnosis in diagnoses if diagnosis.severity != "INFO"]
 
 
@@ -195,7 +195,7 @@ def run_transfer(arguments: argparse.Namespace) -> int:
     name, progress = f"{arguments.topic}[{arguments.partition}]", Progress()
     with open_client(arguments) as client:
         if not arguments.dry_run:
-            progress.show(f"handing {name} to node {arguments.to}")
+            progress.show(f"transferring the leadership of {name} to node {arguments.to}")
         try:
             client.cluster.transfer(
                 arguments.topic,

@@ -11,26 +11,26 @@ from quorumlog.sync import Client
 
 
 def group(parser: argparse.ArgumentParser) -> None:
-    """Look at consumer groups, set their offsets, delete them."""
+    """List, describe, reset and delete consumer groups."""
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
-    listing = verbs.add_parser("list", help="every group")
+    listing = verbs.add_parser("list", help="list all consumer groups")
     listing.set_defaults(run=run_list)
 
-    describe = verbs.add_parser("describe", help="members, committed offsets and lag of a group")
-    describe.add_argument("group")
+    describe = verbs.add_parser("describe", help="show the members, committed offsets and lag of a group")
+    describe.add_argument("group", help="consumer group name")
     describe.set_defaults(run=run_describe)
 
-    reset = verbs.add_parser("reset", help="set a group's offsets in a topic, while it has no members")
-    reset.add_argument("group")
-    reset.add_argument("-t", "--topic", required=True)
+    reset = verbs.add_parser("reset", help="set a group's offsets for a topic; the group must have no members")
+    reset.add_argument("group", help="consumer group name")
+    reset.add_argument("-t", "--topic", required=True, help="topic name")
     reset.add_argument("--to", type=position, required=True, metavar="start|end|OFFSET|@TIME")
-    reset.add_argument("-p", "--partition", type=whole_32, action="append", help="only this one; may be repeated")
-    reset.add_argument("-d", "--dry-run", action="store_true", help="print the offsets, set nothing")
+    reset.add_argument("-p", "--partition", type=whole_32, action="append", help="only this partition; repeatable")
+    reset.add_argument("-d", "--dry-run", action="store_true", help="show the offsets without setting them")
     reset.set_defaults(run=run_reset)
 
-    delete = verbs.add_parser("delete", help="delete a group and its offsets, while it has no members")
-    delete.add_argument("group")
+    delete = verbs.add_parser("delete", help="delete a group and its offsets; the group must have no members")
+    delete.add_argument("group", help="consumer group name")
     delete.set_defaults(run=run_delete)
 
     for verb in (listing, describe, reset, delete):
@@ -57,7 +57,7 @@ def run_describe(arguments: argparse.Namespace) -> int:
         return 0
     print(f"group {described.group}, {described.state}, epoch {described.group_epoch}, lag {described.lag}\n")
     print_table(
-        ("member", "client", "epoch", "partitions", "giving back"),
+        ("member", "client", "epoch", "partitions", "revoking"),
         [
             (member.member_id, member.client_id, member.member_epoch, _places(member.owned), _places(member.releasing))
             for member in described.members

@@ -39,67 +39,69 @@ Placements = dict[TopicPartition, tuple[int, ...]]
 
 def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     """Add the verbs to those of `cluster`."""
-    add = verbs.add_parser("add", help="take a node in that waits, and wait until it serves")
-    add.add_argument("address", metavar="PEER_ADDRESS", help="its peer_address, HOST:PORT")
+    add = verbs.add_parser("add", help="add an uninitialized node, and wait until it is ready")
+    add.add_argument("address", metavar="PEER_ADDRESS", help="the node's peer_address, HOST:PORT")
     add.set_defaults(run=run_add)
 
-    remove = verbs.add_parser("remove", help="take a node out for good, once it is drained")
-    remove.add_argument("node", type=positive_32, metavar="NODE_ID")
+    remove = verbs.add_parser("remove", help="permanently remove a drained node")
+    remove.add_argument("node", type=positive_32, metavar="NODE_ID", help="the node's id")
     remove.set_defaults(run=run_remove)
 
     drain = verbs.add_parser(
         "drain",
-        help="move everything off a node, and wait until it is empty",
-        description="Move everything off a node, and wait until it is empty. Nothing is placed on it from then on, "
-        "until the drain is ended with --end. It goes on when this command is interrupted.",
+        help="move all replicas off a node, and wait until it is empty",
+        description="Move all replicas off a node, and wait until it is empty. The node gets no new replicas "
+        "until the drain is ended with --end. The drain continues if this command is interrupted.",
     )
-    drain.add_argument("node", type=positive_32, metavar="NODE_ID")
-    drain.add_argument("--end", action="store_true", help="end it: the node may be placed on again")
+    drain.add_argument("node", type=positive_32, metavar="NODE_ID", help="the node's id")
+    drain.add_argument("--end", action="store_true", help="end the drain, so the node can get replicas again")
     drain.set_defaults(run=run_drain)
 
     reassign = verbs.add_parser(
         "reassign",
-        help="move partitions to other nodes, and wait until they are there",
-        description="Move partitions to other nodes, and wait until they are there: one that is named, those of a file "
-        "(as --dry-run --output json prints them), or those that it takes to even each topic out.",
+        help="move partitions to other nodes, and wait for the moves",
+        description="Move partitions to other nodes, and wait for the moves. Name one partition, give a plan file "
+        "(as --dry-run --output json prints it), or use --balance.",
     )
-    reassign.add_argument("topic", nargs="?")
-    reassign.add_argument("partition", nargs="?", type=whole_32)
-    reassign.add_argument("--to", type=_nodes, metavar="NODE_ID,...", help="the preferred leader first")
-    reassign.add_argument("--file", type=Path, metavar="PLAN.json", help="moves several partitions")
+    reassign.add_argument("topic", nargs="?", help="topic name")
+    reassign.add_argument("partition", nargs="?", type=whole_32, help="partition number")
+    reassign.add_argument("--to", type=_nodes, metavar="NODE_ID,...", help="the new replicas, preferred leader first")
+    reassign.add_argument("--file", type=Path, metavar="PLAN.json", help="move the partitions listed in this file")
     reassign.add_argument("--balance", action="store_true", help="spread each topic evenly over the nodes")
     reassign.add_argument(
-        "--at-once", type=positive_32, default=AT_ONCE, metavar="COUNT", help=f"partitions (default {AT_ONCE})"
+        "--at-once", type=positive_32, default=AT_ONCE, metavar="COUNT", help=f"concurrent moves (default {AT_ONCE})"
     )
     reassign.set_defaults(run=run_reassign)
 
     recover = verbs.add_parser(
         "recover",
-        help="let a partition that cannot heal go on from one replica, with what that has",
-        description="Let a partition go on from what one replica has: for the day when a majority of its replicas is "
-        "gone for good, or has forgotten what it promised. Without --accept-loss nothing is done; the answer says from "
-        "which offset on records may be gone.",
+        help="restart a partition that lost its majority from one replica; may lose records",
+        description="Restart a partition from the data of one replica. Use this when a majority of its replicas is "
+        "permanently down or has lost durable state. Without --accept-loss nothing changes, and the output shows "
+        "the first offset that may be lost.",
     )
-    recover.add_argument("topic", nargs="?", help="an internal one as well: __cluster, __groups")
-    recover.add_argument("partition", nargs="?", type=whole_32)
-    recover.add_argument("--all", action="store_true", help="every partition whose majority is gone, __cluster first")
-    recover.add_argument("--from", dest="from_node", type=positive_32, metavar="NODE_ID", help="whose replica")
+    recover.add_argument("topic", nargs="?", help="topic name, or an internal topic such as __cluster")
+    recover.add_argument("partition", nargs="?", type=whole_32, help="partition number")
+    recover.add_argument("--all", action="store_true", help="all partitions without a majority, __cluster first")
+    recover.add_argument(
+        "--from", dest="from_node", type=positive_32, metavar="NODE_ID", help="use this node's replica"
+    )
     recover.add_argument(
         "--quarantine",
         nargs="?",
         const=True,
         default=False,
         metavar="FOLDER",
-        help="with --from: the replica that the node has set aside, in this folder where several have one",
+        help="with --from: use the node's quarantined replica; name the folder if there are several",
     )
-    recover.add_argument("--accept-loss", action="store_true", help="do it")
+    recover.add_argument("--accept-loss", action="store_true", help="recover, accepting that records may be lost")
     recover.set_defaults(run=run_recover)
     add_common(recover)
 
     for verb in (add, remove, drain, reassign):
-        verb.add_argument("-d", "--dry-run", action="store_true", help="say what would be done, and do nothing")
+        verb.add_argument("-d", "--dry-run", action="store_true", help="show the change without making it")
         if verb is not remove:
-            verb.add_argument("--no-wait", action="store_true", help="return once it is written down")
+            verb.add_argument("--no-wait", action="store_true", help="return as soon as the change is accepted")
         add_common(verb, waits=verb is not remove)
 
 
@@ -113,7 +115,9 @@ def run_add(arguments: argparse.Namespace) -> int:
         print_json({"node_id": node.node_id, "address": node.address, "host": node.host, "rack": node.rack or None})
     else:
         done = "would be a member" if arguments.dry_run else "is a member"  # perhaps it was one before
-        print(f"node {node.node_id} at {node.address} {done}; quorumlog cluster reassign --balance gives it its share")
+        print(
+            f"node {node.node_id} at {node.address} {done}; to give it replicas: quorumlog cluster reassign --balance"
+        )
     return 0
 
 
@@ -122,7 +126,7 @@ def _serves(client: Client, node_id: int, timeout: float) -> str:
     status = client.cluster.status(timeout=timeout)
     found = next((node for node in status.nodes if node.node_id == node_id), None)
     if found is None:
-        return f"node {node_id} is not known to the node asked yet"
+        return f"node {node_id} is not in the cluster metadata yet"
     return "" if found.state in ("member", "repair") else f"node {node_id}: {found.state}"
 
 
@@ -135,7 +139,7 @@ def run_remove(arguments: argparse.Namespace) -> int:
     elif arguments.dry_run:
         print(f"node {arguments.node} can be removed; nothing was done")
     else:
-        print(f"node {arguments.node} was removed; stop it, it is not needed")
+        print(f"node {arguments.node} was removed; you can stop its process")
     return 0
 
 
@@ -144,7 +148,7 @@ def run_recover(arguments: argparse.Namespace) -> int:
     if arguments.all:
         return _recover_all(arguments)
     if arguments.partition is None:
-        raise UsageError("what shall be recovered?", "write: recover TOPIC PARTITION, or recover --all")
+        raise UsageError("no partition to recover was given", "write: recover TOPIC PARTITION, or recover --all")
     with open_client(arguments) as client:
         told = client.cluster.recover(
             arguments.topic,
@@ -158,25 +162,25 @@ def run_recover(arguments: argparse.Namespace) -> int:
     if arguments.output == "json":
         print_json(_recovery_json(told, arguments))
         return 0
-    goes_on = "goes on" if arguments.accept_loss else "would go on"
+    recovered = "was recovered" if arguments.accept_loss else "would be recovered"
     folder = f"{told.from_folder} of " if told.from_folder else ""
-    print(f"{name} {goes_on} from {folder}node {told.from_node}, whose log ends at index {told.last_index}")
+    print(f"{name} {recovered} from {folder}node {told.from_node}, whose log ends at index {told.last_index}")
     if told.topic in INTERNAL_CONTENTS:
-        print(f"changes of {INTERNAL_CONTENTS[told.topic]} after that may be forgotten")
+        print(f"changes of {INTERNAL_CONTENTS[told.topic]} after that may be lost")
     else:
         print(
-            f"records from offset {told.first_offset_in_doubt} on may be gone, or stand there although they were never "
+            f"records from offset {told.first_offset_in_doubt} on may be lost, or be present although they were never "
             "acknowledged"
         )
     if told.damaged_entries:
         print(
-            f"before that, batches are damaged there ({told.damaged_entries} are known): their records are gone as "
+            f"earlier batches are damaged on that node ({told.damaged_entries} are known): their records are lost as "
             "well, unless another replica that has them comes back"
         )
     if arguments.accept_loss:
-        print(f"keep node {told.from_node} up until others have joined it: without it they go on with what they had")
+        print(f"keep node {told.from_node} up until other replicas have joined it, or they will keep their old data")
     else:
-        print("nothing was done; say --accept-loss to do it")
+        print("nothing was done; add --accept-loss to recover")
     return 0
 
 
@@ -202,7 +206,7 @@ def _recover_all(arguments: argparse.Namespace) -> int:
     elif not failed:
         print("nothing to recover: every partition has a majority of its replicas")
     if failed:
-        failure = CommandFailed(f"it has failed for {len(failed)} of {len(outcomes)} partitions")
+        failure = CommandFailed(f"recovery failed for {len(failed)} of {len(outcomes)} partitions")
         for place, error in failed.items():
             failure.add_note(f"{place}: {error}")
         raise failure
@@ -217,14 +221,14 @@ def _print_recoveries(told: Sequence[Recovery], arguments: argparse.Namespace) -
         return f"records from offset {one.first_offset_in_doubt} on{damaged}"
 
     print_table(
-        ("topic", "partition", "from node", "last index", "may be gone"),
+        ("topic", "partition", "from node", "last index", "may be lost"),
         [(one.topic, one.partition, one.from_node, one.last_index, loss(one)) for one in told],
     )
-    print("from these offsets on, records may also stand there although they were never acknowledged")
+    print("from these offsets on, records may also be present although they were never acknowledged")
     if arguments.accept_loss:
-        print("they go on; keep these nodes up until others have joined them, which otherwise go on with what they had")
+        print("recovered; keep these nodes up until other replicas have joined them, or those will keep their old data")
     else:
-        print("nothing was done; say --accept-loss to do it")
+        print("nothing was done; add --accept-loss to recover")
 
 
 def _recovery_json(told: Recovery, arguments: argparse.Namespace) -> dict[str, object]:
@@ -252,16 +256,18 @@ def run_drain(arguments: argparse.Namespace) -> int:
             _wait_for_moves(client, lambda one: node_id in (*one.replicas, *one.leaving), arguments)
             nodes = client.cluster.status(timeout=arguments.timeout).nodes
             if any(node.node_id == node_id and not node.draining for node in nodes):
-                raise CommandFailed(f"the drain of node {node_id} was ended meanwhile", "it may still hold replicas")
+                raise CommandFailed(
+                    f"the drain of node {node_id} was ended by another command", "it may still hold replicas"
+                )
     if arguments.output == "json":
         print_json({"node_id": node_id, "draining": not arguments.end, **_report(changes, arguments, waits)})
         return 0
     if arguments.end:
-        print(f"node {node_id} {'would be' if arguments.dry_run else 'is'} placed on again")
+        print(f"node {node_id} {'would be' if arguments.dry_run else 'is'} eligible for replicas again")
         return 0
     _print_changes(changes)
     if waits:
-        print(f"node {node_id} is empty; take it out for good with quorumlog cluster remove {node_id}")
+        print(f"node {node_id} is empty; remove it with quorumlog cluster remove {node_id}")
     elif not arguments.dry_run:
         print(f"node {node_id} is being drained; see quorumlog cluster status")
     return 0
@@ -287,9 +293,9 @@ def run_reassign(arguments: argparse.Namespace) -> int:
             if elsewhere := client.cluster.reassign(placements, validate_only=True, timeout=arguments.timeout):
                 one = elsewhere[0]
                 raise CommandFailed(
-                    f"{one.topic}[{one.partition}] has settled on nodes {_listed(one.before)}, not on "
+                    f"{one.topic}[{one.partition}] ended up on nodes {_listed(one.before)}, not on "
                     f"{_listed(one.after)}",
-                    "a node was wiped on the way, or somebody asked for another move; run the command again",
+                    "a node was wiped during the move, or another move was requested; run the command again",
                 )
     changes = _in_sum(begun)
     if arguments.output == "json":
@@ -301,7 +307,7 @@ def run_reassign(arguments: argparse.Namespace) -> int:
     elif waited:
         print(f"{len(changes)} partition{'s' * (len(changes) != 1)} moved")
     elif not arguments.dry_run:
-        print("they are moving; see quorumlog cluster status")
+        print("the reassignment has started; see quorumlog cluster status")
     return 0
 
 
@@ -360,13 +366,15 @@ def _placements(arguments: argparse.Namespace) -> Placements | None:
         "--balance": arguments.balance,
     }
     if sum(given.values()) != 1:
-        raise UsageError("what shall move?", f"give one of: {'; '.join(given)}")
+        raise UsageError("choose exactly one way to select partitions", f"give one of: {'; '.join(given)}")
     if arguments.balance:
         return None
     if arguments.file is not None:
         return read_plan(arguments.file)
     if arguments.topic is None or arguments.partition is None or not arguments.to:
-        raise UsageError("one partition is named by all three", "write: reassign TOPIC PARTITION --to 1,2,3")
+        raise UsageError(
+            "moving one partition needs TOPIC, PARTITION and --to", "write: reassign TOPIC PARTITION --to 1,2,3"
+        )
     return {TopicPartition(arguments.topic, arguments.partition): arguments.to}
 
 
@@ -389,7 +397,7 @@ def read_plan(path: Path) -> Placements:
     for row in rows if isinstance(rows, list) else [rows]:
         read = _read_row(row)
         if read is None:
-            raise UsageError(f"{path} is no plan: {json.dumps(row)} names no partition and its nodes", hint)
+            raise UsageError(f"{path} is not a plan: {json.dumps(row)[:200]} needs topic, partition and replicas", hint)
         one, replicas = read
         if one in placements:
             raise UsageError(f"{path} names {one.topic}[{one.partition}] twice", "name each partition once")
@@ -444,14 +452,14 @@ def _wait(what_is_left: Callable[[float], str], arguments: argparse.Namespace) -
                 if left != before:
                     before, since = left, monotonic()
                 elif monotonic() - since >= STALLED_SECONDS:
-                    hint = "copying takes its time; quorumlog doctor says whether something is in the way"
+                    hint = "copying can be slow; quorumlog doctor shows whether it is blocked"
                     say(Wait(NotYetAvailable(left, hint=hint), PATIENCE_SECONDS, hopeless=False))
                 progress.show(left)
             if arguments.deadline.passed:
                 raise CommandFailed(
                     f"not done within {arguments.timeout:g} s: {left}",
-                    "what was begun goes on; run the command again for the rest, with more time or without --timeout; "
-                    "quorumlog doctor says whether something is in the way",
+                    "moves in progress continue; run the command again for the rest, with a longer --timeout or none; "
+                    "quorumlog doctor shows whether they are blocked",
                 )
             sleep(POLL_SECONDS)
     finally:

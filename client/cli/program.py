@@ -1,4 +1,4 @@
-"""Finds the verb, runs it, and says how it ended."""
+"""Builds the argument parser, runs the chosen command, and turns errors into exit codes."""
 
 import argparse
 import sys
@@ -22,10 +22,10 @@ GROUP = "quorumlog.commands"
 VERBS = {verb.__name__: verb for verb in (topic, produce, consume, group, cluster, bench, doctor)}
 
 EXTRAS = {
-    "cert": ("node", "make an authority, and certificates for nodes and clients"),
-    "chaos": ("chaos", "break a cluster of its own on purpose, and judge what its clients were told"),
+    "cert": ("node", "create a certificate authority, and certificates for nodes and clients"),
+    "chaos": ("chaos", "inject faults into a temporary cluster and check the results"),
     "config": ("node", "write, check and explain the settings of a node"),
-    "dev": ("node", "run a cluster on this machine, to try things out"),
+    "dev": ("node", "run a local cluster for development"),
     "node": ("node", "run one server process"),
     "top": ("top", "watch health, throughput, latency, lag, leaders and disks"),
 }
@@ -95,7 +95,7 @@ def _parser(found: dict[str, EntryPoint]) -> Parser:
         prog="quorumlog",
         description="A distributed replicated log: topics, records, consumer groups, clusters.",
         epilog="`-b` or the environment variable QUORUMLOG_BOOTSTRAP names the cluster; the default is localhost:7070. "
-        "Exit codes: 0 done, 1 failed, 2 wrong usage, 130 interrupted, 141 the reader of the output has gone.",
+        "Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted, 141 broken pipe.",
     )
     parser.add_argument("--version", action="version", version=f"quorumlog {_version()}")
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND")
@@ -119,7 +119,9 @@ def _run_extra(name: str, point: EntryPoint | None, rest: Sequence[str]) -> int:
     except ModuleNotFoundError as error:
         if error.name is not None and error.name.split(".")[0] == "quorumlog" and point is not None:
             raise  # a part of the package itself: a bug, not something to install
-        sys.stderr.write(describe(CommandFailed(f"{name} needs: pip install 'quorumlog[{extra}]'")))
+        sys.stderr.write(
+            describe(CommandFailed(f"{name} needs: pip install '.[{extra}]'", "run it in a clone of quorumlog"))
+        )
         return USAGE
     parser = Parser(prog=f"quorumlog {name}", description=(verb.__doc__ or "").strip())
     verb(parser)

@@ -70,7 +70,7 @@ class _Output(io.FileIO):
             self._failed = True
             raise CommandFailed(
                 f"cannot write to standard output: {reason(error)}",
-                "redirect it to a file where there is room, or to /dev/null",
+                "redirect it to a disk with free space, or to /dev/null",
             ) from error
 
 

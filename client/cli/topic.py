@@ -8,44 +8,44 @@ from quorumlog.cli.output import plain, print_json, print_table
 from quorumlog.descriptions import TopicDescription
 from quorumlog.util.clock import monotonic
 
-CONFIG_HELP = "a configuration, such as retention.ms=3600000; `quorumlog topic describe` explains all of them"
+CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
 
 
 def topic(parser: argparse.ArgumentParser) -> None:
-    """Create, look at, change and delete topics."""
+    """Create, list, describe, alter and delete topics."""
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
     create = verbs.add_parser("create", help="create a topic, and wait until its partitions have leaders")
-    create.add_argument("name")
-    create.add_argument("-p", "--partitions", type=positive_32, help="how many, fixed from then on (default 1)")
+    create.add_argument("name", help="topic name")
+    create.add_argument("-p", "--partitions", type=positive_32, help="number of partitions (default 1)")
     create.add_argument(
         "-r",
         "--replicas",
         type=positive_32,
-        help="copies of each partition (default 3, or as many as there are nodes)",
+        help="replication factor (default 3, or the number of nodes if that is lower)",
     )
     create.add_argument("-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help=CONFIG_HELP)
-    create.add_argument("--if-not-exists", action="store_true", help="a topic of this name is fine as it is")
-    create.add_argument("-d", "--dry-run", action="store_true", help="check everything, create nothing")
+    create.add_argument("--if-not-exists", action="store_true", help="succeed if the topic already exists")
+    create.add_argument("-d", "--dry-run", action="store_true", help="validate without creating the topic")
     create.set_defaults(run=run_create)
 
-    listing = verbs.add_parser("list", help="every topic")
+    listing = verbs.add_parser("list", help="list all topics")
     listing.set_defaults(run=run_list)
 
-    describe = verbs.add_parser("describe", help="partitions, leaders and configurations of a topic")
-    describe.add_argument("name")
+    describe = verbs.add_parser("describe", help="show the partitions, leaders and configs of a topic")
+    describe.add_argument("name", help="topic name")
     describe.set_defaults(run=run_describe)
 
-    alter = verbs.add_parser("alter", help="change configurations of a topic")
-    alter.add_argument("name")
+    alter = verbs.add_parser("alter", help="change the configs of a topic")
+    alter.add_argument("name", help="topic name")
     alter.add_argument("-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help=CONFIG_HELP)
-    alter.add_argument("--reset", action="append", default=[], metavar="KEY", help="back to the default")
-    alter.add_argument("-d", "--dry-run", action="store_true", help="check everything, change nothing")
+    alter.add_argument("--reset", action="append", default=[], metavar="KEY", help="restore a config's default")
+    alter.add_argument("-d", "--dry-run", action="store_true", help="validate without changing the topic")
     alter.set_defaults(run=run_alter)
 
-    delete = verbs.add_parser("delete", help="delete a topic and its records, for good")
-    delete.add_argument("name")
-    delete.add_argument("--if-exists", action="store_true", help="it is fine if there is none")
+    delete = verbs.add_parser("delete", help="permanently delete a topic and its records")
+    delete.add_argument("name", help="topic name")
+    delete.add_argument("--if-exists", action="store_true", help="succeed if the topic does not exist")
     delete.set_defaults(run=run_delete)
 
     for verb in (create, listing, describe, alter, delete):
@@ -70,9 +70,9 @@ def run_create(arguments: argparse.Namespace) -> int:
     time_is_over = monotonic() - began >= arguments.timeout and not arguments.dry_run
     if time_is_over and (leaderless := sum(part.leader is None for part in created.partitions)):
         raise CommandFailed(
-            f"topic {created.name} was created, but nobody leads {leaderless} of its {len(created.partitions)} "
-            "partitions",
-            "quorumlog doctor says why; where nodes are gone for good, delete it, drain them and create it again",
+            f"topic {created.name} was created, but there is no leader for {leaderless} of its "
+            f"{len(created.partitions)} partitions",
+            "run quorumlog doctor; if nodes are permanently lost, delete the topic, drain them and create it again",
         )
     return _changed(arguments, created, "would be created" if arguments.dry_run else "created")
 

@@ -55,7 +55,7 @@ def _run(cluster: DevCluster, screen: Screen) -> Outcome:
 
 def _name_what_is_left(cluster: DevCluster) -> None:
     if cluster.keep_folder:
-        sys.stderr.write(f"hint: what it left is in {cluster.folder}\n")
+        sys.stderr.write(f"hint: logs and data are in {cluster.folder}\n")
 
 
 def _exit_code(outcome: Outcome) -> int:
@@ -72,9 +72,9 @@ def _tell(outcome: Outcome, screen: Screen) -> None:
     for example in verdict["examples"]:
         screen.line(f"wrong: {example}")
     if outcome.failed:
-        screen.line(f"wrong: {outcome.failed} records were given up by their producers")
+        screen.line(f"wrong: {outcome.failed} records could not be delivered")
     for reason in outcome.proves_nothing():
-        screen.line(f"proves nothing: {reason}")
+        screen.line(f"inconclusive: {reason}")
     screen.line(
         f"records {verdict['records']} lost {verdict['lost']} duplicated {verdict['duplicated']} "
         f"longest stall {verdict['longest_stall']:.1f} s"

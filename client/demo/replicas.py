@@ -58,7 +58,7 @@ async def _fetch(cluster: Cluster, address: str, topic: str, partition: int, off
         if response.HasField("error") and response.error.code != pb.OK:
             raise from_wire(response.error)
         if not response.partitions:
-            raise NotYetAvailable(f"{address} says nothing of {topic}[{partition}]")
+            raise NotYetAvailable(f"{address} returned no result for {topic}[{partition}]")
         return response.partitions[0]
 
     # `ask` turns the error of the partition into an exception as well.

@@ -229,13 +229,13 @@ class Story:
                 term, leader = max(found)
                 return leader, term
             await asyncio.sleep(POLL_SECONDS)
-        raise NoLeader(f"nobody leads partition {partition} in a term above {after_term}")
+        raise NoLeader(f"partition {partition} has no leader in a term above {after_term}")
 
     async def _restart(self, node_id: int) -> Child:
         config = self._cluster.nodes[node_id].config
         child = await self._child(f"node {node_id}", "quorumlog", "node", "--config", str(config))
         self._others.append(child)
-        self._screen.event(f"node {node_id} is started again (pid {child.pid})")
+        self._screen.event(f"node {node_id} restarted (pid {child.pid})")
         return child
 
     async def _finish(self, client: aio.Client) -> int:
@@ -262,7 +262,7 @@ class Story:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _compare(self) -> Mapping[str, Any]:
-        self._screen.event("a process of its own compares acknowledgements, every replica, and what was consumed")
+        self._screen.event("comparing the acknowledged records with every replica and with the consumed records")
         comparer = await self._child("comparer", "quorumlog.demo.comparer", *self._common())
         self._others.append(comparer)
         return await comparer.wait()

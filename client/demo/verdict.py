@@ -42,13 +42,13 @@ def compare(acks: Sequence[Ack], replicas: Replicas, consumed: Iterable[Consumed
         **_not_held(acks, replicas, places),
     }
     doubled = {
-        identity: f"{_name(identity)} is there twice: offsets {offsets} of partition {partition} on node {node}"
+        identity: f"{_name(identity)} is stored twice: offsets {offsets} of partition {partition} on node {node}"
         for (partition, node), where in places.items()
         for identity, offsets in where.items()
         if len(offsets) > 1
     }
     doubled.update(
-        (record.identity, f"{_name(record.identity)} was given to members {times} times")
+        (record.identity, f"{_name(record.identity)} was consumed {times} times")
         for record, times in given.items()
         if times > 1
     )
@@ -86,7 +86,7 @@ def _not_held(
             if not held:
                 lacking.append(node)
         if lacking:
-            where = "no replica was read" if lacking == [0] else f"not there on node {', '.join(map(str, lacking))}"
+            where = "no replica was read" if lacking == [0] else f"missing on node {', '.join(map(str, lacking))}"
             lost[ack.identity] = (
                 f"{_name(ack.identity)} was acknowledged at offset {ack.offset} of partition {ack.partition}: {where}"
             )
@@ -96,7 +96,7 @@ def _not_held(
 def _not_given(acks: Iterable[Ack], given: Mapping[Consumed, int]) -> dict[Identity, str]:
     known = {record.identity for record in given}
     return {
-        ack.identity: f"{_name(ack.identity)} was acknowledged, but no member was given it"
+        ack.identity: f"{_name(ack.identity)} was acknowledged, but never consumed"
         for ack in acks
         if ack.identity not in known
     }
@@ -107,8 +107,8 @@ def _invented(given: Iterable[Consumed], replicas: Replicas) -> dict[Identity, s
     for (partition, _), log in replicas.items():
         logs.setdefault(partition, []).append(log)
     return {
-        record.identity: f"{_name(record.identity)} was given to a member at offset {record.offset} of partition "
-        f"{record.partition}, where a replica holds something else"
+        record.identity: f"{_name(record.identity)} was consumed at offset {record.offset} of partition "
+        f"{record.partition}, where a replica holds a different record"
         for record in given
         if any(log.get(record.offset) != record.identity for log in logs.get(record.partition, [{}]))
     }
@@ -121,7 +121,9 @@ def _differing(replicas: Replicas) -> dict[Identity, str]:
         reference = first.setdefault(partition, log)
         for offset, identity in reference.items():
             if log.get(offset, identity) != identity:
-                differing[identity] = f"node {node} holds something else at offset {offset} of partition {partition}"
+                differing[identity] = (
+                    f"node {node} holds a different record at offset {offset} of partition {partition}"
+                )
     return differing
 
 

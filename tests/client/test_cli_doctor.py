@@ -34,7 +34,7 @@ def test_a_healthy_cluster_is_one_line() -> None:
     found = healthy()
     diagnoses = judge(found)
     assert diagnoses == []
-    assert report(found, diagnoses) == ("healthy: the 3 nodes of the cluster and their 0 replicas are well")
+    assert report(found, diagnoses) == ("healthy: the 3 nodes of the cluster and their 0 replicas have no problems")
     assert report_json(found, diagnoses)["healthy"] is True
     assert report_json(found, diagnoses)["findings"] == []
 
@@ -60,7 +60,7 @@ def test_a_dead_majority_is_one_problem_however_much_follows_from_it() -> None:
         "(failed at: tcp)"
     )
     fix = (
-        "         fix: start the node; only if gone for good: quorumlog cluster recover what has no leader, then "
+        "         fix: start the node; only if permanently lost: quorumlog cluster recover --all, then "
         "quorumlog cluster drain and remove"
     )
     assert report(found, judge(found)).splitlines() == [

@@ -32,7 +32,7 @@ def test_an_output_that_cannot_be_written_is_named(command: list[str], redirecte
     done = run(*command, redirected=redirected)
     assert done.stderr.splitlines() == [
         f"quorumlog: cannot write to standard output: {reason}",
-        "hint: redirect it to a file where there is room, or to /dev/null",
+        "hint: redirect it to a disk with free space, or to /dev/null",
     ]
     assert done.returncode == 1
 

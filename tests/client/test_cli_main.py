@@ -99,7 +99,7 @@ def test_a_verb_that_is_not_installed_says_what_to_install(
 ) -> None:
     use(monkeypatch)
     assert main([verb, "--config", "x"]) == 2
-    assert capsys.readouterr().err == f"quorumlog: {verb} needs: pip install 'quorumlog[node]'\n"
+    assert capsys.readouterr().err.startswith(f"quorumlog: {verb} needs: pip install '.[node]'\n")
 
 
 def test_a_verb_whose_packages_are_missing_says_what_to_install(
@@ -107,7 +107,7 @@ def test_a_verb_whose_packages_are_missing_says_what_to_install(
 ) -> None:
     use(monkeypatch, EntryPoint("node", "a_package_that_is_not_there:node", program.GROUP))
     assert main(["node"]) == 2
-    assert "needs: pip install 'quorumlog[node]'" in capsys.readouterr().err
+    assert "needs: pip install '.[node]'" in capsys.readouterr().err
 
 
 def test_a_part_of_the_package_that_is_missing_is_a_bug(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,7 +148,7 @@ def test_a_part_of_the_package_that_is_missing_is_a_bug(monkeypatch: pytest.Monk
             "'99999999999' is not a node_id",
             "write --node 1=HOST:PORT",
         ),
-        (["bench", "failover", "-b", "a:1"], "starts a cluster of its own", "leave -b/--bootstrap out"),
+        (["bench", "failover", "-b", "a:1"], "its own temporary cluster", "leave -b/--bootstrap out"),
         (["bench", "produce", "-p", "99999999999"], "-p/--partitions: '99999999999' is not", "see"),
         (["topic", "create", "x", "-c", "k"], "'k' is not key=value", "see quorumlog topic create --help"),
         (["topic", "alter", "x"], "nothing to change", "give -c KEY=VALUE or --reset KEY"),
@@ -157,16 +157,16 @@ def test_a_part_of_the_package_that_is_missing_is_a_bug(monkeypatch: pytest.Monk
         (["consume", "x", "--format", "%q"], "--format has %q", "use %k"),
         (["produce", "x", "-K", ""], "-K needs a delimiter", "for example -K :"),
         (["cluster", "drain", "three"], "NODE_ID: 'three' is not a whole number", "see quorumlog cluster drain --help"),
-        (["cluster", "recover", "x"], "what shall be recovered?", "recover --all"),
+        (["cluster", "recover", "x"], "no partition to recover", "recover --all"),
         (["cluster", "recover", "x", "0", "--all"], "--all finds the partitions", "give it alone"),
         (["cluster", "recover", "--all", "--from", "1"], "--all finds the partitions", "give it alone"),
-        (["cluster", "reassign"], "what shall move?", "--balance"),
-        (["cluster", "reassign", "x", "0", "--to", "1", "--balance"], "what shall move?", "give one of"),
-        (["cluster", "reassign", "x", "--to", "1"], "named by all three", "reassign TOPIC PARTITION --to 1,2,3"),
+        (["cluster", "reassign"], "exactly one way", "--balance"),
+        (["cluster", "reassign", "x", "0", "--to", "1", "--balance"], "exactly one way", "give one of"),
+        (["cluster", "reassign", "x", "--to", "1"], "needs TOPIC, PARTITION", "reassign TOPIC PARTITION --to 1,2,3"),
         (["cluster", "reassign", "x", "0", "--to", "1,b"], "--to: 'b' is not", "see quorumlog cluster reassign --help"),
         (["cluster", "reassign", "--file", "/nowhere.json"], "cannot read /nowhere.json", "give the path"),
         (["cluster", "init", "--node", "a=b:1"], "'a' is not a node_id", "write --node 1=HOST:PORT"),
-        (["cluster", "init", "--node", "1=b:1", "--node", "1=c:1"], "--node 1 is given twice", "of its own"),
+        (["cluster", "init", "--node", "1=b:1", "--node", "1=c:1"], "--node 1 is given twice", "different node_id"),
         (["topic", "list", "-b", ","], "no bootstrap address", "host:port"),
         (["bench", "produce", "--seconds", "0"], "'0' is not a number of seconds", "see quorumlog bench --help"),
     ],

@@ -112,7 +112,9 @@ def test_the_creation_of_a_topic_fails_when_it_has_waited_for_leaders_in_vain(
     monkeypatch.setattr(topic, "open_client", lambda arguments: client)
     monkeypatch.setattr(topic, "monotonic", Mock(side_effect=[0.0, waited_seconds]))
     assert main(["topic", "create", "orders", "--if-not-exists", "--timeout", "30"]) == code
-    assert ("topic orders was created, but nobody leads 1 of its 1 partitions" in capsys.readouterr().err) == bool(code)
+    assert (
+        "topic orders was created, but there is no leader for 1 of its 1 partitions" in capsys.readouterr().err
+    ) == bool(code)
 
 
 @pytest.mark.parametrize(
@@ -186,7 +188,7 @@ def test_a_command_gives_up_at_its_timeout_and_says_what_is_left(
     assert main(["cluster", *command.split(), "--timeout", "1e-9"]) == 1
     said, hint = capsys.readouterr().err.splitlines()
     assert said == f"quorumlog: not done within 1e-09 s: {left}"
-    assert hint.startswith("hint: what was begun goes on")
+    assert hint.startswith("hint: moves in progress continue")
 
 
 def test_a_command_gives_up_at_its_timeout_though_no_node_answers(
@@ -234,7 +236,7 @@ def test_a_node_whose_drain_was_ended_meanwhile_is_not_called_empty(
     admin.status.return_value.nodes = [SimpleNamespace(node_id=4, draining=False)]
     assert main(["cluster", "drain", "4"]) == 1
     said = capsys.readouterr()
-    assert (said.out, said.err.splitlines()[0]) == ("", "quorumlog: the drain of node 4 was ended meanwhile")
+    assert (said.out, said.err.splitlines()[0]) == ("", "quorumlog: the drain of node 4 was ended by another command")
 
 
 def test_a_partition_that_has_turned_back_is_not_said_to_have_moved(
@@ -245,11 +247,11 @@ def test_a_partition_that_has_turned_back_is_not_said_to_have_moved(
     admin.moving.side_effect = [[ON_ITS_WAY], [], []]
     assert main(["cluster", "reassign", "orders", "0", "--to", "3"]) == 1
     said = capsys.readouterr()
-    assert (said.out, said.err.splitlines()[0]) == ("", "quorumlog: orders[0] has settled on nodes 4, not on 3")
+    assert (said.out, said.err.splitlines()[0]) == ("", "quorumlog: orders[0] ended up on nodes 4, not on 3")
 
 
 def test_only_a_node_that_was_removed_is_to_be_stopped(admin: MagicMock, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "remove", "4", "--dry-run"]) == 0
     assert capsys.readouterr().out == "node 4 can be removed; nothing was done\n"
     assert main(["cluster", "remove", "4"]) == 0
-    assert capsys.readouterr().out == "node 4 was removed; stop it, it is not needed\n"
+    assert capsys.readouterr().out == "node 4 was removed; you can stop its process\n"

@@ -93,15 +93,13 @@ def test_a_record_that_one_replica_lacks_is_lost() -> None:
     del replicas[0, 3][0]
     verdict = compare([ack(0, 0)], replicas, [])
     assert verdict.lost == 1
-    assert verdict.examples == [
-        "record 0 of producer 1 was acknowledged at offset 0 of partition 0: not there on node 3"
-    ]
+    assert verdict.examples == ["record 0 of producer 1 was acknowledged at offset 0 of partition 0: missing on node 3"]
 
 
 def test_a_record_that_nobody_was_given_is_lost() -> None:
     verdict = compare([ack(0, 0)], everywhere({0: Identity(1, 0)}), [])
     assert verdict.lost == 1
-    assert verdict.examples == ["record 0 of producer 1 was acknowledged, but no member was given it"]
+    assert verdict.examples == ["record 0 of producer 1 was acknowledged, but never consumed"]
 
 
 def test_a_partition_that_was_not_read_proves_nothing_for_its_records() -> None:
@@ -122,7 +120,7 @@ def test_an_acknowledgement_without_an_offset_is_looked_up() -> None:
 def test_a_record_given_where_the_log_holds_another_is_a_loss() -> None:
     verdict = compare([], everywhere({0: Identity(1, 0)}), [consumed(9, 0)])
     assert verdict.lost == 1
-    assert "where a replica holds something else" in verdict.examples[0]
+    assert "where a replica holds a different record" in verdict.examples[0]
 
 
 def test_replicas_that_differ_are_a_loss() -> None:
@@ -130,20 +128,20 @@ def test_replicas_that_differ_are_a_loss() -> None:
     replicas[0, 2][0] = Identity(1, 8)
     verdict = compare([], replicas, [])
     assert verdict.lost == 1
-    assert verdict.examples == ["node 2 holds something else at offset 0 of partition 0"]
+    assert verdict.examples == ["node 2 holds a different record at offset 0 of partition 0"]
 
 
 def test_a_record_at_two_offsets_is_doubled() -> None:
     log = {0: Identity(1, 0), 1: Identity(1, 0)}
     verdict = compare([ack(0, 0)], everywhere(log), [consumed(0, 0), consumed(0, 1)])
     assert (verdict.lost, verdict.duplicated) == (0, 1)
-    assert "is there twice: offsets [0, 1] of partition 0" in verdict.examples[0]
+    assert "is stored twice: offsets [0, 1] of partition 0" in verdict.examples[0]
 
 
 def test_a_record_given_twice_is_doubled() -> None:
     verdict = compare([ack(0, 0)], everywhere({0: Identity(1, 0)}), [consumed(0, 0), consumed(0, 0)])
     assert (verdict.lost, verdict.duplicated) == (0, 1)
-    assert verdict.examples == ["record 0 of producer 1 was given to members 2 times"]
+    assert verdict.examples == ["record 0 of producer 1 was consumed 2 times"]
 
 
 def test_records_that_were_never_acknowledged_may_be_there_or_not() -> None:

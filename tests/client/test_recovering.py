@@ -175,7 +175,7 @@ def test_an_operator_hears_of_damage_before_the_records_in_doubt(
     client.__enter__().cluster.recover.return_value = Recovery("orders", 0, 3, 50, 40, damaged_entries=20)
     monkeypatch.setattr(members, "open_client", lambda _: client)
     members.run_recover(MagicMock(output="text", accept_loss=False, all=False))
-    assert "batches are damaged there (20 are known): their records are gone as well" in capsys.readouterr().out
+    assert "batches are damaged on that node (20 are known): their records are lost as well" in capsys.readouterr().out
 
 
 def test_a_node_that_does_not_answer_is_not_said_to_have_no_replica(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,7 +205,7 @@ def test_an_internal_topic_is_not_said_to_lose_all_from_offset_0_on(
     assert main(["cluster", "recover", topic, "0"]) == 0
     said = capsys.readouterr().out
     assert "offset 0" not in said
-    assert "after that may be forgotten" in said
+    assert "after that may be lost" in said
 
 
 def test_a_node_that_is_drained_is_told_as_that_also_while_it_does_not_answer() -> None:

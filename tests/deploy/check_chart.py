@@ -141,7 +141,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     for node in nodes:
         node.until("livenessProbe")
         node.until("readinessProbe", 503)
-    assert "founded from 3 nodes" in join()
+    assert "initialized with 3 nodes" in join()
     admin("topic create orders -p 1 -r 3")
 
     follow(upgrade("--set=replicas=4"))
@@ -159,7 +159,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
 
     refusal = leave(2, code=1)
     assert "node 3 cannot be drained, so none is removed" in refusal
-    assert "node 4 is placed on again" in refusal
+    assert "node 4 is eligible for replicas again" in refusal
     assert "node 4 was removed" in leave(3)
     fourth.main.stop()
     fourth.sidecar.stop()

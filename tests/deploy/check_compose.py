@@ -78,11 +78,11 @@ def test_the_services_form_a_cluster_of_which_prometheus_has_all_that_is_asked_f
     up("prometheus", Mount(Path(tool("prometheus")), "/opt/prometheus"), entrypoint=["/opt/prometheus"])
     up("certificates").result()
     nodes = [up(name) for name in NODES]
-    assert "founded from 3 nodes" in up("init").result()
+    assert "initialized with 3 nodes" in up("init").result()
 
     up("certificates").result()  # as a second `docker compose up` does
     up("cli", entrypoint=["python"], command=[str(Path(__file__).with_name("traffic.py"))])
-    assert "already founded" in up("init").result()
+    assert "already initialized" in up("init").result()
     for node in nodes:
         node.until_said("has taken new files for TLS")
 

@@ -308,7 +308,7 @@ def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster
     assert program.json("doctor")["findings"][0]["message"] == "it belongs to no cluster and waits"
     assert len(program.json(*init)["cluster_id"]) == 32
     cluster.until_ready()
-    assert "already founded: it has 3 nodes" in program.run(*init).stdout
+    assert "already initialized: it has 3 nodes" in program.run(*init).stdout
     assert "has only the nodes [1, 2, 3]" in program.run(*init, "--node", "4=127.0.0.1:1", code=1).stderr
 
     dead = cluster.nodes[2]
@@ -405,7 +405,7 @@ def test_the_comparer_reads_every_replica(shared: LocalCluster, name: str, tmp_p
     _write(consumed_path(tmp_path, 2), [given[0].line()])
     verdict = asyncio.run(judge(shared.bootstrap, name, tmp_path))
     assert (verdict.records, verdict.lost, verdict.duplicated) == (301, 1, 1)
-    assert "not there on node 1, 2, 3" in " ".join(verdict.examples)
+    assert "missing on node 1, 2, 3" in " ".join(verdict.examples)
 
 
 def _write(path: Path, lines: Sequence[str]) -> None:

@@ -36,7 +36,7 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
     groups = len(cluster.node(1).status().replicas)  # type: ignore[union-attr]
     cluster.until_ready()
     assert doctor(cluster.node(1), 0) == [
-        f"healthy: the 3 nodes of the cluster and their {3 * groups} replicas are well"
+        f"healthy: the 3 nodes of the cluster and their {3 * groups} replicas have no problems"
     ]
 
     survivor, second, third = cluster.nodes
@@ -77,8 +77,8 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
         f"events partition 0, events partition 1, events partition 2 and {groups - 3} more (failed at: tcp)"
     )
     assert fix == (
-        "         fix: start the node (quorumlog dev, or quorumlog node), or check the port; only if gone for good: "
-        "quorumlog cluster recover what has no leader, then quorumlog cluster drain and remove"
+        "         fix: start the node (quorumlog dev, or quorumlog node), or check the port; only if permanently lost: "
+        "quorumlog cluster recover --all, then quorumlog cluster drain and remove"
     )
     assert summary == f"PROBLEM 1, WARNING 0, INFO 0; 1 node with {groups} replicas answered, 2 did not"
     status = survivor.status()

@@ -284,7 +284,9 @@ def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluste
     plan["changes"].append({"topic": TOPIC, "partition": 1, "after": [3]})
     file = tmp_path / "plan.json"
     file.write_text(json.dumps(plan))
-    assert program.lines("cluster", "reassign", "--file", file, "--no-wait")[-1].startswith("they are moving")
+    assert program.lines("cluster", "reassign", "--file", file, "--no-wait")[-1].startswith(
+        "the reassignment has started"
+    )
     until_settled(cluster)
     assert placed(cluster) == [[3], [3]]
 
@@ -315,7 +317,7 @@ def test_a_drain_that_has_no_room_says_what_to_do_and_one_that_is_ended_lets_rep
     assert f"quorumlog cluster reassign {TOPIC} 0 --to 1,3" in refused or "--to 3,1" in refused
     program.run("cluster", "reassign", TOPIC, 0, "--to", "1,3")
     program.run("cluster", "drain", 2)
-    assert program.lines("cluster", "drain", 2, "--end") == ["node 2 is placed on again"]
+    assert program.lines("cluster", "drain", 2, "--end") == ["node 2 is eligible for replicas again"]
     program.run("cluster", "reassign", TOPIC, 0, "--to", "1,2,3")
     assert placed(cluster) == [[1, 2, 3]]
     program.run("cluster", "transfer", TOPIC, 0, "--to", 2, "--dry-run")
@@ -412,7 +414,7 @@ def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its
     assert "name the node: --from NODE_ID" in program.run(*recover, "--quarantine", code=2).stderr
     assert "node 9 is not a member" in program.run(*recover, "--from", 9, "--quarantine", code=2).stderr
     told = program.lines(*recover, "--from", node.node_id, "--quarantine")
-    assert told[0].startswith(f"{TOPIC}[0] would go on from quarantine/0001-wiped of node {node.node_id}")
+    assert told[0].startswith(f"{TOPIC}[0] would be recovered from quarantine/0001-wiped of node {node.node_id}")
     named = ("--from", node.node_id, "--quarantine", "quarantine/0001-wiped")
     assert program.json(*recover, *named, "--accept-loss")["recovered"]
     until_settled(cluster)

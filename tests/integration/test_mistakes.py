@@ -40,5 +40,5 @@ def test_a_founding_without_a_first_election_is_not_called_failed(make_cluster: 
         node.until_waiting()
     named = [f"--node={node.node_id}={node.peer_address}" for node in cluster.nodes]
     *_, message, hint = quorumlog("cluster", "init", "--timeout", "3", *named, node=cluster.node(1), code=1)
-    assert "is founded, but has no leader yet" in message
+    assert "is initialized, but has no leader yet" in message
     assert hint == "hint: see quorumlog doctor"

@@ -141,12 +141,12 @@ def test_a_verb_whose_extra_is_missing_says_what_to_install(plain: Path, outside
     for verb in ("node", "dev"):
         done = run(plain / "quorumlog", verb, folder=outside, check=False)
         assert done.returncode == 2
-        assert "needs: pip install 'quorumlog[node]'" in done.stderr
+        assert "needs: pip install '.[node]'" in done.stderr
     done = run(plain / "quorumlog", "chaos", "run", folder=outside, check=False)
     assert done.returncode == 2
     assert done.stderr == "quorumlog: chaos run needs: pip install 'quorumlog[chaos]'\n"
     done = run(plain / "quorumlog", "top", folder=outside, check=False)
-    assert (done.returncode, done.stderr) == (2, "quorumlog: top needs: pip install 'quorumlog[top]'\n")
+    assert (done.returncode, done.stderr.splitlines()[0]) == (2, "quorumlog: top needs: pip install '.[top]'")
 
 
 def test_type_checkers_see_the_types(plain: Path, outside: Path) -> None:

@@ -28,40 +28,45 @@ NODES = 3
 
 
 def bench(parser: argparse.ArgumentParser) -> None:
-    """Measure throughput and latency, of a cluster or of three nodes of its own."""
+    """Measure throughput and latency of the cluster at -b, or of a temporary three-node cluster."""
     parser.add_argument("workload", choices=[*WORKLOADS, FAILOVER, RESTART, HEALING], help="what to measure")
     add_bootstrap(parser)
-    parser.add_argument("--seconds", type=duration, default=10.0, help="how long (default 10)")
-    parser.add_argument("-p", "--partitions", type=positive_32, default=12, help="of the topic (default 12)")
-    parser.add_argument("-r", "--replicas", type=positive_32, default=3, help="of each partition (default 3)")
-    parser.add_argument("--size", type=whole, default=100, help="bytes of a record's value (default 100)")
+    parser.add_argument("--seconds", type=duration, default=10.0, help="duration of the run (default 10s)")
+    parser.add_argument("-p", "--partitions", type=positive_32, default=12, help="partition count (default 12)")
+    parser.add_argument("-r", "--replicas", type=positive_32, default=3, help="replication factor (default 3)")
+    parser.add_argument("--size", type=whole, default=100, help="size of each record's value (default 100B)")
     parser.add_argument(
-        "--api", choices=("send_many", "send"), default="send_many", help="of produce (default send_many)"
+        "--api",
+        choices=("send_many", "send"),
+        default="send_many",
+        help="produce: the method to call (default send_many)",
     )
     parser.add_argument(
         "--buffer-memory",
         type=positive,
         default=8 << 20,
         metavar="BYTES",
-        help="that produce keeps unacknowledged at most; more of it is latency, not throughput (default 8 MiB)",
+        help="produce: limit on unacknowledged data; a higher one adds latency, not throughput (default 8MiB)",
     )
-    parser.add_argument("--kills", type=positive, default=200, help="of leaders, by failover (default 200)")
+    parser.add_argument("--kills", type=positive, default=200, help="failover: number of leader faults (default 200)")
     parser.add_argument(
         "--fault",
         choices=("kill", "pause"),
         default="kill",
-        help="what failover does to leaders (default kill)",
+        help="failover: the fault to inject (default kill)",
     )
-    parser.add_argument("--restarts", type=positive, default=30, help="of one node after the other (default 30)")
-    parser.add_argument("--rate", type=whole, default=20_000, help="records a second during restarts (default 20000)")
-    parser.add_argument("--megabytes", type=positive, default=1000, help="of records, for healing (default 1000)")
+    parser.add_argument("--restarts", type=positive, default=30, help="restart: number of node restarts (default 30)")
+    parser.add_argument("--rate", type=whole, default=20_000, help="restart: records per second (default 20000)")
+    parser.add_argument(
+        "--megabytes", type=positive, default=1000, help="healing: MB of records to write (default 1000)"
+    )
     parser.add_argument(
         "--harm",
         choices=("wipe", "truncate", "flip"),
         default="wipe",
-        help="what healing does to a node's disk (default wipe)",
+        help="healing: the damage done to a node's disk (default wipe)",
     )
-    parser.add_argument("--seed", type=whole, help="of the payloads (default: drawn, and printed)")
+    parser.add_argument("--seed", type=whole, help="seed for the payloads (default: random, and printed)")
     add_output(parser)
     parser.set_defaults(run=run_bench)
 
@@ -94,7 +99,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
 def _run_fault(arguments: argparse.Namespace, settings: Settings, progress: Progress) -> int:
     if arguments.bootstrap:
         raise UsageError(
-            f"bench {settings.workload} kills nodes, and starts a cluster of its own for that",
+            f"bench {settings.workload} kills nodes, so it only runs on its own temporary cluster",
             "leave -b/--bootstrap out",
         )
     with _own_cluster(settings.seed, progress) as cluster:

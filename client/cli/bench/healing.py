@@ -81,7 +81,7 @@ async def healing(cluster: DevCluster, settings: Settings, megabytes: int, harm:
         victim = await until_whole(client, topic, 0, len(cluster.nodes))
         cluster.kill(victim)
         _harm(cluster.nodes[victim].config.parent, harm)
-        progress.show(f"node {victim} starts again after {harm}")
+        progress.show(f"node {victim} is restarting after {harm}")
         began = monotonic()
         cluster.start_again(victim)
         within = max(1.0, size_bytes / MEGABYTE / 1000) * SECONDS_PER_GIGABYTE_MAX

@@ -26,7 +26,7 @@ async def until_whole(client: aio.Client, topic: str, partition: int, nodes: int
 async def until_next_look(began: float, seconds: float, pause_seconds: float = LOOK_SECONDS) -> None:
     """Wait a moment. Raises TimedOut when `seconds` have passed since `began`."""
     if monotonic() - began >= seconds:
-        raise TimedOut(f"the cluster is not whole again after {seconds:g} s", hint="see the nodes' logs")
+        raise TimedOut(f"the cluster has not recovered after {seconds:g} s", hint="see the nodes' logs")
     await asyncio.sleep(pause_seconds)
 
 

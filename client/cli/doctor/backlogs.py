@@ -46,8 +46,8 @@ def _replicas_behind(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
         yield Diagnosis(
             "WARNING",
             f"node {node_id}",
-            f"lacks what was committed {later.at - earlier.at:.0f} s ago, so that fewer disks have it: {_some(names)}",
-            "nothing if it has just come back; if this stays, check its disk (dmesg, smartctl) and the network to it, "
+            f"lags by at least {later.at - earlier.at:.0f} s, so these are under-replicated: {_some(names)}",
+            "none if it just restarted; if this persists, check its disk (dmesg, smartctl) and network, "
             f"or move its replicas: quorumlog cluster drain {node_id}",
         )
 
@@ -59,7 +59,7 @@ def _abandoned_groups(sample: Sample) -> Iterator[Diagnosis]:
                 "WARNING",
                 f"group {name}",
                 f"has no members, and a lag of {group.lag}",
-                f"start its consumers before retention drops the records; if it is over: quorumlog group delete {name}",
+                f"start its consumers before retention deletes the records; if unused: quorumlog group delete {name}",
             )
 
 
@@ -73,8 +73,8 @@ def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
                 "WARNING",
                 f"group {name}",
                 f"has a lag of {group.lag}, and for {later.at - earlier.at:.0f} s nothing was committed by "
-                f"{_some([repr(member.client_id) for member in stuck])}, which has {_some(waiting)}",
-                "nothing if a record takes that long; else see where that program hangs, or restart it: "
+                f"{_some([repr(member.client_id) for member in stuck])}, which owns {_some(waiting)}",
+                "none if a record takes that long to process; otherwise find where the consumer hangs, or restart it: "
                 f"quorumlog group describe {name} shows the offsets",
             )
 

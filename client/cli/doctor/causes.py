@@ -1,4 +1,4 @@
-"""Laying together what several nodes say about the same cause, so that an operator reads one line for each cause."""
+"""Merges the findings of several nodes into one diagnosis per cause."""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -10,7 +10,7 @@ _SILENCE: Final = "not heard of by"
 """So begins what a node says of one that it does not hear of. Where nothing else follows from it, it adds nothing to
 "does not answer"."""
 _GONE_FOR_GOOD: Final = (
-    "only if gone for good: quorumlog cluster recover what has no leader, then quorumlog cluster drain and remove"
+    "only if permanently lost: quorumlog cluster recover --all, then quorumlog cluster drain and remove"
 )
 
 

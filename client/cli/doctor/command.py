@@ -17,7 +17,7 @@ from quorumlog.util.clock import monotonic
 
 
 def doctor(parser: argparse.ArgumentParser) -> None:
-    """Say what is wrong with the cluster and what to do; exit code 1 if there is a problem."""
+    """Check the cluster's health and suggest fixes; exit code 1 if there is a problem."""
     add_bootstrap(parser)
     add_output(parser)
     parser.set_defaults(run=run_doctor)
@@ -56,7 +56,7 @@ def report(found: Examination, diagnoses: Sequence[Diagnosis]) -> str:
     nodes = len({answer.node_id for answer in found.answers.values()})
     replicas = sum(len(answer.replicas) for answer in found.answers.values())
     if not diagnoses:
-        return f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas are well"
+        return f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas have no problems"
     lines = [describe_diagnosis(diagnosis) for diagnosis in diagnoses]
     count = Counter(diagnosis.severity for diagnosis in diagnoses)
     summary = ", ".join(f"{severity} {count[severity]}" for severity in SEVERITIES)

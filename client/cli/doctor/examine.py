@@ -104,7 +104,7 @@ def _unreachable(found: Examination) -> dict[str, Diagnosis]:
         message, fix = error.message, error.hint
         if (elsewhere := answering.get(names.get(address, 0))) is not None:
             message = f"it answers at {elsewhere}, but clients are sent to {address}: {message}"
-            fix = "set its client_advertised to an address at which they reach it, or open the way there"
+            fix = "set its client_advertised to an address that clients can reach, or check firewalls and routing"
         unreachable[subject] = Diagnosis("PROBLEM", subject, message, fix, address, _stage(error))
     return unreachable
 
@@ -143,7 +143,7 @@ def _namesakes(found: Examination) -> Iterable[Diagnosis]:
     for node_id, count in Counter(answer.node_id for answer in found.answers.values()).items():
         if count > 1:
             where = ", ".join(sorted(address for address, one in found.answers.items() if one.node_id == node_id))
-            fix = "give every node a node_id of its own, and the one that gets another an empty data folder"
+            fix = "give each node a unique node_id; a node whose id changes needs an empty data folder"
             yield Diagnosis("PROBLEM", f"node {node_id}", f"{count} nodes have this node_id: at {where}", fix)
 
 

@@ -33,13 +33,13 @@ def top(parser: argparse.ArgumentParser) -> None:
         "--interval",
         type=duration,
         default=2.0,
-        metavar="SECONDS",
-        help="between two looks (default 2); longer where nodes take long to answer",
+        metavar="DURATION",
+        help="refresh interval (default 2s); longer if nodes respond slowly",
     )
     parser.add_argument(
         "--once",
         action="store_true",
-        help="print one frame, as where the output is no terminal; exit code 1 if there is a problem",
+        help="print one frame and exit (the default without a terminal); exit code 1 if there is a problem",
     )
     parser.set_defaults(run=run_top)
 

@@ -79,7 +79,7 @@ def can_redraw() -> bool:
 @contextmanager
 def whole_terminal() -> Iterator[Callable[[View], None]]:
     """Take the terminal over, and give it back as it was; yields what shows a view."""
-    with Live(Text("asking the nodes ..."), screen=True, refresh_per_second=1) as live:
+    with Live(Text("connecting ..."), screen=True, refresh_per_second=1) as live:
         yield lambda view: live.update(Frame(view), refresh=True)
 
 
