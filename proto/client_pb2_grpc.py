@@ -86,14 +86,14 @@ class LogServicer:
     """
 
     def Hello(self, request, context):
-        """What this node speaks and which cluster it belongs to. The first call of a connection.
+        """Returns the node's protocol version and cluster id. Call it first on a new connection.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Metadata(self, request, context):
-        """Topics, their partitions, leaders and replicas. Any node answers from what it knows.
+        """Topics, partitions, leaders and replicas. Any node answers from its local copy of the metadata.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -107,21 +107,21 @@ class LogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ProduceOnce(self, request, context):
-        """The unary twin: answers when every batch has its result.
+        """Unary form of Produce: returns when every batch has a result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """Long poll: answers as soon as `min_bytes` are there, or after `max_wait_ms` with what there is.
+        """Long poll: returns as soon as `min_bytes` are available, or after `max_wait_ms`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Subscribe(self, request_iterator, context):
-        """A stream of what is committed from the given positions on; the node sends no more than the bytes granted.
+        """Streams committed records from the given offsets, with credit-based flow control.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -134,7 +134,7 @@ class LogServicer:
         raise NotImplementedError('Method not implemented!')
 
     def InitProducer(self, request, context):
-        """A producer id for the idempotent producer; ids are never handed out twice.
+        """Allocates a unique id for an idempotent producer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -477,7 +477,7 @@ class GroupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GroupSession(self, request_iterator, context):
-        """A member's life: joins, answers pings, commits, releases, leaves. The coordinator pushes assignments and pings.
+        """One member's session: join, answer pings, commit, release partitions, leave. The coordinator sends assignments and pings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -837,7 +837,7 @@ class AdminServicer:
     """
 
     def InitCluster(self, request, context):
-        """Founds a cluster, once, from nodes that wait. Repeating it answers ALREADY_FOUNDED.
+        """Bootstraps a cluster from uninitialized nodes. A second call returns ALREADY_FOUNDED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -868,7 +868,7 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
-        """What this node sees of the cluster, and what is wrong with it. Ask every node.
+        """This node's view of the cluster, with health findings. Call it on every node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -881,36 +881,36 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Recover(self, request, context):
-        """Lets a group that cannot heal go on from the replica of the node that is asked. Without `accept_loss` it only tells what
-        may be gone.
+        """Unsafe recovery: restarts a partition that has lost its quorum from this node's replica. Without `accept_loss` it only
+        reports what may be lost.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddNode(self, request, context):
-        """Has a node that waits admitted. Repeating it for a node that is in answers as the first time.
+        """Adds an uninitialized node to the cluster. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Takes a node out for good, once nothing is placed on it: drain it first.
+        """Removes a node permanently. Drain it first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """Moves everything off a node, by and by, and places nothing on it until that is ended.
+        """Moves all replicas off a node in the background, and assigns none to it until the drain is ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reassign(self, request, context):
-        """Writes down where replicas shall be. The groups move by and by: see `moving` of Status.
+        """Sets the target assignment of partitions. Replicas move in the background: see `moving` in Status.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
