@@ -29,24 +29,26 @@ from quorumlog.errors import InvalidRequest
 
 NODES_MAX = 9
 EXIT_CODES = (
-    "Exit codes: 0 passed, 3 an anomaly, 4 invalid: too little happened for green to mean anything, "
-    "5 a bug: of the nodes, which may not have become whole again, or of a client, which gave up."
+    "Exit codes: 0 passed; 3 anomaly found; 4 invalid run (too little happened to judge it); 5 bug (a node failed or "
+    "did not recover, or a client gave up)."
 )
 
 
 def chaos(parser: argparse.ArgumentParser) -> None:
     """Break a cluster of one's own on purpose, and judge what its clients were told."""
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    run = verbs.add_parser("run", help="start a cluster, break it, heal it, and judge the run", epilog=EXIT_CODES)
-    run.add_argument("--nodes", type=int, help="how many (default 3)")
-    run.add_argument("--seconds", type=duration, default=60.0, help="how long faults come and go (default 60)")
-    run.add_argument("--seed", type=whole, help="of the schedule (default: drawn, and printed)")
+    run = verbs.add_parser(
+        "run", help="start a cluster, inject faults, let it recover, and check the history", epilog=EXIT_CODES
+    )
+    run.add_argument("--nodes", type=int, help="number of nodes (default 3)")
+    run.add_argument("--seconds", type=duration, default=60.0, help="how long to inject faults (default 60)")
+    run.add_argument("--seed", type=whole, help="seed of the fault schedule (default: random, and printed)")
     run.add_argument("--faults", type=_names, default=("kill",), metavar="A,B", help=", ".join(FAULTS) + ", or all")
     run.add_argument("--workloads", type=_names, metavar="A,B", help=", ".join(WORKLOADS) + " (default log)")
     run.add_argument(
         "--network",
         choices=tuple(NETWORKS),
-        help="what is between the nodes: a proxy, or a network namespace for each, which needs root (default proxy)",
+        help="how nodes are connected: through a proxy, or in network namespaces, which needs root (default proxy)",
     )
     run.add_argument(
         "--schedule",
@@ -57,7 +59,7 @@ def chaos(parser: argparse.ArgumentParser) -> None:
     run.add_argument("--directory", type=Path, help="a new folder for the run (default: a temporary one, printed)")
     add_output(run)
     run.set_defaults(run=run_chaos)
-    again = verbs.add_parser("judge", help="judge the folder of a run once more", epilog=EXIT_CODES)
+    again = verbs.add_parser("judge", help="check a recorded run again", epilog=EXIT_CODES)
     again.add_argument("directory", type=Path, help="folder of the run")
     add_output(again)
     again.set_defaults(run=judge_again)
@@ -66,13 +68,13 @@ def chaos(parser: argparse.ArgumentParser) -> None:
 def run_chaos(arguments: argparse.Namespace) -> int:
     """Run and judge; returns the exit code."""
     if importlib.util.find_spec("rocksdict") is None:  # judging needs no server, running does
-        raise UsageError("chaos run needs: pip install 'quorumlog[chaos]'", "")
+        raise UsageError("chaos run needs: pip install '.[chaos]' in a clone of quorumlog", "")
     orders = orders_of(arguments)
     directory = orders.directory
     try:
         asyncio.run(interruptible(Run(orders, _say).run()))
     except (KeyboardInterrupt, asyncio.CancelledError):
-        _say(f"interrupted; what there is of the run is in {directory}")
+        _say(f"interrupted; the partial run is in {directory}")
         return INTERRUPTED
     verdict = judge(directory)
     if verdict.finding is Finding.PASSED:
@@ -89,7 +91,7 @@ def orders_of(arguments: argparse.Namespace) -> Orders:
     nodes, network = told["nodes"], told["network"]
     if not 1 <= nodes <= NODES_MAX:
         raise InvalidRequest(
-            f"--nodes {nodes} is not between 1 and {NODES_MAX}", hint="3 lose one node at a time, 5 two"
+            f"--nodes {nodes} is not between 1 and {NODES_MAX}", hint="3 nodes tolerate one failure, 5 tolerate two"
         )
     workloads = check_workloads(told["workloads"])
     faults = _all_faults(network, nodes) if arguments.faults == ("all",) else check_kinds(arguments.faults)

@@ -38,29 +38,36 @@ def node(parser: argparse.ArgumentParser) -> None:
 def config(parser: argparse.ArgumentParser) -> None:
     """Write, check and explain the settings of a node."""
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    verbs.add_parser("init", help="print a node.toml that tells of every setting").set_defaults(run=run_config_init)
-    check = verbs.add_parser("check", help="read the settings as a node does, and print those that are not the default")
+    verbs.add_parser("init", help="print a node.toml that documents every setting").set_defaults(run=run_config_init)
+    check = verbs.add_parser("check", help="validate the settings, and print those that differ from the default")
     _add_settings(check)
     check.set_defaults(run=run_config_check)
-    explain = verbs.add_parser("explain", help="what a setting means: its default, unit and range, and how it changes")
-    explain.add_argument("names", nargs="*", metavar="KEY", help="all of them, where none is named")
+    explain = verbs.add_parser(
+        "explain", help="describe a setting: its default, unit, range, and when a change takes effect"
+    )
+    explain.add_argument("names", nargs="*", metavar="KEY", help="settings to describe (default: all)")
     explain.set_defaults(run=run_config_explain)
 
 
 def _add_settings(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--config", type=Path, metavar="node.toml", help="the node's settings; variables QUORUMLOG_* go before them"
+        "--config",
+        type=Path,
+        metavar="node.toml",
+        help="the node's settings file; QUORUMLOG_* environment variables override it",
     )
-    parser.add_argument("--insecure", action="store_true", help="listen beyond loopback although there is no TLS")
+    parser.add_argument("--insecure", action="store_true", help="allow listening on non-loopback addresses without TLS")
 
 
 def dev(parser: argparse.ArgumentParser) -> None:
     """A local cluster in the foreground, each node a process of its own."""
-    parser.add_argument("--nodes", type=int, help="how many (default 3, or as DATA has it)")
+    parser.add_argument("--nodes", type=int, help="number of nodes (default 3, or the number already in DATA)")
     parser.add_argument(
-        "--port", type=int, help="client port of the first node, 0 for free ones (default 7070, or as DATA has it)"
+        "--port",
+        type=int,
+        help="client port of the first node, 0 for free ports (default 7070, or the port saved in DATA)",
     )
-    parser.add_argument("--data", type=Path, help="folder to keep; without it a temporary one is used and removed")
+    parser.add_argument("--data", type=Path, help="data folder to keep (default: a temporary folder, deleted on exit)")
     parser.set_defaults(run=run_dev)
 
 
@@ -80,7 +87,9 @@ def run_node(arguments: argparse.Namespace) -> int:
     if not config.memory_bytes:
         found = memory_bytes_here(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
         config = replace(config, memory_bytes=found)
-        logging.getLogger(__name__).info("memory_bytes is not set: node %d goes by %d MiB", config.node_id, found >> 20)
+        logging.getLogger(__name__).info(
+            "memory_bytes is not set: node %d limits itself to %d MiB", config.node_id, found >> 20
+        )
     return uvloop.run(_serve_or_end(config))
 
 
@@ -107,7 +116,9 @@ async def _serve_or_end(config: NodeConfig) -> int:
     if isinstance(error, NodeError):
         print(f"quorumlog node: {error}", file=sys.stderr)
     else:
-        logging.getLogger(__name__).critical("node %d ends because of a bug", config.node_id, exc_info=error)
+        logging.getLogger(__name__).critical(
+            "node %d is exiting because of an internal error", config.node_id, exc_info=error
+        )
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()
@@ -142,7 +153,9 @@ async def _serve(config: NodeConfig) -> BaseException | None:
             gc.set_threshold(GC_THRESHOLD, 20, 20)
             await server.serve_until(stopping)
     except Interrupted:
-        logging.getLogger(__name__).warning("node %d stops in a salvage; its next start begins it anew", config.node_id)
+        logging.getLogger(__name__).warning(
+            "node %d stopped while salvaging its database; the salvage restarts at the next start", config.node_id
+        )
     finally:
         await server.stop()
     return server.failed.result() if server.failed.done() else None

@@ -173,14 +173,15 @@ class DevCluster:
         for node in self._nodes:
             if node.node_id not in members:
                 self._advise(
-                    f"node {node.node_id} is not a member of the cluster and serves nothing; if it was removed, delete "
-                    f"{node.folder} after Ctrl-C; if it waits: quorumlog cluster add {node.peer_address}"
+                    f"node {node.node_id} is not a member of the cluster and serves nothing; if it was removed, "
+                    f"delete {node.folder} after Ctrl-C; if it is uninitialized: quorumlog cluster add "
+                    f"{node.peer_address}"
                 )
         for node_id in sorted(members - {node.node_id for node in self._nodes}):
             self._advise(
-                f"node {node_id} is a member, but {self._data}/node-{node_id}/node.toml is not there, so it is not "
-                "started; to have it back, write that like the others, with its node_id, host and addresses, and start "
-                f"again; to do without it: quorumlog cluster drain {node_id}, then remove {node_id}"
+                f"node {node_id} is a member, but {self._data}/node-{node_id}/node.toml is missing, so it is not "
+                "started; to restore it, copy another node's file, set node_id, host and addresses, and restart; to "
+                f"remove it: quorumlog cluster drain {node_id}, then remove {node_id}"
             )
 
     def _write_configs(self) -> None:
@@ -212,8 +213,8 @@ class DevCluster:
                 status = node.exit_status()
                 if status is not None:
                     raise DevFailed(
-                        f"node {node.node_id} ended ({status}): {node.last_words()}; other ports are chosen with "
-                        f"--port, another folder with --data; its log is {node.log}"
+                        f"node {node.node_id} ended ({status}): {node.last_words()}; choose other ports with --port, "
+                        f"or another folder with --data; its log is {node.log}"
                     )
             founded = founded or await found_cluster(addresses[0], founders)
             told = await statuses(addresses) if founded else []
@@ -318,8 +319,8 @@ def _kept_nodes(data: Path, count: int | None, port: int | None) -> list[_DevNod
     first_port = split_address(nodes[0].client_address, "client_address")[1] - (nodes[0].node_id - 1)
     if port and port != first_port:
         raise DevFailed(
-            f"the nodes in {data} listen from port {first_port} on and know each other there, --port says {port}: "
-            "leave --port out, or use another --data"
+            f"the nodes in {data} are configured to listen from port {first_port} on, but --port says {port}: leave "
+            "--port out, or use another --data"
         )
     return nodes
 

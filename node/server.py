@@ -143,7 +143,9 @@ class NodeServer:
             opened, descriptor, self._clock, self._transport, config, self._begin, lambda: self._opened is None
         )
         if not self._bootstrap.recall():
-            log.info("node %d waits to be founded into a cluster, or added to one", config.node_id)
+            log.info(
+                "node %d is uninitialized: run `quorumlog cluster init` or `quorumlog cluster add`", config.node_id
+            )
         # Last, because the first caller may already hand over a founding record, or ask who this is.
         await self._servers.serve()
         if self._rotation is not None:

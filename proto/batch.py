@@ -213,11 +213,13 @@ def unpack_stored(stored: bytes | memoryview) -> tuple[BatchHeader, bytes]:
     Raises BatchInvalid for bytes that are too short or of another version.
     """
     if len(stored) < PACKED_HEADER_BYTES:
-        raise BatchInvalid(pb.BATCH_INVALID, f"a stored batch of {len(stored)} bytes ends within its header")
+        raise BatchInvalid(pb.BATCH_INVALID, f"a stored batch of {len(stored)} bytes has a truncated header")
     version, *fields = _PACKED_HEADER.unpack_from(stored)
     if version != _VERSION:
         raise BatchInvalid(
-            pb.UNSUPPORTED_VERSION, f"a stored batch has version {version}; {_VERSION} is known", "upgrade this node"
+            pb.UNSUPPORTED_VERSION,
+            f"a stored batch has version {version}; only {_VERSION} is supported",
+            "upgrade this node",
         )
     return BatchHeader._make(fields), bytes(stored[PACKED_HEADER_BYTES:])
 
@@ -277,7 +279,11 @@ def _records(batch: pb.RecordBatch, header: BatchHeader, columns: pb.Columns) ->
 def _checked(batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int) -> tuple[BatchHeader, pb.Columns]:
     header, payload = header_of(batch), batch.payload
     if len(UnknownFieldSet(batch)):
-        raise BatchInvalid(pb.BATCH_INVALID, "the batch has a field that is not known here", "upgrade the older side")
+        raise BatchInvalid(
+            pb.BATCH_INVALID,
+            "the batch has a field that is not known here",
+            "upgrade the client or the node, whichever is older",
+        )
     _check_header(header, flags_allowed)
     if len(payload) > limits.size_bytes_max:
         message = f"a batch of {len(payload)} bytes; {limits.size_bytes_max} are allowed"
@@ -287,7 +293,7 @@ def _checked(batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int) -> 
         raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "send smaller batches, or raise batch_records_max of the node")
     if not batch.HasField("crc"):
         raise BatchInvalid(
-            pb.BATCH_INVALID, "the batch has no CRC", "seal it with CRC-32C of packed header and payload, or send rows"
+            pb.BATCH_INVALID, "the batch has no CRC", "set crc as described in client.proto, or send rows"
         )
     crc = check_crc(header, payload)
     if crc != batch.crc:
@@ -333,13 +339,15 @@ def _check_header(header: BatchHeader, flags_allowed: int) -> None:
             "use one of: " + ", ".join(f"{codec} {name.lower()}" for name, codec in pb.Compression.items()),
         )
     if header.count == 0:
-        raise BatchInvalid(pb.BATCH_INVALID, "the batch has no records", "send nothing instead")
+        raise BatchInvalid(pb.BATCH_INVALID, "the batch has no records", "do not send empty batches")
     if header.last_offset_delta != header.count - 1:
         message = f"last_offset_delta {header.last_offset_delta} of a batch of {header.count} records"
-        raise BatchInvalid(pb.BATCH_INVALID, message, f"it is to be {header.count - 1}")
+        raise BatchInvalid(pb.BATCH_INVALID, message, f"it must be {header.count - 1}")
     if header.producer_id < 0 or header.base_sequence >= SEQUENCES:
         message = f"producer_id {header.producer_id}, base_sequence {header.base_sequence}"
-        raise BatchInvalid(pb.BATCH_INVALID, message, "ids are not negative, sequences below 2^31")
+        raise BatchInvalid(
+            pb.BATCH_INVALID, message, "producer_id must not be negative, and base_sequence must be below 2^31"
+        )
 
 
 _CODECS: Final = frozenset(pb.Compression.values())

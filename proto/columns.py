@@ -114,7 +114,9 @@ def parse_columns(payload: bytes, count: int) -> pb.Columns:
     except DecodeError as error:
         raise _invalid(f"the payload is not a Columns message: {error}") from None
     if len(UnknownFieldSet(columns)):
-        raise _invalid("the payload has a column that is not known here", "upgrade the older side")
+        raise _invalid(
+            "the payload has a column that is not known here", "upgrade the client or the node, whichever is older"
+        )
     # Always there, so that `count` cannot be larger than what was sent.
     if len(columns.values) != count:
         raise _invalid(f"the header counts {count} records, the payload has {len(columns.values)}")
@@ -161,7 +163,9 @@ def _check_headers(columns: pb.Columns, payload: bytes, count: int) -> None:
     size_bytes = columns.ByteSize()
     columns.DiscardUnknownFields()
     if columns.ByteSize() != size_bytes:
-        raise _invalid("a header has a field that is not known here", "upgrade the older side")
+        raise _invalid(
+            "a header has a field that is not known here", "upgrade the client or the node, whichever is older"
+        )
     if RESERVED_HEADER_PREFIX.encode() in payload:
         for row in columns.headers:
             for header in row.headers:

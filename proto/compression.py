@@ -31,7 +31,7 @@ _FIRST_GUESS_RATIO: Final = 8
 _FIRST_GUESS_BYTES_MIN: Final = 4096
 _NEEDS_CRAMJAM: Final = frozenset((pb.SNAPPY, pb.LZ4, pb.ZSTD))
 
-INSTALL_HINT: Final = "needs: pip install 'quorumlog[fast]'"
+INSTALL_HINT: Final = "needs: pip install '.[fast]' in a clone of quorumlog"
 
 
 class CodecUnavailable(RuntimeError):
@@ -115,7 +115,7 @@ def _bomb(codec: int, data: bytes, bound: int) -> BatchInvalid:
 
 
 def _damaged(codec: int, why: str) -> BatchInvalid:
-    return BatchInvalid(pb.BATCH_INVALID, f"the {_name(codec)} payload cannot be opened: {why}")
+    return BatchInvalid(pb.BATCH_INVALID, f"the {_name(codec)} payload cannot be decompressed: {why}")
 
 
 def _inflate_gzip(data: bytes, bound: int) -> bytes:
@@ -127,7 +127,7 @@ def _inflate_gzip(data: bytes, bound: int) -> bytes:
     if len(out) > bound:
         raise _bomb(pb.GZIP, data, bound)
     if not opened.eof:
-        raise _damaged(pb.GZIP, "it is cut off")
+        raise _damaged(pb.GZIP, "it is truncated")
     if opened.unused_data:
         raise _damaged(pb.GZIP, f"{len(opened.unused_data)} bytes follow its end")
     return out
@@ -192,10 +192,10 @@ def _check_zstd_frame(data: bytes, bound: int) -> None:
     last = False
     while not last:
         if position + 3 > len(data):
-            raise _damaged(pb.ZSTD, "it is cut off")
+            raise _damaged(pb.ZSTD, "it is truncated")
         block = int.from_bytes(data[position : position + 3], "little")
         last, kind, size_bytes = bool(block & 1), block >> 1 & 3, block >> 3
         position += 3 + (1 if kind == 1 else size_bytes)
     position += 4 if has_checksum else 0
     if position != len(data):
-        raise _damaged(pb.ZSTD, "it is cut off" if position > len(data) else "something follows its only frame")
+        raise _damaged(pb.ZSTD, "it is truncated" if position > len(data) else "there is trailing data after the frame")

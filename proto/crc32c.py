@@ -1,6 +1,6 @@
 """CRC-32C (Castagnoli), the check over batches and entries.
 
-`crc32c(data, seed)` is computed in hardware when google-crc32c is installed (`pip install 'quorumlog[fast]'`) and
+`crc32c(data, seed)` is computed in hardware when google-crc32c is installed (the `fast` extra) and
 otherwise in Python, at about 5 ns per byte, so that a client with nothing but grpcio and protobuf still checks every
 batch.
 

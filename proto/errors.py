@@ -47,10 +47,15 @@ def _kind(
 
 _ROWS: Final = (
     _kind(pb.OK, "OK", _NONE, ""),
-    _kind(pb.UNKNOWN, "UNKNOWN", _MAYBE, "this is a bug: look into the log of the node that answered, and report it"),
+    _kind(pb.UNKNOWN, "UNKNOWN", _MAYBE, "this is a bug: see the log of the node that responded, and report it"),
     _kind(pb.INVALID_REQUEST, "INVALID_ARGUMENT", _NOT, "correct the field named in the message"),
     _kind(pb.INVALID_NAME, "INVALID_ARGUMENT", _NOT, "use 1 to 249 of the characters a-z A-Z 0-9 . _ -"),
-    _kind(pb.UNSUPPORTED_VERSION, "UNIMPLEMENTED", _NOT, "upgrade the older side, or turn the new feature off"),
+    _kind(
+        pb.UNSUPPORTED_VERSION,
+        "UNIMPLEMENTED",
+        _NOT,
+        "upgrade the client or the node, whichever is older, or turn the new feature off",
+    ),
     # Retriable, because it is about one address only, which may have belonged to a node of the right cluster before.
     _kind(
         pb.WRONG_CLUSTER,
@@ -73,9 +78,9 @@ _ROWS: Final = (
         pb.TOPIC_EXISTS,
         "ALREADY_EXISTS",
         _NONE,
-        "choose another name, or take the one there is: if_not_exists=True, --if-not-exists",
+        "choose another name, or accept the existing topic: if_not_exists=True, --if-not-exists",
     ),
-    _kind(pb.INVALID_CONFIG, "INVALID_ARGUMENT", _NONE, "see quorumlog topic describe NAME for every config there is"),
+    _kind(pb.INVALID_CONFIG, "INVALID_ARGUMENT", _NONE, "quorumlog topic describe NAME lists all configs"),
     _kind(pb.INVALID_REPLICATION, "INVALID_ARGUMENT", _NONE, "ask for at most as many replicas as there are nodes"),
     _kind(pb.NOT_LEADER, "UNAVAILABLE", _NOT, "send it to the leader named in the error", retriable=True, refresh=True),
     _kind(pb.NOT_YET_AVAILABLE, "UNAVAILABLE", _NOT, "try again shortly: this replica is catching up", retriable=True),
@@ -83,20 +88,29 @@ _ROWS: Final = (
         pb.NO_LEADER,
         "UNAVAILABLE",
         _NOT,
-        "try again; if it stays so, too few replicas are up: quorumlog doctor",
+        "try again; if this persists, too few replicas are up: run quorumlog doctor",
         retriable=True,
         refresh=True,
     ),
-    _kind(pb.OUT_OF_RANGE, "OUT_OF_RANGE", _NONE, "seek to earliest, latest or an offset between the two named"),
+    _kind(pb.OUT_OF_RANGE, "OUT_OF_RANGE", _NONE, "seek to earliest, latest or an offset in the valid range"),
     _kind(
         pb.DIVERGED,
         "DATA_LOSS",
         _NONE,
-        "the log was recovered without records that were read before: seek to `end_offset` to go on from there",
+        "an unsafe recovery removed records that were already read: seek to `end_offset` to continue",
     ),
-    _kind(pb.RECORD_TOO_LARGE, "INVALID_ARGUMENT", _NOT, "send smaller ones, or raise max.message.bytes of the topic"),
     _kind(
-        pb.BATCH_CORRUPT, "DATA_LOSS", _NOT, "send it again; if it repeats, memory or network is bad", retriable=True
+        pb.RECORD_TOO_LARGE,
+        "INVALID_ARGUMENT",
+        _NOT,
+        "send smaller records or batches, or raise max.message.bytes of the topic",
+    ),
+    _kind(
+        pb.BATCH_CORRUPT,
+        "DATA_LOSS",
+        _NOT,
+        "send it again; if this repeats, check for faulty memory or network hardware",
+        retriable=True,
     ),
     _kind(pb.BATCH_INVALID, "INVALID_ARGUMENT", _NOT, "encode the batch again with the current client"),
     _kind(
@@ -106,13 +120,13 @@ _ROWS: Final = (
         "send smaller batches (see batch_inflated_bytes_max of the node), or send records that compress this well "
         "uncompressed",
     ),
-    _kind(pb.OUT_OF_ORDER_SEQUENCE, "ABORTED", _NOT, "resend the batches in flight in their order", retriable=True),
+    _kind(pb.OUT_OF_ORDER_SEQUENCE, "ABORTED", _NOT, "resend the in-flight batches in order", retriable=True),
     # NOT_APPENDED on a batch's first attempt, which the node knows and says; unknown on any later one.
     _kind(
         pb.UNKNOWN_PRODUCER,
         "FAILED_PRECONDITION",
         _MAYBE,
-        "settle what is in flight and go on under a higher producer epoch from sequence 0",
+        "wait for the in-flight batches, then continue with a higher producer epoch from sequence 0",
     ),
     _kind(
         pb.PRODUCER_FENCED,
@@ -126,12 +140,12 @@ _ROWS: Final = (
         pb.NOT_COORDINATOR,
         "UNAVAILABLE",
         _NONE,
-        "ask FindCoordinator, and go to the node it names",
+        "call FindCoordinator, and connect to the node that it returns",
         retriable=True,
         refresh=True,
     ),
     _kind(pb.UNKNOWN_MEMBER, "NOT_FOUND", _NONE, "the member was removed or never joined: join again"),
-    _kind(pb.STALE_MEMBER_EPOCH, "ABORTED", _NONE, "the group has moved on: use the epoch of the latest assignment"),
+    _kind(pb.STALE_MEMBER_EPOCH, "ABORTED", _NONE, "the group has rebalanced: use the epoch of the latest assignment"),
     _kind(pb.GROUP_NOT_EMPTY, "FAILED_PRECONDITION", _NONE, "stop the members of the group first"),
     _kind(pb.UNKNOWN_GROUP, "NOT_FOUND", _NONE, "see quorumlog group list; a group exists once a member has joined"),
     _kind(pb.PARTITION_NOT_OWNED, "FAILED_PRECONDITION", _NONE, "commit only partitions of the current assignment"),
@@ -141,7 +155,7 @@ _ROWS: Final = (
         pb.SHUTTING_DOWN,
         "UNAVAILABLE",
         _MAYBE,
-        "go to another node: this one is stopping",
+        "connect to another node: this one is stopping",
         retriable=True,
         refresh=True,
     ),
@@ -149,7 +163,7 @@ _ROWS: Final = (
         pb.STARTING,
         "UNAVAILABLE",
         _NOT,
-        "wait, and leave it running: a damaged database is copied first, which takes as long as reading all of it",
+        "wait, and leave the node running: salvaging a damaged database takes as long as reading all of it",
         retriable=True,
         refresh=True,
     ),
@@ -158,7 +172,7 @@ _ROWS: Final = (
         pb.NOT_FOUNDED,
         "UNAVAILABLE",
         _NOT,
-        "found a cluster (quorumlog cluster init) or add the node to one",
+        "initialize a cluster (quorumlog cluster init) or add the node to one",
         retriable=True,
     ),
     _kind(
@@ -190,7 +204,7 @@ def kind_of(code: int) -> ErrorKind:
     if row is not None:
         return row
     unknown = ERRORS[pb.UNKNOWN]
-    hint = "upgrade this client: the node speaks of an error it does not know"
+    hint = "upgrade this client: it does not know the node's error code"
     return ErrorKind(
         pb.ErrorCode.ValueType(code), f"CODE_{code}", False, False, unknown.outcome, unknown.grpc_status, hint
     )

@@ -42,7 +42,7 @@ def count_items(descriptor: Any, data: bytes, count_max: int) -> int:
             else:
                 raise ValueError(f"a field has wire type {kind}")
         if at > end:
-            raise ValueError("a field is cut off")
+            raise ValueError("a field is truncated")
     return max(items, fields // _FIELDS_PER_ITEM)
 
 
@@ -69,4 +69,4 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
             return value | byte << shift, at
         value |= (byte & 0x7F) << shift
         shift += 7
-    raise ValueError("a number has no end")
+    raise ValueError("a varint is not terminated")

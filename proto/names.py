@@ -52,4 +52,4 @@ def _check(what: str, name: str) -> None:
         wrong = "".join(sorted(set(_NOT_ALLOWED.findall(name))))
         raise NameInvalid(f"{what} name {name!r} contains {wrong!r}", "use only a-z A-Z 0-9 . _ -")
     if name in (".", ".."):
-        raise NameInvalid(f"{what} name {name!r} is the name of a folder", "use a longer name")
+        raise NameInvalid(f"{what} name {name!r} is reserved", "use a longer name")

@@ -13,11 +13,15 @@ def rows_to_batch(rows: pb.Rows, now_ms: int) -> pb.RecordBatch:
     """
     records = rows.records
     if not records:
-        raise BatchInvalid(pb.BATCH_INVALID, "there are no rows to append", "send nothing instead")
+        raise BatchInvalid(pb.BATCH_INVALID, "there are no rows to append", "do not send empty batches")
     size_bytes = rows.ByteSize()
     rows.DiscardUnknownFields()
     if rows.ByteSize() != size_bytes:
-        raise BatchInvalid(pb.BATCH_INVALID, "a row has a field that is not known here", "upgrade the older side")
+        raise BatchInvalid(
+            pb.BATCH_INVALID,
+            "a row has a field that is not known here",
+            "upgrade the client or the node, whichever is older",
+        )
     timestamps_ms = [row.timestamp_ms or now_ms for row in records]
     if min(timestamps_ms) < 0:
         position = timestamps_ms.index(min(timestamps_ms))

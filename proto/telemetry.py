@@ -65,8 +65,8 @@ def is_exportable(signal: Signal, environment: Mapping[str, str], log: logging.L
     protocol = _setting(signal, "PROTOCOL", environment) or "grpc"
     if protocol != "grpc":
         log.warning(
-            "no %s are exported: OTLP is spoken over gRPC, not %s; set OTEL_EXPORTER_OTLP_PROTOCOL=grpc, and the "
-            "endpoint to that port of the collector, usually 4317",
+            "no %s are exported: only OTLP over gRPC is supported, not %s; set OTEL_EXPORTER_OTLP_PROTOCOL=grpc, and "
+            "the endpoint to the collector's gRPC port, usually 4317",
             signal.lower(),
             protocol,
         )

@@ -19,7 +19,7 @@ SETTLING_SECONDS: Final = 120.0
 
 LOOK_AGAIN_SECONDS: Final = 2.0
 
-STAMPED_AHEAD: Final = "a clock that was wrong has stamped"
+STAMPED_AHEAD: Final = "a wrong clock left timestamps"
 """What the doctor rightly goes on saying where a node that had just started heard no other clock than a wrong one."""
 
 

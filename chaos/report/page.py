@@ -99,7 +99,7 @@ def _picture(happened: Timeline) -> str:
     try:
         from quorumlog.chaos.report.picture import draw
     except ModuleNotFoundError:
-        return "<p>There is no picture without matplotlib: pip install 'quorumlog[chaos]'</p>"
+        return "<p>There is no picture without matplotlib: pip install '.[chaos]' in a clone of quorumlog</p>"
     return draw(happened)
 
 

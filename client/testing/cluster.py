@@ -86,7 +86,8 @@ class DevCluster:
             said = self._errors.read_text(errors="replace").strip().splitlines() or self._said or ["it said nothing"]
             cause = f"ended: {said[-1]}" if in_time else f"is not ready after {START_SECONDS:g} s: {said[-1]}"
             raise DevClusterFailed(
-                f"quorumlog dev {cause}", hint="it needs: pip install 'quorumlog[node]'; or name a cluster with -b"
+                f"quorumlog dev {cause}",
+                hint="it needs: pip install '.[node]' in a clone of quorumlog; or name a cluster with -b",
             )
 
     def _listen(self, process: subprocess.Popen[str]) -> None:

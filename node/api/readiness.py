@@ -24,7 +24,7 @@ def why_not_serving(host: ApiHost, service: str | None = None) -> str | None:
     if service == WHOLE_NODE:
         return None
     if broker is None:
-        return "it belongs to no cluster and waits: see `quorumlog cluster init` and `quorumlog cluster add`"
+        return "it belongs to no cluster yet: see `quorumlog cluster init` and `quorumlog cluster add`"
     return host.expelled
 
 
@@ -35,11 +35,11 @@ def why_not_ready(host: ApiHost) -> str | None:
     broker = host.broker
     assert broker is not None, "it serves"
     if (state := broker.reporting.state()) != "member":
-        return f"its state is `{state}`: see `quorumlog doctor` if it stays so"
+        return f"its state is `{state}`: see `quorumlog doctor` if this persists"
     # By its own replica: the coordination plane may name a leader that has long lost its majority.
     leader_id = broker.multi.replicas[CLUSTER_GROUP_ID].raft.leader_id
     if not broker.catalogue.cluster_id or not (leader_id == host.node_id or broker.liveness.is_alive(leader_id)):
-        return "it hears no leader of __cluster: start the nodes that are down, or see `quorumlog doctor`"
+        return "it cannot reach a leader of __cluster: start the nodes that are down, or see `quorumlog doctor`"
     if (missing := broker.catch_up.waits_for) is not None:
-        return f"it is catching up, and waits for {missing}: see `quorumlog doctor` if it stays so"
+        return f"it is catching up, and waits for {missing}: see `quorumlog doctor` if this persists"
     return None

@@ -51,22 +51,28 @@ def founders_in(
             continue
         if seen.cluster_id:
             message = f"node {seen.node_id} at {address} belongs to cluster {seen.cluster_id.hex()}"
-            hint = f"have each that waits added to it: quorumlog cluster add PEER_ADDRESS -b {seen.client_address}"
+            hint = (
+                "add each uninitialized node to that cluster: quorumlog cluster add PEER_ADDRESS -b "
+                f"{seen.client_address}"
+            )
             return make_error(client_pb2.ALREADY_FOUNDED, message, hint=hint)
         known_at, known = waiting.setdefault(seen.node_id, (address, descriptor_of(seen)))
         if known != descriptor_of(seen):  # one on a copy of the other's folder differs by its addresses alone
             message = f"two nodes have node_id = {seen.node_id}: one at {known_at}, and one at {address}"
-            hint = "give every node a node_id of its own, and the one that gets another an empty data folder"
+            hint = "give every node a unique node_id; a node whose id changes needs an empty data folder"
             return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)
     founders = [client_pb2.FoundingNode(node_id=node_id, address=at) for node_id, (at, _) in sorted(waiting.items())]
     silent = "".join(f"; {address}: {seen}" for address, seen in sight.items() if isinstance(seen, str))
     if len(founders) == expected and not silent:
         return founders
     named = ", ".join(f"node {one.node_id} at {one.address}" for one in founders)
-    message = f"{expected} nodes are expected, and node {me.node_id} sees {len(founders)} that wait: {named}"
+    message = f"{expected} nodes are expected, and node {me.node_id} sees {len(founders)} uninitialized: {named}"
     if len(founders) > expected:
-        return make_error(client_pb2.INVALID_REQUEST, message, hint="expect them all, or name those that are meant")
+        return make_error(client_pb2.INVALID_REQUEST, message, hint="raise --expect, or list the nodes with --node")
     hint = f"start the others, and name them in the setting `peers` of node {me.node_id}"
     if silent:
-        hint = "all addresses of `peers` have to answer, with the same TLS; to do without some, name nodes by --node"
+        hint = (
+            "every address in `peers` must respond and use the same TLS settings; to skip some, list the nodes with "
+            "--node"
+        )
     return make_error(client_pb2.NOT_YET_AVAILABLE, message + silent, hint=hint)

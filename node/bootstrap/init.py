@@ -28,9 +28,9 @@ log = logging.getLogger(__name__)
 def wiped_fix(node_id: int) -> str:
     """What to do about a node whose folder is not the one that its cluster knows."""
     return (
-        f"keep node {node_id} and a majority of the others up: they admit it as a new incarnation by themselves, and "
-        f"give it what its partitions lack; if its own data folder is still there, stop node {node_id} before that and "
-        "start it with that folder (the one it last ran with: an older copy has forgotten what it promised since)"
+        f"keep node {node_id} and a majority of the others running: the cluster readmits it automatically as a new "
+        f"incarnation and re-replicates its partitions; if its original data folder still exists, stop node {node_id} "
+        "before then and start it with that folder (the one it last ran with, never an older copy)"
     )
 
 
@@ -47,11 +47,11 @@ def _refuse_claimed(
             if (hello.node_id, hello.peer_address) not in waiting:
                 return make_error(
                     client_pb2.ALREADY_FOUNDED,
-                    f"node {hello.node_id} at {hello.peer_address} takes node {node_id} for a member of cluster "
-                    f"{hello.cluster_id.hex()}: a new cluster would be an empty one beside that",
-                    hint="a majority of its nodes admits a wiped one by itself; where none is left, go on from what "
-                    f"there is: quorumlog cluster recover --all -b {hello.address}; to give its data up instead, stop "
-                    "or wipe all its nodes, then restart those that wait, and found the cluster",
+                    f"node {hello.node_id} at {hello.peer_address} lists node {node_id} as a member of cluster "
+                    f"{hello.cluster_id.hex()}: initializing would create a second, empty cluster",
+                    hint="a majority of that cluster readmits a wiped node automatically; if no majority is left, "
+                    f"run quorumlog cluster recover --all -b {hello.address}; to discard its data instead, "
+                    "stop or wipe all its nodes, restart the uninitialized nodes, and run cluster init again",
                 )
     return None
 
@@ -129,8 +129,8 @@ class ClusterBootstrap:
             request = client_pb2.InitClusterRequest(nodes=found, cluster_id=request.cluster_id)
         named = [node.node_id for node in request.nodes]
         if self._node_id not in named or len(set(named)) < len(named):
-            message = f"node {self._node_id} is asked to found a cluster of the nodes {named}"
-            hint = "name every node once, the one that is asked among them"
+            message = f"node {self._node_id} cannot initialize a cluster from the node list {named}"
+            hint = "list every node once, including the node that receives the request"
             return client_pb2.InitClusterResponse(error=make_error(client_pb2.INVALID_REQUEST, message, hint=hint))
         peers = {node.node_id: node.address for node in request.nodes if node.node_id != self._node_id}
         answers = await identify_all(self._transport, peers)
@@ -177,7 +177,7 @@ class ClusterBootstrap:
         if not self._is_member():
             error = make_error(client_pb2.SHUTTING_DOWN, f"node {self._node_id} is stopping")
         else:
-            message = f"node {self._node_id} belongs to cluster {self.cluster_id.hex()}: it was founded before"
+            message = f"node {self._node_id} belongs to cluster {self.cluster_id.hex()}: it is already initialized"
             error = make_error(client_pb2.ALREADY_FOUNDED, message)
         return client_pb2.InitClusterResponse(error=error)
 
@@ -243,7 +243,7 @@ class ClusterBootstrap:
         wiped = (
             f"cluster {founding.cluster_id.hex()} knows node {self._node_id} under incarnation {named.hex()}, but its "
             f"data folder {self._opened.files.describe()} has incarnation {mine.hex()}: the folder was wiped or "
-            "exchanged, so the node waits, and neither votes nor serves"
+            "replaced, so the node neither votes nor serves until it is readmitted"
         )
         if wiped != self.wiped:
             self.wiped = wiped

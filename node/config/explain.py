@@ -14,10 +14,10 @@ from quorumlog.node.config.sources import settings_in, unknown_setting, variable
 
 WIDTH: Final = 100
 
-_HEAD: Final = """\
-# The settings of one quorumlog node: quorumlog node --config node.toml
-# A setting behind a # has its default, or an example where it has none. `quorumlog config check` tries this file.
-"""
+_HEAD: Final = (
+    "# The settings of one quorumlog node: quorumlog node --config node.toml\n"
+    "# Commented-out settings show the default, or an example. `quorumlog config check` validates this file.\n"
+)
 
 
 def commented_file() -> str:
@@ -50,7 +50,7 @@ def explanation(name: str) -> str:
 
 def _default_in_words(default: object) -> str:
     if default is MISSING:
-        return "none: it has to be given"
+        return "none (required)"
     return "not set" if default in ("", (), None) else as_toml(default)
 
 

@@ -79,204 +79,219 @@ class NodeConfig:
     """Settings of one node; `quorumlog config explain` prints what stands here. Raises ConfigError."""
 
     node_id: int = _setting(
-        "The number of this node: different on each, and the same for as long as it has its data folder.",
+        "Unique id of this node. It cannot change for the life of the data folder.",
         between=(1, (1 << 31) - 1),
         example="1",
     )
-    data: Path = _setting("The folder for all that this node keeps.", example='"/var/lib/quorumlog"')
-    client_address: str = _setting("Where it listens for clients: host:port.", example='"127.0.0.1:7070"')
-    peer_address: str = _setting("Where it listens for the other nodes: host:port.", example='"127.0.0.1:7170"')
+    data: Path = _setting("The folder where this node stores all its data.", example='"/var/lib/quorumlog"')
+    client_address: str = _setting("The host:port to listen on for gRPC clients.", example='"127.0.0.1:7070"')
+    peer_address: str = _setting("The host:port to listen on for other nodes.", example='"127.0.0.1:7170"')
     client_advertised: str = _setting(
-        "Where clients are told to find it, if that is not client_address.", "", example='"node-1.example.org:7070"'
+        "The address advertised to clients, if it differs from client_address.", "", example='"node-1.example.org:7070"'
     )
     peer_advertised: str = _setting(
-        "Where the other nodes are told to find it, if that is not peer_address.",
+        "The address advertised to other nodes, if it differs from peer_address.",
         "",
         example='"node-1.example.org:7170"',
     )
     peers: tuple[str, ...] = _setting(
-        "Where `quorumlog cluster init --expect N` looks for nodes that wait: their peer addresses, or one DNS name "
-        "that has them all. Once founded, a cluster knows its nodes by itself.",
+        "Where `quorumlog cluster init --expect N` discovers uninitialized nodes: their peer addresses, or one DNS "
+        "name that resolves to all of them. Not used once the cluster is initialized.",
         (),
         example='["nodes.example.org:7170"]',
     )
     tls: Path | None = _setting(
-        "A folder with ca.crt, tls.crt and tls.key, as `quorumlog cert` makes it. With one both ports speak TLS alone, "
-        "and nodes know each other by their certificates.",
+        "A folder with ca.crt, tls.crt and tls.key, as created by `quorumlog cert`. If set, the client and peer ports "
+        "require TLS, and nodes authenticate each other by certificate.",
         None,
         example='"/etc/quorumlog/tls"',
-        changes="the files in it within seconds; which folder it is, with a restart",
+        changes="the files are reloaded within seconds; a different folder needs a restart",
     )
     tls_client_certificates: bool = _setting(
-        "Whether clients need a certificate of an authority in ca.crt. Without, whoever reaches client_address may do "
-        "all that a client can, deleting topics and removing nodes as well.",
+        "Require clients to present a certificate signed by a CA in ca.crt. If false, anyone who can reach "
+        "client_address has full access, including deleting topics and removing nodes.",
         True,
     )
     http_address: str = _setting(
-        "Where it answers /livez, /readyz and /metrics: host:port. To anybody and in plain text, whatever tls says.",
+        "The host:port that serves /livez, /readyz and /metrics. It uses plain HTTP without authentication, even if "
+        "tls is set.",
         "",
         example='"127.0.0.1:7270"',
     )
     host: str = _setting(
-        "The machine that it runs on, if its host name does not tell. Replicas of a partition are kept on different "
-        "ones where there are enough.",
+        "The physical machine of this node; by default its host name. Replicas of a partition are placed on different "
+        "hosts if possible.",
         "",
         example='"machine-a"',
     )
     rack: str = _setting(
-        "The rack or zone of that machine. Replicas of a partition are spread over them.", "", example='"zone-a"'
+        "The rack or availability zone of this node. Replicas of a partition are spread across racks.",
+        "",
+        example='"zone-a"',
     )
     cluster_id: str = _setting(
-        "The only cluster whose data folder it starts with, as `quorumlog cluster status` names it; any, if empty.",
+        "If set, the node refuses to start with a data folder of any other cluster. `quorumlog cluster status` shows "
+        "the id.",
         "",
         example='"00112233445566778899aabbccddeeff"',
     )
     environment: bool = _setting(
-        "Whether variables such as QUORUMLOG_RACK go before what this file says. It is read from the file alone.", True
+        "Let environment variables such as QUORUMLOG_RACK override the settings file. It can only be set in the file.",
+        True,
     )
     coordination: bool = _setting(
-        "Whether it takes part in the coordination plane, which spreads hints of who is up and who leads what.", True
+        "Take part in the coordination plane, which distributes hints about node liveness and partition leaders.", True
     )
     tick_seconds: float = _setting(
-        "The step by which Raft's timeouts are counted.", 0.1, unit="seconds", between=(0.001, 10)
+        "The Raft tick interval. Election and heartbeat timeouts are counted in ticks.",
+        0.1,
+        unit="seconds",
+        between=(0.001, 10),
     )
     election_ticks: int = _setting(
-        "How long a leader may be silent, at the least, before another one is elected.",
+        "Minimum election timeout: how long followers wait without a heartbeat before they start an election.",
         10,
         unit="ticks",
         between=(2, math.inf),
     )
     heartbeat_ticks: int = _setting(
-        "How often a leader speaks: at least twice in election_ticks.", 2, unit="ticks", between=(1, math.inf)
+        "The leader's heartbeat interval. It must be at most half of election_ticks.",
+        2,
+        unit="ticks",
+        between=(1, math.inf),
     )
     produce_timeout_seconds: float = _setting(
-        "How long a batch waits for its commit, where its request does not say.",
+        "How long a batch waits to be committed, if the request sets no timeout.",
         30.0,
         unit="seconds",
         between=(0.001, 86_400),
     )
     retention_check_seconds: float = _setting(
-        "How often logs are looked at for records to drop.", 5.0, unit="seconds", between=(0.001, 86_400)
+        "How often logs are checked for records that retention can delete.",
+        5.0,
+        unit="seconds",
+        between=(0.001, 86_400),
     )
     group_retention_seconds: float = _setting(
-        "A consumer group that has had neither members nor commits for so long is forgotten with its offsets. Whoever "
-        "coordinates a group decides, so all nodes need the same.",
+        "A consumer group and its offsets are deleted after this long without members or commits. Use the same value "
+        "on all nodes.",
         604_800.0,
         unit="seconds",
         between=(3600, 10**9),
     )
     moving_groups_max: int = _setting(
-        "How many partitions the cluster heals or empties off a drained node at once, while this node leads its "
-        "metadata.",
+        "Maximum number of concurrent automatic reassignments (re-replication and drains). The value on the metadata "
+        "leader applies.",
         8,
         unit="partitions",
         between=(1, math.inf),
     )
     snapshot_bytes_per_second: float = _setting(
-        "How fast it sends snapshots, all together.", 50e6, unit="bytes a second", between=(1000, 10**12)
+        "Rate limit for all snapshots that this node sends.", 50e6, unit="bytes per second", between=(1000, 10**12)
     )
     scrub_bytes_per_second: float = _setting(
-        "How fast it reads its logs through, so that what the disk has damaged is found and mended.",
+        "Read rate of the scrubber, which scans logs in the background to find and repair disk corruption.",
         32 << 20,
-        unit="bytes a second",
+        unit="bytes per second",
         between=(1000, 10**12),
         zero="turns it off",
     )
     scrub_period_seconds: float = _setting(
-        "How often it does so, at the most.", 86_400.0, unit="seconds", between=(0.001, 10**9)
+        "Minimum interval between scrubs.", 86_400.0, unit="seconds", between=(0.001, 10**9)
     )
     disk_free_bytes_min: int = _setting(
-        "While the disk has less free, partitions with a replica on this node take no records, whoever leads them, and "
-        "nothing new is placed here: the database needs that much to go on and to give space back.",
+        "Minimum free disk space. Below it, all partitions with a replica on this node reject writes, and the node "
+        "gets no new replicas. The database needs this reserve for compaction.",
         DISK_FREE_BYTES_MIN,
         unit="bytes",
         between=(1, math.inf),
-        zero="checks nothing",
+        zero="disables the check",
     )
     memory_bytes: int = _setting(
-        "The memory that it shall stay within. Caches, queues and what clients may hold are "
-        "shares of it, and when it runs short the node hangs up on the clients that hold most.",
+        "Memory limit of the node. Caches, queues and client buffers are sized from it. When memory runs low, the "
+        "node closes the connections that use the most.",
         0,
         unit="bytes",
         between=(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX),
-        zero="takes the limit of its container or unit, or else half of the machine (of a small one, up to 2 GiB)",
+        zero="uses the cgroup limit, or else half of the machine's memory (on a small machine, up to 2 GiB)",
     )
     request_bytes_max: int = _setting(
-        "The size of one message of a client. Keep it 2 MiB above max.message.bytes of every topic.",
+        "Maximum size of a client request. Keep it 2 MiB above max.message.bytes of every topic.",
         0,
         unit="bytes",
         between=(4 << 20, MESSAGE_SIZE_BYTES_MAX),
-        zero="takes 1/64 of memory_bytes",
+        zero="uses 1/64 of memory_bytes",
     )
     request_items_max: int = _setting(
-        "How many batches, rows, partitions and names one message of a client may list, all together.",
+        "Maximum total number of batches, rows, partitions and names in a client request.",
         16_384,
         unit="items",
         between=(4096, 1 << 16),
     )
     batch_records_max: int = _setting(
-        "How many records it takes in one batch. Batches that other nodes have taken are replicated and read anyway.",
+        "Maximum number of records in a produced batch. It does not apply to replication or fetches.",
         65_536,
         unit="records",
         between=(1, 1 << 17),
     )
     batch_inflated_bytes_max: int = _setting(
-        "How large a batch that it takes may be without its compression. Those that other nodes have taken are "
-        "replicated and read anyway.",
+        "Maximum uncompressed size of a produced batch. It does not apply to replication or fetches.",
         0,
         unit="bytes",
         between=(2 << 20, INFLATED_SIZE_BYTES_MAX),
-        zero="takes 1/32 of memory_bytes",
+        zero="uses 1/32 of memory_bytes",
     )
     metadata_bytes_max: int = _setting(
-        "The size of the gRPC metadata of one call.", 16 << 10, unit="bytes", between=(1 << 10, 64 << 10)
+        "Maximum size of the gRPC metadata of one call.", 16 << 10, unit="bytes", between=(1 << 10, 64 << 10)
     )
     connections_max: int = _setting(
-        "How many connections it has at client_address, and as many at peer_address; a further one is closed at once.",
+        "Maximum number of connections on each of client_address and peer_address. Further connections are closed "
+        "immediately.",
         0,
         unit="connections",
         between=(16, 1 << 20),
-        zero="takes two for each MiB of memory_bytes, up to 8,192",
+        zero="allows two per MiB of memory_bytes, up to 8,192",
     )
     connection_streams_max: int = _setting(
-        "How many calls one connection may have at a time; gRPC clients keep further ones waiting.",
+        "Maximum number of concurrent calls on one connection. gRPC clients queue further calls.",
         1000,
         unit="calls",
         between=(16, 1 << 20),
     )
     handshake_timeout_seconds: float = _setting(
-        "How long a new connection may take for the handshakes of TLS and HTTP/2.",
+        "Timeout for the TLS and HTTP/2 handshakes of a new connection.",
         10.0,
         unit="seconds",
         between=(0.1, 3600),
     )
     connection_idle_seconds: float = _setting(
-        "A connection that has had no call for so long is closed; clients connect again when they need to.",
+        "A connection is closed after this long without a call. Clients reconnect automatically.",
         600.0,
         unit="seconds",
         between=(1, 86_400),
     )
     keepalive_seconds: float = _setting(
-        "A connection that is silent for so long is pinged, and closed if the answer takes as long again. On a slow "
-        "link a ping waits behind megabytes.",
+        "Keepalive interval and timeout: a silent connection is pinged after this long, and closed if the reply takes "
+        "as long again. Allow for pings queued behind data on slow links.",
         120.0,
         unit="seconds",
         between=(1, 86_400),
     )
     ping_interval_seconds_min: float = _setting(
-        "A caller that keeps pinging more often is hung up on. Nodes and the Python client ping every 10 seconds.",
+        "Minimum interval between a client's keepalive pings; a client that keeps pinging faster is disconnected. "
+        "Nodes and the Python client ping every 10 seconds.",
         5.0,
         unit="seconds",
         between=(0.001, 9),
     )
     stop_timeout_seconds: float = _setting(
-        "How long it tries to hand over what it leads when it is told to stop.",
+        "How long a controlled shutdown may take to transfer leadership to other nodes.",
         10.0,
         unit="seconds",
         between=(0, 86_400),
     )
     log_level: str = _setting(
-        "The least that it writes to standard error.", "info", choices=("debug", "info", "warning", "error")
+        "The lowest level that is logged to standard error.", "info", choices=("debug", "info", "warning", "error")
     )
 
     def __post_init__(self) -> None:
@@ -303,14 +318,14 @@ class NodeConfig:
             split_address(self.http_address, "http_address")
         for name in ("client_advertised", "peer_advertised"):
             if getattr(self, name) and split_address(getattr(self, name), name)[1] == 0:
-                raise ConfigError(f"{name} = {getattr(self, name)!r} names no port that others could connect to")
+                raise ConfigError(f"{name} = {getattr(self, name)!r} needs a port other than 0")
         for whom in ("client", "peer"):
             # A cluster founded with it could not be put right: each node would look for all others in itself.
             setting = f"{whom}_advertised" if getattr(self, f"{whom}_advertised") else f"{whom}_address"
             if _is_everywhere(split_address(getattr(self, setting), setting)[0]):
                 raise ConfigError(
-                    f"{setting} = {getattr(self, setting)!r} is no address that others could connect to: set "
-                    f"{whom}_advertised to the address of this machine that they shall use"
+                    f"{setting} = {getattr(self, setting)!r} is a wildcard address, which cannot be advertised: set "
+                    f"{whom}_advertised to an address at which others can reach this machine"
                 )
         # Also at different hosts: the watch over memory tells callers apart by the port alone.
         port = split_address(self.client_address, "client_address")[1]
@@ -324,9 +339,9 @@ class NodeConfig:
         for name in ("client_address", "peer_address") if self.tls is None else ():
             if not _is_loopback(split_address(getattr(self, name), name)[0]):
                 raise ConfigError(
-                    f"{name} = {getattr(self, name)!r} is open to other machines, and without TLS anybody there could "
-                    "read, change and delete everything: set tls to a folder that `quorumlog cert` has made, or say "
-                    "--insecure where all of the network is trusted"
+                    f"{name} = {getattr(self, name)!r} is open to other machines, and without TLS anyone could read, "
+                    "change and delete all data: set tls to a folder created by `quorumlog cert`, or pass --insecure "
+                    "if the whole network is trusted"
                 )
 
     @property

@@ -16,9 +16,9 @@ _KINDS: Final = {
     "int": "a whole number",
     "float": "a number",
     "bool": "true or false",
-    "str": "a text in quotes",
+    "str": "a quoted string",
     "Path": "a path in quotes",
-    "tuple[str, ...]": "a list of texts in quotes",
+    "tuple[str, ...]": "a list of quoted strings",
 }
 """By the types of `NodeConfig`."""
 
@@ -44,7 +44,7 @@ def load_config(path: Path | None, environment: Mapping[str, str]) -> NodeConfig
         for name, one in FIELDS.items():
             if one.default is MISSING and name not in values:
                 raise ConfigError(
-                    f"setting {name!r} is missing: write it into the file of --config, or set {variable_of(name)}"
+                    f"setting {name!r} is missing: add it to the --config file, or set {variable_of(name)}"
                 )
         return NodeConfig(**values)  # type: ignore[arg-type]  # checked field by field above
     except ConfigError as error:
@@ -65,7 +65,7 @@ def misspelt_in(environment: Mapping[str, str]) -> Iterator[str]:
         name = variable.removeprefix(PREFIX).lower()
         if variable.startswith(PREFIX) and name not in FIELDS:
             for near in difflib.get_close_matches(name, FIELDS, n=1, cutoff=0.8):
-                yield f"{variable} is no setting, and is passed over: did you mean {variable_of(near)}?"
+                yield f"{variable} is not a setting and is ignored: did you mean {variable_of(near)}?"
 
 
 def unknown_setting(name: str) -> ConfigError:

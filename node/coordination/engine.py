@@ -48,7 +48,7 @@ class EngineTime:
 
 def _private_syncobj(time: EngineTime) -> ModuleType:
     spec = find_spec("pysyncobj.syncobj")
-    assert spec is not None, "pysyncobj is installed with quorumlog[node]"
+    assert spec is not None, "pysyncobj is installed with the node extra"
     assert spec.loader is not None, "pysyncobj is an ordinary package"
     module = module_from_spec(spec)
     spec.loader.exec_module(module)

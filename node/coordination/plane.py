@@ -209,7 +209,7 @@ class CoordinationPlane:
                 raise OutOfBounds(f"term {engine.term}")
         except Exception as error:  # noqa: BLE001 - PySyncObj may fail in any way on nonsense from a peer
             self.failures += 1
-            _logger.warning("coordination plane of node %d starts anew: %r", self.node_id, error)
+            _logger.warning("coordination plane of node %d is restarting: %r", self.node_id, error)
             self._discard_engine(restart_at=now + self.settings.restart_seconds)
 
     def _discard_engine(self, restart_at: float) -> None:

@@ -207,7 +207,7 @@ class GroupCoordinator(UnaryCalls):
             refusal = refuse_join(session.join, self._topics, self._settings)
             if refusal is not None and not self._freshness.covers(session.asked_at):
                 # A consumer that hears of an unknown topic ends, so it must be certain.
-                behind = f"{refusal.message}, as far as this node knows, but nobody tells whether it is up to date"
+                behind = f"{refusal.message} in this node's metadata, which may be stale and cannot be refreshed now"
                 refusal = make_error(pb.NOT_YET_AVAILABLE, behind)
             self._end(session, refusal)
         else:
@@ -284,8 +284,8 @@ class GroupCoordinator(UnaryCalls):
             return
         if join.member_epoch > member.member_epoch:
             message = (
-                f"member {join.member_id!r} comes back to group {join.group!r} with epoch {join.member_epoch}, "
-                f"but its epoch is {member.member_epoch}"
+                f"member {join.member_id!r} rejoins group {join.group!r} with epoch {join.member_epoch}, but its "
+                f"epoch is {member.member_epoch}"
             )
             self._end(session, make_error(pb.STALE_MEMBER_EPOCH, message, hint="join again with an empty member_id"))
             return

@@ -73,7 +73,7 @@ class GroupsState:
         """Read a command; see `StateMachine.decode`."""
         command = parse_whole(internal_pb2.GroupCommand(), payload, "a command of __groups")
         if command.WhichOneof("command") is None:
-            raise UnknownCommand("a command of __groups names nothing to do; a later version may have written it")
+            raise UnknownCommand("a command of __groups has no known operation; a later version may have written it")
         return command
 
     def apply(self, index: int, command: internal_pb2.GroupCommand) -> Result:
@@ -185,8 +185,9 @@ class GroupsState:
         if made_for != group.group_epoch and not overtaken:
             return make_error(
                 pb.STALE_MEMBER_EPOCH,
-                f"group {group.name!r} is at epoch {group.group_epoch}, the target was made for {made_for}",
-                hint="the coordinator makes another target",
+                f"group {group.name!r} is at epoch {group.group_epoch}, but the target assignment is for epoch "
+                f"{made_for}",
+                hint="the coordinator computes a new target assignment",
             )
         targets: dict[str, tuple[TopicPartition, ...]] = {}
         seen: set[TopicPartition] = set()
@@ -339,8 +340,8 @@ def _not_owned(group: Group, member: Member, partition: TopicPartition) -> pb.Er
 def _stale(group: Group, member: Member, member_epoch: int) -> pb.Error:
     return make_error(
         pb.STALE_MEMBER_EPOCH,
-        f"member {member.member_id!r} of group {group.name!r} speaks for epoch {member_epoch}, which is not the one "
-        f"under which it owns the partition (its present epoch is {member.member_epoch})",
+        f"member {member.member_id!r} of group {group.name!r} sent epoch {member_epoch}, which is not valid for this "
+        f"partition (its current epoch is {member.member_epoch})",
     )
 
 

@@ -83,7 +83,7 @@ class UnaryCalls:
     def fetch_offsets(self, request: pb.FetchOffsetsRequest, reply: Callable[[pb.FetchOffsetsResponse], None]) -> None:
         """Answer the committed offsets of a group."""
         # Each may be answered with kilobytes of metadata, however often it is named.
-        too_many = refuse_size("question for offsets", len(request.partitions), self._settings)
+        too_many = refuse_size("offset fetch", len(request.partitions), self._settings)
         refusal = self._refuse(request.group) or too_many
         if refusal is not None:
             reply(pb.FetchOffsetsResponse(error=refusal))
@@ -145,7 +145,9 @@ class UnaryCalls:
             if up_to_date:
                 go_on()
             else:
-                behind = "this node does not know all topics concerned, and nobody tells whether it is up to date"
+                behind = (
+                    "some of the topics are not in this node's metadata, which may be stale and cannot be refreshed now"
+                )
                 fail(make_error(pb.NOT_YET_AVAILABLE, behind))
 
         known = all(partition is not None and not unheard_of((partition,), self._topics) for partition in partitions)

@@ -70,7 +70,7 @@ class Catalogue(CatalogueState):
         """Read a command; see `StateMachine.decode`."""
         command = parse_whole(internal_pb2.ClusterCommand(), payload, "a command of __cluster")
         if command.WhichOneof("command") is None:
-            raise UnknownCommand("a command of __cluster names nothing to do; a later version may have written it")
+            raise UnknownCommand("a command of __cluster has no known operation; a later version may have written it")
         return command
 
     def apply(self, index: int, command: internal_pb2.ClusterCommand) -> Result:
@@ -78,24 +78,24 @@ class Catalogue(CatalogueState):
         kind = command.WhichOneof("command")
         assert kind is not None, "decode lets no empty command through"
         if self.founding is None and kind != "found_cluster":
-            return make_error(pb.NOT_FOUNDED, f"the cluster is not founded yet, so {kind} at index {index} is refused")
+            return make_error(
+                pb.NOT_FOUNDED, f"the cluster is not initialized yet, so {kind} at index {index} is refused"
+            )
         return self._handlers[kind](index, command)
 
     def _found_cluster(self, index: int, command: internal_pb2.FoundCluster) -> Result:
         founding = command.founding
         if self.founding is not None:
-            return make_error(
-                pb.ALREADY_FOUNDED, f"cluster {self.cluster_id.hex()} is founded, and is never founded again"
-            )
+            return make_error(pb.ALREADY_FOUNDED, f"cluster {self.cluster_id.hex()} is already initialized")
         nodes = {descriptor.node_id: Node.of(descriptor) for descriptor in founding.nodes}
         if len(nodes) != len(founding.nodes) or len(founding.cluster_id) != ID_BYTES or not founding.voters:
-            return inconsistent("the founding record names a node twice, no voters or no cluster id")
+            return inconsistent("the bootstrap record has a duplicate node, no voters or no cluster id")
         if strangers := [voter for voter in founding.voters if voter not in nodes]:
-            return inconsistent(f"the founding record names voters {strangers} that are not among its nodes")
+            return inconsistent(f"the bootstrap record names voters {strangers} that are not among its nodes")
         if len(command.internal_placements) != founding.groups_partitions:
             return inconsistent(
-                f"{GROUPS_TOPIC} is founded with {founding.groups_partitions} partitions, "
-                f"but {len(command.internal_placements)} are placed"
+                f"{GROUPS_TOPIC} is initialized with {founding.groups_partitions} partitions, but "
+                f"{len(command.internal_placements)} are assigned"
             )
         if (wrong := _misplaced(command.internal_placements, nodes)) is not None:
             return inconsistent(wrong)
@@ -128,7 +128,7 @@ class Catalogue(CatalogueState):
         if (conflict := self.outdated(command.catalogue_version, f"topic {command.name!r} was placed")) is not None:
             return conflict
         if len(command.topic_id) != ID_BYTES or command.topic_id in self._names_by_id:
-            return inconsistent(f"topic id {command.topic_id.hex()!r} is no id or is taken")
+            return inconsistent(f"topic id {command.topic_id.hex()!r} is invalid or already in use")
         if not command.placements:
             return inconsistent(f"topic {command.name!r} has no partitions")
         if (wrong := _misplaced(command.placements, self.nodes)) is not None:
@@ -161,7 +161,7 @@ class Catalogue(CatalogueState):
 
     def _skip_ids(self, command: internal_pb2.SkipIds) -> Result:
         if command.count > PRODUCER_IDS_MAX - self.next_producer_id:
-            return inconsistent(f"{command.count} ids cannot be left out from producer id {self.next_producer_id} on")
+            return inconsistent(f"{command.count} ids cannot be skipped from producer id {self.next_producer_id} on")
         self.next_group_id += command.count
         self.next_producer_id += command.count
         self.catalogue_version += command.catalogue_versions
@@ -173,7 +173,7 @@ class Catalogue(CatalogueState):
         if (stranger := self.refuse_stranger(command.node_id, command.incarnation)) is not None:
             return stranger
         if command.count == 0 or command.count > PRODUCER_IDS_MAX - self.next_producer_id:
-            return inconsistent(f"{command.count} producer ids cannot be handed out from {self.next_producer_id} on")
+            return inconsistent(f"{command.count} producer ids cannot be allocated from {self.next_producer_id} on")
         first = self.next_producer_id
         self.next_producer_id += command.count
         return CatalogueChange(first_producer_id=first, producer_id_count=command.count)
@@ -183,10 +183,10 @@ class Catalogue(CatalogueState):
     def _find(self, name: str, topic_id: bytes) -> Topic | pb.Error:
         topic = self.topics.get(name)
         if topic is None or topic.topic_id != topic_id:
-            return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} with id {topic_id.hex()} is not there")
+            return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} with id {topic_id.hex()} does not exist")
         if topic.internal:
             return make_error(
-                pb.INVALID_REQUEST, f"topic {name!r} is internal", hint="internal topics belong to the cluster"
+                pb.INVALID_REQUEST, f"topic {name!r} is internal", hint="internal topics are managed by the cluster"
             )
         return topic
 
@@ -260,7 +260,7 @@ def _misplaced(placements: Iterable[internal_pb2.Placement], nodes: dict[int, No
     for number, placement in enumerate(placements):
         replicas = list(placement.replicas)
         if not replicas or len(set(replicas)) != len(replicas):
-            return f"partition {number} is placed on {replicas}: not one replica each on at least one node"
+            return f"partition {number} is placed on {replicas}: it needs one or more distinct nodes"
         if strangers := [node_id for node_id in replicas if node_id not in nodes]:
             return f"partition {number} is placed on unknown nodes {strangers}"
     return None

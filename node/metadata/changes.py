@@ -44,4 +44,4 @@ def inconsistent(message: str) -> pb.Error:
 
 def moved_on(message: str) -> pb.Error:
     """Return the error for a decision that was made on an older state."""
-    return make_error(pb.NOT_YET_AVAILABLE, message, hint="try again: the decision is made anew")
+    return make_error(pb.NOT_YET_AVAILABLE, message, hint="retry the request")

@@ -48,7 +48,7 @@ class _Config:
         if self.choices:
             if value in self.choices:
                 return None
-            return f"{self.name}={value} is not a value of {self.name}", f"use one of: {', '.join(self.choices)}"
+            return f"{self.name}={value} is not a valid value for {self.name}", f"use one of: {', '.join(self.choices)}"
         if re.fullmatch(r"-?[0-9]{1,19}", value) is None:
             return f"{self.name}={value[:40]} is not a whole number", self._range()
         number = int(value)
@@ -86,7 +86,7 @@ _ROWS: Final = (
     _Config(
         "message.timestamp.type",
         CREATE_TIME,
-        "Whose clock a record's timestamp is: the producer's (CreateTime) or the leader's (LogAppendTime).",
+        "The source of record timestamps: the producer (CreateTime) or the leader (LogAppendTime).",
         choices=(CREATE_TIME, APPEND_TIME),
     ),
     _Config(
@@ -98,7 +98,7 @@ _ROWS: Final = (
     _Config(
         "retention.ms",
         str(7 * 24 * 3600 * 1000),
-        "How long records are kept at least before they may be deleted, in milliseconds; -1: for ever.",
+        "Minimum time that records are kept, in milliseconds; -1: forever.",
         limitless=True,
     ),
 )
@@ -121,8 +121,8 @@ def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:
         if (name, value) == ("durability", REPLICATED):
             return make_error(
                 pb.INVALID_CONFIG,
-                f"durability={REPLICATED} is not there yet",
-                hint=f"leave durability at {DURABLE}; {REPLICATED} comes with a later version",
+                f"durability={REPLICATED} is not supported",
+                hint=f"leave durability at {DURABLE}; {REPLICATED} is reserved for a later version",
             )
         if (problem := row.problem(value)) is not None:
             message, hint = problem
@@ -146,7 +146,7 @@ def _contradiction(configs: Mapping[str, str]) -> pb.Error | None:
         return make_error(
             pb.INVALID_CONFIG,
             f"max.message.bytes={values.max_message_bytes} is larger than retention.bytes={values.retention_bytes}: "
-            "one batch would exceed all that the partition may keep",
+            "one batch could exceed the partition's size limit",
             hint="raise retention.bytes or lower max.message.bytes",
         )
     return None
@@ -192,7 +192,7 @@ def altered(configs: Mapping[str, str], set_: Mapping[str, str], reset: Iterable
             return unknown_config(name)
         if name in set_:
             return make_error(
-                pb.INVALID_CONFIG, f"config {name!r} is both set and reset", hint="ask for one of the two"
+                pb.INVALID_CONFIG, f"config {name!r} is both set and reset", hint="either set it or reset it"
             )
         after.pop(name, None)
     after.update(set_)

@@ -67,7 +67,7 @@ def create_topic(
     if partitions > PARTITIONS_MAX:
         return make_error(
             pb.INVALID_REQUEST,
-            f"topic {request.name!r} asks for {partitions} partitions, and {PARTITIONS_MAX} are the most",
+            f"topic {request.name!r} asks for {partitions} partitions; the maximum is {PARTITIONS_MAX}",
             hint=f"ask for 1 to {PARTITIONS_MAX} partitions",
         )
     open_nodes = catalogue.nodes.keys() - catalogue.draining
@@ -98,8 +98,8 @@ def _refuse_replicas(catalogue: Catalogue, name: str, replicas: int) -> pb.Error
     if replicas > REPLICAS_MAX:
         return make_error(
             pb.INVALID_REPLICATION,
-            f"topic {name!r} asks for {replicas} replicas, and {REPLICAS_MAX} are the most",
-            hint="3 replicas outlive the loss of one node, 5 of two",
+            f"topic {name!r} asks for {replicas} replicas; the maximum is {REPLICAS_MAX}",
+            hint="3 replicas tolerate the loss of one node, 5 of two",
         )
     return None
 
@@ -166,12 +166,14 @@ def founding(
         return _bad_founding("no nodes are named", "name at least one node")
     counts = Counter(node.node_id for node in nodes)
     if twice := sorted(node_id for node_id, count in counts.items() if count > 1):
-        return _bad_founding(f"node {twice[0]} is named twice", "give every node a node_id of its own")
+        return _bad_founding(f"node {twice[0]} is named twice", "give every node a unique node_id")
     if 0 in counts:
         return _bad_founding("a node has node_id 0", "node ids count from 1")
     for node in nodes:
         if len(node.incarnation) != ID_BYTES:
-            return _bad_founding(f"node {node.node_id} names no incarnation", "found from nodes that run and wait")
+            return _bad_founding(
+                f"node {node.node_id} names no incarnation", "use nodes that are running and uninitialized"
+            )
     if cluster_id and len(cluster_id) != ID_BYTES:
         return _bad_founding(f"cluster id {cluster_id.hex()} is not a UUID", f"give {ID_BYTES} bytes, or none")
     voters = max(count for count in range(1, CLUSTER_VOTERS_MAX + 1, 2) if count <= len(nodes))
@@ -240,19 +242,19 @@ def _user_topic(catalogue: Catalogue, name: str, topic_id: bytes) -> Topic | pb.
         return make_error(
             pb.INVALID_REQUEST,
             f"topic {name!r} is internal",
-            hint="internal topics belong to the cluster: they are neither altered nor deleted",
+            hint="internal topics are managed by the cluster and cannot be altered or deleted",
         )
     if topic_id and topic_id != topic.topic_id:
         return make_error(
             pb.UNKNOWN_TOPIC,
             f"topic {name!r} with id {topic_id.hex()} is gone; one with id {topic.topic_id.hex()} has that name now",
-            hint="ask again if the present one is meant: with its id, or with none",
+            hint="to use the current topic, retry with its id or without an id",
         )
     return topic
 
 
 def _bad_founding(message: str, hint: str) -> pb.Error:
-    return make_error(pb.INVALID_REQUEST, f"the cluster cannot be founded: {message}", hint=hint)
+    return make_error(pb.INVALID_REQUEST, f"the cluster cannot be initialized: {message}", hint=hint)
 
 
 def _plural(noun: str, count: int) -> str:

@@ -21,13 +21,13 @@ def admit_node(catalogue: CatalogueState, command: internal_pb2.AdmitNode) -> Re
     if known is not None and known.incarnation == node.incarnation:
         return CatalogueChange(node=known)
     if node.node_id == 0 or len(node.incarnation) != ID_BYTES:
-        return inconsistent(f"node {node.node_id} with incarnation {node.incarnation.hex()!r} is no node")
+        return inconsistent(f"node {node.node_id} with incarnation {node.incarnation.hex()!r} is invalid")
     if (known.incarnation if known is not None else b"") != command.replaced_incarnation:
         present = f"as {known.incarnation.hex()}" if known is not None else "not at all"
         replaced = command.replaced_incarnation.hex() or "none"
         return inconsistent(
-            f"incarnation {node.incarnation.hex()} of node {node.node_id} shall replace {replaced}, but the "
-            f"cluster knows the node {present}"
+            f"incarnation {node.incarnation.hex()} of node {node.node_id} cannot replace {replaced}: the cluster "
+            f"knows the node {present}"
         )
     catalogue.nodes[node.node_id] = node
     catalogue.catalogue_version += 1
@@ -107,7 +107,7 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
         if {*changed.placed} - {*partition.placed}:
             bearing.add(wanted.group_id)
     if not new:
-        return inconsistent("no group is named whose placement shall change")
+        return inconsistent("the reassignment lists no partitions")
     for group_id, partition in new.items():
         catalogue.set_partition(group_id, partition)
     catalogue.catalogue_version += 1
@@ -161,7 +161,8 @@ def change_voters(catalogue: CatalogueState, command: internal_pb2.ChangeVoters)
     """Others shall vote in `__cluster`."""
     if command.voters_version != catalogue.voters_version:
         return moved_on(
-            f"who votes in the metadata group went from version {command.voters_version} to {catalogue.voters_version}"
+            f"the voters of the metadata group changed from version {command.voters_version} to "
+            f"{catalogue.voters_version}"
         )
     voters = tuple(sorted(command.voters))
     if not voters or len(set(voters)) != len(voters) or not catalogue.nodes.keys() >= set(voters):

@@ -92,7 +92,7 @@ def _find(catalogue: CatalogueState, wanted: pb.PartitionPlacement) -> tuple[Top
         return make_error(
             pb.INVALID_REQUEST,
             f"the metadata group {CLUSTER_TOPIC} has a replica on every node",
-            hint="its voters are chosen among the nodes by themselves; drain a node so that it does not vote",
+            hint="its voters are chosen automatically; drain a node so that it does not vote",
         )
     if topic is None:
         return catalogue.no_topic(wanted.topic)
@@ -113,7 +113,7 @@ def _refuse_nodes(
         )
     if len(replicas) > REPLICAS_MAX:
         return make_error(
-            pb.INVALID_REPLICATION, f"{name} is given {len(replicas)} replicas, and {REPLICAS_MAX} are the most"
+            pb.INVALID_REPLICATION, f"{name} is given {len(replicas)} replicas; the maximum is {REPLICAS_MAX}"
         )
     members = ", ".join(map(str, sorted(catalogue.nodes)))
     for node_id in replicas:
@@ -129,7 +129,7 @@ def _refuse_nodes(
             return make_error(
                 pb.INVALID_REQUEST,
                 f"{name} is placed on node {node_id}, which is being drained",
-                hint=f"choose another node, or end that: quorumlog cluster drain {node_id} --end",
+                hint=f"choose another node, or end the drain: quorumlog cluster drain {node_id} --end",
             )
         if node_id in unfit:
             return make_error(
@@ -242,9 +242,9 @@ def admit(
     if alive:
         return make_error(
             pb.INVALID_REQUEST,
-            f"a node waits at {found.peer_address} as node {found.node_id}, and a member of that id is up at "
-            f"{known.peer_address}",
-            hint="give every node a node_id of its own",
+            f"the uninitialized node at {found.peer_address} has node_id {found.node_id}, but a member with that id "
+            f"is running at {known.peer_address}",
+            hint="give every node a unique node_id",
         )
     return internal_pb2.AdmitNode(node=found, replaced_incarnation=known.incarnation)
 
@@ -258,9 +258,10 @@ def remove(catalogue: CatalogueState, node_id: int) -> internal_pb2.RemoveNode |
     if in_doubt := [(topic, partition) for topic, partition in held if partition.in_doubt]:
         return make_error(
             pb.INVALID_REQUEST,
-            f"node {node_id} cannot be removed: it may have the only copies of what has not settled since "
+            f"node {node_id} cannot be removed: it may have the only copies of partitions that are unconfirmed since "
             f"{CLUSTER_TOPIC} was recovered ({_some(in_doubt)})",
-            hint="drain all nodes that are gone and recover what has no leader; quorumlog doctor says what is left",
+            hint="drain all permanently lost nodes and recover the partitions that have no leader; quorumlog "
+            "doctor lists what remains",
         )
     if held or node_id in catalogue.voters:
         what = f"it holds replicas ({_some(held)})" if held else "it votes in the metadata group"

@@ -135,16 +135,16 @@ class CatalogueState:
                 pb.INVALID_REQUEST,
                 f"node {node_id} is not a member of cluster {self.cluster_id.hex()} "
                 f"(its nodes: {', '.join(map(str, sorted(self.nodes)))})",
-                hint="give the node the node_id under which it is known; a new one is added while it waits: "
-                "quorumlog cluster add PEER_ADDRESS",
+                hint="restore the node's original node_id, or add it as a new, uninitialized node: quorumlog "
+                "cluster add PEER_ADDRESS",
             )
         if known.incarnation != incarnation:
             return make_error(
                 pb.INVALID_REQUEST,
-                f"node {node_id} comes with incarnation {incarnation.hex()}, but this cluster knows node {node_id} as "
-                f"{known.incarnation.hex()}: its data folder was wiped or exchanged",
-                hint=f"start node {node_id} with its former data folder, or with an empty one: that has forgotten what "
-                "the node promised, so it waits until the cluster has admitted it as a new incarnation",
+                f"node {node_id} has incarnation {incarnation.hex()}, but this cluster knows node {node_id} as "
+                f"{known.incarnation.hex()}: its data folder was wiped or replaced",
+                hint=f"start node {node_id} with its former data folder, or with an empty one, in which case the "
+                "cluster readmits it as a new incarnation",
             )
         return None
 
@@ -154,7 +154,7 @@ class CatalogueState:
         """
         if version == self.catalogue_version:
             return None
-        return moved_on(f"the catalogue moved from version {version} to {self.catalogue_version} while {deed}")
+        return moved_on(f"the cluster metadata changed from version {version} to {self.catalogue_version} while {deed}")
 
     # -- for those who change it
 

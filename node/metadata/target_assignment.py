@@ -52,17 +52,17 @@ def _lost_leader(partition: Partition, nodes: Mapping[int, Node]) -> int:
 def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, Node]) -> str | None:
     """Return why the wish cannot become `replicas` now; None when it can."""
     if not replicas or len(set(replicas)) != len(replicas):
-        return f"{list(replicas)} is not one replica each on at least one node"
+        return f"{list(replicas)} is not a list of one or more distinct nodes"
     if strangers := [node_id for node_id in replicas if node_id not in nodes]:
         return f"{list(replicas)} names unknown nodes {strangers}"
     founders_left = any(not one.is_wiped(nodes) for one in partition.placed)
     if partition.placement_version == 0 and not partition.settled and founders_left:
-        return "its group has not yet committed for the first time, so it must stay where it was created"
+        return "the partition cannot move before its first commit"
     for one in (*partition.placed, *partition.leaving):
         if one.node_id in replicas and one.is_wiped(nodes):
             return (
-                f"its group may still count on node {one.node_id} as it was before it lost its data folder "
-                f"(incarnation {one.incarnation.hex()}), and has to settle without that one first"
+                f"its Raft group may still include node {one.node_id} from before it lost its data folder "
+                f"(incarnation {one.incarnation.hex()}); that replica must be removed first"
             )
     return None
 

@@ -75,7 +75,7 @@ class MemoryWatch:
                 self._recover(used_bytes)
                 seconds = (self._short.size_bytes - used_bytes) / GROWTH_BYTES_PER_SECOND_MAX
             except Exception:  # memory or threads are most likely to run out just when this is needed
-                log.exception("a look at the memory has failed; the next one comes within a second")
+                log.exception("the memory check failed; retrying within a second")
                 seconds = ROUND_SECONDS
         os.close(status)
 
@@ -140,7 +140,9 @@ class MemoryWatch:
         strangers = self._strangers(connections)
         if any(account.rounds_without_room >= ROUNDS_WITHOUT_ROOM_MAX for _, account in strangers):
             holders = [Holder(account.held_bytes, one) for one, account in strangers]
-            self._shed(largest(holders, pool.size_bytes_max // 2 - 1), "callers have waited for memory for seconds")
+            self._shed(
+                largest(holders, pool.size_bytes_max // 2 - 1), "requests have waited several seconds for memory"
+            )
         disconnected = set(pool.accounts) - {one.address for one in connections}
         self._loop.call_soon_threadsafe(pool.end_round, disconnected)
 
@@ -151,7 +153,7 @@ class MemoryWatch:
             self._warning_due = self._clock.now() + WARNING_SECONDS
             worst = holders[0]
             log.warning(
-                "%s: hung up on %d connection(s), of which %s held most, %d KiB in requests or unread answers; stop "
+                "%s: closed %d connection(s), of which %s held most, %d KiB in requests or unread responses; stop "
                 "that client, or raise memory_bytes",
                 why,
                 len(holders),

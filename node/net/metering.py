@@ -146,7 +146,7 @@ class _MeteredCall:
             self._reservation.hold(self._reservation.request_bytes)
             return kind.FromString(data)
         except (ValueError, DecodeError) as error:
-            return _invalid(f"what was sent is no {name}: {error}", "encode it as the contract says")
+            return _invalid(f"the request is not a valid {name}: {error}", "encode it as defined in client.proto")
 
     async def write(self, response: object) -> None:
         data = self._handler.response_serializer(response)

@@ -71,8 +71,8 @@ async def refuse_astray(
     if not isinstance(there, str) and there.incarnation == node.incarnation:
         return None
     why = there if isinstance(there, str) else f"another node answers there, as node {there.node_id}"
-    message = f"node {node.node_id} is not reached at {node.peer_address}, which it advertises: {why}"
-    hint = "set its peer_advertised to an address at which all nodes reach it, itself too, and start it again"
+    message = f"node {node.node_id} is unreachable at {node.peer_address}, which it advertises: {why}"
+    hint = "set its peer_advertised to an address that all nodes, including itself, can reach, and restart it"
     return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)
 
 
@@ -82,7 +82,7 @@ async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb
     if isinstance(answer, str) or transport.files is None:
         return answer
     proved = await _ask(transport, address, answer.node_id, seconds)
-    return answer if not isinstance(proved, str) else f"one that calls itself node {answer.node_id}, but {proved}"
+    return answer if not isinstance(proved, str) else f"the peer claims to be node {answer.node_id}, but {proved}"
 
 
 async def _ask(
@@ -125,7 +125,7 @@ async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seco
         except grpc.aio.AioRpcError as error:
             failure = error
     if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return "what listens there is not the peer port of a node"
+        return "that address is not the peer port of a node"
     if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return f"no answer within {seconds:g} s"
     return failure_of(failure.details() or failure.code().name).words
@@ -143,7 +143,7 @@ async def init_at(
         for name, value in failure.trailing_metadata() or ():
             if name == ERROR_METADATA_KEY and isinstance(value, bytes):
                 return client_pb2.InitClusterResponse(error=client_pb2.Error.FromString(value))
-        message = f"the node at {address}, which founds the cluster, does not answer: {failure.details()}"
+        message = f"the node at {address}, which bootstraps the cluster, does not answer: {failure.details()}"
         return client_pb2.InitClusterResponse(error=make_error(client_pb2.INVALID_REQUEST, message, hint="try again"))
 
 

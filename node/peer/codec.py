@@ -120,5 +120,7 @@ def _entry(group_id: int, index: int, data: bytes) -> Entry:
         try:
             to_configuration(internal_pb2.GroupConfiguration.FromString(payload_of(data)))
         except (DecodeError, ValueError) as error:
-            raise EntryCorrupt(f"entry {index} of group {group_id} is no configuration: {error}") from None
+            raise EntryCorrupt(
+                f"entry {index} of group {group_id} is not a valid Raft configuration: {error}"
+            ) from None
     return Entry(LogIndex(index), Term(header.term), header.kind, data)

@@ -13,14 +13,17 @@ class Failure(NamedTuple):
 
 
 _KNOWN: Final = (
-    ("certificate_verify_failed", Failure("its certificate has ended, or is of no authority in ca.crt here", True)),
-    ("hostname verification", Failure("what answers there has not the certificate of that node", True)),
-    ("not in peer certificate", Failure("what answers there has not the certificate of that node", True)),
-    ("wrong_version_number", Failure("what answers there does not speak TLS", True)),
+    (
+        "certificate_verify_failed",
+        Failure("its certificate has expired, or is not signed by a CA in this node's ca.crt", True),
+    ),
+    ("hostname verification", Failure("the peer's certificate is not for that node", True)),
+    ("not in peer certificate", Failure("the peer's certificate is not for that node", True)),
+    ("wrong_version_number", Failure("the peer does not speak TLS", True)),
     ("refused", Failure("connection refused, so nothing listens there")),
     ("resolving", Failure("its name cannot be resolved")),
-    ("socket closed", Failure("it hangs up, as when it expects TLS or does not take this node's certificate")),
-    ("connection reset", Failure("it hangs up, as when it expects TLS or does not take this node's certificate")),
+    ("socket closed", Failure("it closed the connection; it may expect TLS, or reject this node's certificate")),
+    ("connection reset", Failure("it closed the connection; it may expect TLS, or reject this node's certificate")),
     ("timeout", Failure("no answer")),
 )
 

@@ -12,8 +12,8 @@ from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import internal_pb2, peer_pb2
 
 IF_FORGOTTEN: Final = (
-    "If __cluster was recovered without knowing of it, keep its folder, which may hold the only copies of records: "
-    "stop the other nodes, start this one again, and recover __cluster from it"
+    "If __cluster was recovered from a replica that did not list this node, keep its folder, which may hold the only "
+    "copies of records: stop the other nodes, start this one again, and recover __cluster from it"
 )
 
 
@@ -75,13 +75,15 @@ class Handshake:
         """Why a peer's stream is turned away; None when it is welcome. `broker` is None while this node waits."""
         me = f"node {self.descriptor.node_id}"
         if hello.protocol_version != PROTOCOL_VERSION:
-            message = f"{me} speaks peer protocol {PROTOCOL_VERSION}, not {hello.protocol_version}: upgrade the older"
+            message = (
+                f"{me} speaks peer protocol {PROTOCOL_VERSION}, not {hello.protocol_version}: upgrade the older node"
+            )
             return peer_pb2.Refusal(message=message, final=True)
         if hello.to_node_id != self.descriptor.node_id:
             message = f"{me} answers where node {hello.to_node_id} was expected: check the peer addresses"
             return peer_pb2.Refusal(message=message, final=True)
         if broker is None:
-            return peer_pb2.Refusal(message=f"{me} waits: it belongs to no cluster yet")
+            return peer_pb2.Refusal(message=f"{me} is uninitialized: it belongs to no cluster yet")
         if hello.cluster_id != broker.founding.cluster_id:
             message = (
                 f"{me} belongs to cluster {broker.founding.cluster_id.hex()}, node {hello.node_id} to "
@@ -94,14 +96,14 @@ class Handshake:
             return broker.rollback_detector.refuse(hello)
         if known is None:
             message = (
-                f"node {hello.node_id} is not a member any more: it was removed. {IF_FORGOTTEN}. Otherwise, to have it "
-                "back, start it with an empty data folder and add it anew"
+                f"node {hello.node_id} is not a member any more: it was removed. {IF_FORGOTTEN}. Otherwise, to "
+                "rejoin, start it with an empty data folder and add it again"
             )
             return peer_pb2.Refusal(message=message, final=True, expelled=True)
         message = (
-            f"node {hello.node_id} comes with incarnation {hello.incarnation.hex()}, but the cluster knows node "
-            f"{hello.node_id} as {known.incarnation.hex()} now, so what the former promised and holds counts for "
-            f"nothing. {IF_FORGOTTEN}. Otherwise start it with the data folder of the latter, or with an empty one"
+            f"node {hello.node_id} has incarnation {hello.incarnation.hex()}, but the cluster knows node "
+            f"{hello.node_id} as {known.incarnation.hex()} now, and ignores the old incarnation's votes and data. "
+            f"{IF_FORGOTTEN}. Otherwise start it with the current incarnation's data folder, or with an empty one"
         )
         return peer_pb2.Refusal(message=message, final=True, expelled=True)
 

@@ -219,7 +219,7 @@ class PeerLink:
         if self.refusal != refusal:
             # A peer that waits is about to be handed the founding record: ordinary at every founding.
             level = logging.WARNING if refusal.final else logging.INFO
-            log.log(level, "node %d turns this node away: %s", self.node_id, refusal.message)
+            log.log(level, "node %d rejects this node: %s", self.node_id, refusal.message)
         self.refusal = refusal
         if refusal.older_copy:
             self._owner.on_older_copy(refusal)
@@ -233,7 +233,7 @@ class PeerLink:
         another.
         """
         if reason != self.stranger:
-            log.warning("node %d is not who it is taken for: %s", self.node_id, reason)
+            log.warning("node %d has an unexpected identity: %s", self.node_id, reason)
         self.stranger = reason
 
     def on_unreached(self, details: str) -> None:

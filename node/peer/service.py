@@ -143,9 +143,11 @@ class PeerService(PeerServicer):
             founding = internal_pb2.Founding.FromString(request.founding)
             admitted = internal_pb2.NodeDescriptor.FromString(request.admitted) if request.admitted else None
         except DecodeError as error:
-            return peer_pb2.FoundResponse(message=f"the founding record cannot be read: {error}")
+            return peer_pb2.FoundResponse(message=f"the bootstrap record cannot be read: {error}")
         if not founding.voters or not {node.node_id for node in founding.nodes}.issuperset(founding.voters):
-            return peer_pb2.FoundResponse(message="the founding record names no voters, or some that are not its nodes")
+            return peer_pb2.FoundResponse(
+                message="the bootstrap record names no voters, or some that are not its nodes"
+            )
         return await self._host.found(founding, admitted)
 
 
@@ -153,5 +155,8 @@ def _refuse_impostor(hello: peer_pb2.Hello, certified: int | None) -> peer_pb2.R
     """`certified` is None without TLS alone: with it `Guard` lets nobody else come this far."""
     if certified in (None, hello.node_id):
         return None
-    message = f"one that calls itself node {hello.node_id} has the certificate of node {certified}: give it its own"
+    message = (
+        f"a peer that claims to be node {hello.node_id} has the certificate of node {certified}: give each node its "
+        "own certificate"
+    )
     return peer_pb2.Refusal(message=message, final=True)

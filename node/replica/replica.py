@@ -202,7 +202,10 @@ class Replica:
             learners = tuple(NodeId(learner) for learner in self.descriptor.learners)
             rows.insert(0, ConfigurationRow(LogIndex(0), Configuration(voters, learners)))
         if not rows or rows[0].index >= self.log.first_index():
-            raise LogLost(self.group_id, f"nothing says who votes at index {self.log.first_index()}, where it begins")
+            raise LogLost(
+                self.group_id,
+                f"no Raft configuration is stored for index {self.log.first_index()}, where the log begins",
+            )
         return rows
 
     # ------------------------------------------------------------------------------------------------------ folds
@@ -217,7 +220,7 @@ class Replica:
         try:
             self.machine.restore(newest.state)
         except UnknownCommand as error:
-            self.stopped = f"group {self.group_id} stopped at the fold of index {newest.index}: {error}"
+            self.stopped = f"group {self.group_id} stopped at the stored snapshot of index {newest.index}: {error}"
         return LogIndex(newest.index)
 
     @property
@@ -239,7 +242,7 @@ class Replica:
         index, rows = self.log.first_index() - 1, self._stored_configurations()
         if self.partition is None or not self._votes_alone:
             why = f": {self.snapshots.unreadable}" if self.snapshots.unreadable else ""
-            raise LogLost(self.group_id, f"no fold of what came before index {index + 1} is left{why}")
+            raise LogLost(self.group_id, f"no snapshot of the state before index {index + 1} is left{why}")
         snapshot = self.log.snapshot_at(LogIndex(index))
         before = [row.configuration for row in rows if row.index <= index]
         snapshot.configuration.CopyFrom(configurations.to_stored(before[-1]))
@@ -356,7 +359,7 @@ class Replica:
                 raise
             # Whoever recovered the group has accepted that what it lacked is gone.
             self.log_lost = True
-            self.stop(f"group {self.group_id} was recovered from a replica that had less than this one: {error}")
+            self.stop(f"group {self.group_id} was recovered from a replica with a shorter log than this one: {error}")
 
     def tick(self) -> None:
         """Let one tick pass."""
@@ -462,7 +465,7 @@ class Replica:
                 self.log.truncate(batch, ready.truncate_since)
             except EntryDamaged as error:
                 self.log_lost = True
-                self.stop(f"group {self.group_id} cannot drop its tail from index {ready.truncate_since}: {error}")
+                self.stop(f"group {self.group_id} cannot truncate its log from index {ready.truncate_since}: {error}")
                 return None
         if ready.entries:
             self.log.append(batch, ready.entries)

@@ -57,7 +57,9 @@ class SnapshotStore:
         """
         stored = self._storage.get(Family.STATE, state_key(self._group_id, index))
         if stored is None and index != self._put_index:
-            raise StorageCorrupt(f"the fold of group {self._group_id} at index {index} is gone from the database")
+            raise StorageCorrupt(
+                f"the snapshot of group {self._group_id} at index {index} is missing from the database"
+            )
         return stored
 
     def newest(self) -> internal_pb2.GroupSnapshot | None:
@@ -84,7 +86,7 @@ class SnapshotStore:
 
     def put(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
         """Keep one more; the most dispensable one goes where they become too many."""
-        assert snapshot.index > self.newest_index, f"fold at {snapshot.index} behind {self.newest_index}"
+        assert snapshot.index > self.newest_index, f"snapshot at {snapshot.index} behind {self.newest_index}"
         stored = snapshot.SerializeToString(deterministic=True)
         batch.put(Family.STATE, state_key(self._group_id, snapshot.index), stored)
         self.indexes.append(snapshot.index)

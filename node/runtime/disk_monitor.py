@@ -38,7 +38,7 @@ class DiskMonitor:
         try:
             self.free_bytes = shutil.disk_usage(self._data).free
         except OSError as error:
-            raise StorageFailed(f"the disk of {self._data} is gone: {error}; bring it back") from error
+            raise StorageFailed(f"the disk of {self._data} is gone: {error}; check that it is mounted") from error
         return self.free_bytes
 
     async def watch(self, gate: ProduceGate) -> None:
@@ -48,13 +48,13 @@ class DiskMonitor:
             full = free < self._free_bytes_min
             if full and gate.disk_full is None:
                 log.error(
-                    "the disk of %s has only %d bytes free: partitions with a replica on it take no records",
+                    "the disk of %s has only %d bytes free: partitions with a replica on it reject writes",
                     self._data,
                     free,
                 )
             gate.disk_full = (
-                f"node {self._node_id}: the disk of {self._data} has {free} bytes free, less than "
-                f"disk_free_bytes_min = {self._free_bytes_min}: partitions with a replica on it take no records"
+                f"node {self._node_id}: the disk of {self._data} has {free} bytes free, less than disk_free_bytes_min "
+                f"= {self._free_bytes_min}: partitions with a replica on it reject writes"
                 if full
                 else None
             )

@@ -126,16 +126,16 @@ class Driver:
         if self._failed:
             return
         self._failed = True
-        then, source = "enters REPAIR, and takes what it lacks from the other nodes", ""
+        then, source = "enters REPAIR, and copies the missing data from the other nodes", ""
         if refusal.votes_forgotten:
             then = (
-                "has forgotten votes, so it moves all that it has to quarantine/, is admitted as a new incarnation, "
-                "and is filled from the other nodes"
+                "has lost Raft votes, so it moves its data to quarantine/, is admitted as a new incarnation, and is "
+                "re-replicated from the other nodes"
             )
             source = " --quarantine"
         error = OlderCopy(
-            f"{refusal.message}. Start it with the folder that it last ran with, if that is still there. Started again "
-            f"with this one, it {then}. A partition that has no other replica then waits for quorumlog cluster recover "
+            f"{refusal.message}. Start it with the folder that it last ran with, if that still exists. If restarted "
+            f"with this folder, it {then}. A partition that has no other replica then needs quorumlog cluster recover "
             f"TOPIC PARTITION --from {self._opened.identity.node_id}{source}"
         )
 

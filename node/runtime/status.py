@@ -31,15 +31,15 @@ def _link_findings(broker: Broker, link: PeerLink) -> Iterator[client_pb2.Findin
             severity=client_pb2.PROBLEM,
             subject=subject,
             message=f"TLS from node {node_id} to {address} fails: {link.unreached.words}",
-            fix="give all nodes the setting tls, each its own certificate, and the same ca.crt; check their clocks",
+            fix="set tls on all nodes, each with its own certificate and the same ca.crt; check their clocks",
         )
     elif link.unreached is not None and broker.liveness.is_alive(link.node_id):
         yield client_pb2.Finding(
             severity=client_pb2.WARNING,
             subject=subject,
-            message=f"node {node_id} hears it, but does not reach it at {address}, which it advertises: "
-            f"{link.unreached.words}",
-            fix="set its peer_advertised to an address at which the other nodes reach it, or open the way there",
+            message=f"node {node_id} receives its messages, but cannot connect to it at {address}, which it "
+            f"advertises: {link.unreached.words}",
+            fix="set its peer_advertised to an address that the other nodes can reach, or check firewalls and routing",
         )
     elif link.stranger is not None:
         yield client_pb2.Finding(
@@ -49,15 +49,15 @@ def _link_findings(broker: Broker, link: PeerLink) -> Iterator[client_pb2.Findin
         yield client_pb2.Finding(
             severity=client_pb2.PROBLEM,
             subject=subject,
-            message=f"it turns node {node_id} away: {link.refusal.message}",
-            fix="do what the message says, on the node that it blames",
+            message=f"it rejects node {node_id}: {link.refusal.message}",
+            fix="follow the message, on the node that it names",
         )
     elif link.refusal is not None:
         yield client_pb2.Finding(
             severity=client_pb2.WARNING,
             subject=subject,
-            message=f"it waits, and has not taken the founding record from node {node_id} yet",
-            fix="nothing at first: it is handed the record again and again; if it stays so, see the log of the node",
+            message=f"it is uninitialized, and has not accepted the bootstrap record from node {node_id} yet",
+            fix="wait: delivery is retried automatically; if this persists, see the node's log",
         )
 
 
@@ -68,20 +68,20 @@ def waiting_status(opened: Opened, bootstrap: ClusterBootstrap) -> client_pb2.St
     subject = f"node {identity.node_id}"
     response.findings.extend(findings_of_opening(opened, subject))
     severity, fix = client_pb2.INFO, ""
-    message = "it belongs to no cluster and waits"
+    message = "it belongs to no cluster yet"
     if bootstrap.wiped is not None:
         severity, message, fix = client_pb2.PROBLEM, bootstrap.wiped, wiped_fix(identity.node_id)
     elif opened.state is NodeState.WIPED:
         severity, fix = client_pb2.PROBLEM, wiped_fix(identity.node_id)
-        message = "it belongs to no cluster any more and waits: it was another incarnation before this start"
+        message = "it belongs to no cluster any more: it restarted as a new incarnation"
     elif bootstrap.greeted_by:
         hello = bootstrap.greeted_by[min(bootstrap.greeted_by)]
-        message += f", but node {hello.node_id} of cluster {hello.cluster_id.hex()} takes it for one of its own"
-        fix = "nothing at first: it is about to be handed the founding record; if it stays so, see the log of that node"
+        message += f", but node {hello.node_id} of cluster {hello.cluster_id.hex()} lists it as a member"
+        fix = "wait: it is about to receive the bootstrap record; if this persists, see that node's log"
     else:
         fix = (
-            "found a cluster with `quorumlog cluster init`, if there is none; have it added to one that there is with "
-            "`quorumlog cluster add PEER_ADDRESS`, asked of that cluster"
+            "create a cluster with `quorumlog cluster init`, or run `quorumlog cluster add PEER_ADDRESS` against an "
+            "existing one"
         )
     response.findings.add(severity=severity, subject=subject, message=message, fix=fix)
     return response

@@ -32,7 +32,7 @@ class Notifier:
 
     def starting(self) -> None:
         """Without a word to the watchdog, which would arm it: RocksDB holds the loop up while it replays."""
-        self._send("STATUS=opening the data folder, which takes long where it has to be salvaged")
+        self._send("STATUS=opening the data folder (slow if the database must be salvaged)")
 
     @contextmanager
     def running(self, why_not_ready: Callable[[], str | None]) -> Iterator[None]:

@@ -53,13 +53,13 @@ class TlsReloader:
             found = await asyncio.to_thread(checked_tls, self._config, self._clock, self._in_use)
         except CertificateUnusable as error:
             if self._refused is None:
-                log.warning("node %d keeps the certificate that it has: %s", self._config.node_id, error)
+                log.warning("node %d keeps its current certificate: %s", self._config.node_id, error)
             self._refused = str(error)
             return
         self._refused = None
         if found != self._in_use:
             self._in_use, self.transport.files = found, found.files
-            log.info("node %d has taken new files for TLS, valid until %s", self._config.node_id, found.ends)
+            log.info("node %d reloaded its TLS files, valid until %s", self._config.node_id, found.ends)
 
     def time_left(self) -> timedelta:
         """Until the certificate in use ends, or one that vouches for it; negative afterwards."""
@@ -68,14 +68,14 @@ class TlsReloader:
     def findings(self) -> Iterator[client_pb2.Finding]:
         """What an operator has to do about certificates."""
         subject, ends = f"node {self._config.node_id}", self._in_use.ends
-        renew = f"put a new one into {self._config.tls}, as `quorumlog cert` makes it; no restart is needed"
+        renew = f"put a new certificate into {self._config.tls} (see `quorumlog cert`); no restart is needed"
         left = self.time_left()
         if left <= timedelta(0):
-            message = f"its certificate has ended on {ends:%F %R} UTC: no new connection to or from it succeeds"
+            message = f"its certificate expired on {ends:%F %R} UTC: new connections to and from it fail"
             yield client_pb2.Finding(severity=client_pb2.PROBLEM, subject=subject, message=message, fix=renew)
         elif left < min(WARNING_TIME_MAX, (ends - self._in_use.begins) * WARNING_SHARE):
-            message = f"its certificate ends on {ends:%F %R} UTC"
+            message = f"its certificate expires on {ends:%F %R} UTC"
             yield client_pb2.Finding(severity=client_pb2.WARNING, subject=subject, message=message, fix=renew)
         if self._refused is not None:
-            message = "it goes on with its former files for TLS, and would not start with those that are there now"
+            message = "its TLS files on disk are invalid: it still uses the previous ones, and a restart would fail"
             yield client_pb2.Finding(severity=client_pb2.WARNING, subject=subject, message=message, fix=self._refused)

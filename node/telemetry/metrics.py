@@ -26,48 +26,89 @@ class Metric(Enum):
         self.title, self.kind, self.unit, self.meaning, self.labels = title, kind, unit, meaning, labels
 
     CALLS = "rpc.server.call.duration", "histogram", "s", "Calls", "rpc.method", "rpc.response.status_code"
-    PRODUCE = "quorumlog.produce.duration", "histogram", "s", "From the arrival of a batch to its answer", ERROR
+    PRODUCE = (
+        "quorumlog.produce.duration",
+        "histogram",
+        "s",
+        "Produce latency, from the arrival of a batch to its response",
+        ERROR,
+    )
     PRODUCED_RECORDS = "quorumlog.produce.records", "counter", "{record}", "Records acknowledged", TOPIC
-    PRODUCED_BYTES = "quorumlog.produce.size", "counter", "By", "Their size as they were sent", TOPIC
-    FETCHED_RECORDS = "quorumlog.fetch.records", "counter", "{record}", "Records sent to readers", TOPIC
+    PRODUCED_BYTES = "quorumlog.produce.size", "counter", "By", "Bytes acknowledged, as sent by producers", TOPIC
+    FETCHED_RECORDS = "quorumlog.fetch.records", "counter", "{record}", "Records sent to consumers", TOPIC
     FETCH_ERRORS = "quorumlog.fetch.errors", "counter", "{error}", "Partitions that could not be read", ERROR
 
-    COMMIT = "quorumlog.raft.commit.duration", "histogram", "s", "From the append of a batch to its commit"
+    COMMIT = (
+        "quorumlog.raft.commit.duration",
+        "histogram",
+        "s",
+        "Commit latency, from the append of a batch to its commit",
+    )
     ELECTIONS = "quorumlog.raft.elections", "counter", "{election}", "Elections won by this node"
-    TERM = "quorumlog.raft.term", "gauge", "{term}", "Highest term of a replica here", TOPIC
-    REPLICAS = "quorumlog.raft.replicas", "gauge", "{replica}", "Replicas here", TOPIC
-    LEADERS = "quorumlog.raft.leaders", "gauge", "{replica}", "Replicas that lead", TOPIC
-    LEADERLESS = "quorumlog.raft.leaderless", "gauge", "{replica}", "Replicas that hear no leader", TOPIC
-    REPAIRING = "quorumlog.raft.repairing", "gauge", "{replica}", "Replicas whose word does not count yet", TOPIC
-    UNDERREPLICATED = "quorumlog.raft.underreplicated", "gauge", "{replica}", "Leaders that miss a replica", TOPIC
-    MATCH_LAG = "quorumlog.raft.match.lag", "gauge", "{entry}", "Entries led here that a peer lacks", "peer"
+    TERM = "quorumlog.raft.term", "gauge", "{term}", "Highest Raft term on this node", TOPIC
+    REPLICAS = "quorumlog.raft.replicas", "gauge", "{replica}", "Replicas on this node", TOPIC
+    LEADERS = "quorumlog.raft.leaders", "gauge", "{replica}", "Leader replicas on this node", TOPIC
+    LEADERLESS = "quorumlog.raft.leaderless", "gauge", "{replica}", "Replicas without a known leader", TOPIC
+    REPAIRING = "quorumlog.raft.repairing", "gauge", "{replica}", "Replicas that do not count toward quorum yet", TOPIC
+    UNDERREPLICATED = (
+        "quorumlog.raft.underreplicated",
+        "gauge",
+        "{replica}",
+        "Under-replicated partitions led by this node",
+        TOPIC,
+    )
+    MATCH_LAG = (
+        "quorumlog.raft.match.lag",
+        "gauge",
+        "{entry}",
+        "Follower lag in entries, for partitions led by this node",
+        "peer",
+    )
     UNSTABLE = "quorumlog.raft.unstable", "gauge", "By", "Entries that are written and not yet synced"
 
-    SYNC = "quorumlog.disk.sync.duration", "histogram", "s", "From asking for a sync to hearing of its end"
-    COMPACTION_DEBT = "quorumlog.disk.compaction.debt", "gauge", "By", "What compaction has yet to write again"
-    PRESSURE = "quorumlog.disk.pressure", "gauge", "", "How near the database is to refusing writes, at 1"
-    FREE = "quorumlog.disk.free", "gauge", "By", "Room on the disk of the data folder"
-    LOG_SIZE = "quorumlog.log.size", "gauge", "By", "Entries that are kept here", TOPIC
+    SYNC = "quorumlog.disk.sync.duration", "histogram", "s", "Disk sync latency, including queueing"
+    COMPACTION_DEBT = "quorumlog.disk.compaction.debt", "gauge", "By", "Bytes pending compaction"
+    PRESSURE = "quorumlog.disk.pressure", "gauge", "", "Write pressure on the database; writes are rejected at 1"
+    FREE = "quorumlog.disk.free", "gauge", "By", "Free space on the data disk"
+    LOG_SIZE = "quorumlog.log.size", "gauge", "By", "Size of the logs on this node", TOPIC
 
-    LAG_RECORDS = "quorumlog.group.lag.records", "gauge", "{record}", "Records behind the commits", GROUP, TOPIC
-    LAG_SECONDS = "quorumlog.group.lag.age", "gauge", "s", "Age of the oldest of them", GROUP, TOPIC
-    LAG_UNKNOWN = "quorumlog.group.lag.unknown", "gauge", "{partition}", "Partitions that no node can tell of", GROUP
+    LAG_RECORDS = "quorumlog.group.lag.records", "gauge", "{record}", "Consumer group lag in records", GROUP, TOPIC
+    LAG_SECONDS = (
+        "quorumlog.group.lag.age",
+        "gauge",
+        "s",
+        "Age of the oldest record that the group has not committed",
+        GROUP,
+        TOPIC,
+    )
+    LAG_UNKNOWN = (
+        "quorumlog.group.lag.unknown",
+        "gauge",
+        "{partition}",
+        "Partitions whose consumer lag is unknown",
+        GROUP,
+    )
     MEMBERS = "quorumlog.group.members", "gauge", "{member}", "Members", GROUP
-    REBALANCES = "quorumlog.group.rebalances", "counter", "{rebalance}", "Changes of members or their topics", GROUP
+    REBALANCES = "quorumlog.group.rebalances", "counter", "{rebalance}", "Consumer group rebalances", GROUP
 
-    PLANE_NODES = "quorumlog.coordination.nodes", "gauge", "{node}", "Nodes that the plane knows to be up"
-    PLANE_LED = "quorumlog.coordination.led", "gauge", "", "1 while the plane has a leader"
-    PLANE_TERM = "quorumlog.coordination.term", "gauge", "{term}", "Term of the plane"
-    PLANE_FAILURES = "quorumlog.coordination.failures", "counter", "{failure}", "Failures of its engine"
+    PLANE_NODES = "quorumlog.coordination.nodes", "gauge", "{node}", "Live nodes according to the coordination plane"
+    PLANE_LED = "quorumlog.coordination.led", "gauge", "", "1 while the coordination plane has a leader"
+    PLANE_TERM = "quorumlog.coordination.term", "gauge", "{term}", "Raft term of the coordination plane"
+    PLANE_FAILURES = "quorumlog.coordination.failures", "counter", "{failure}", "Failures of the coordination plane"
 
-    CPU = "process.cpu.time", "counter", "s", "Processor time", "cpu.mode"
+    CPU = "process.cpu.time", "counter", "s", "CPU time", "cpu.mode"
     MEMORY = "process.memory.usage", "gauge", "By", "Resident memory"
     THREADS = "process.thread.count", "gauge", "{thread}", "Threads"
-    UPTIME = "process.uptime", "gauge", "s", "Time since the start"
-    LOOP_LAG = "quorumlog.loop.lag", "gauge", "s", "How late timers ring"
-    UNTRACED = "quorumlog.trace.skipped", "counter", "{batch}", "Batches that there was no time to trace"
-    CERTIFICATE = "quorumlog.tls.certificate.remaining", "gauge", "s", "Until the certificate in use ends"
-    READY = "quorumlog.ready", "gauge", "", "1 while /readyz says so"
+    UPTIME = "process.uptime", "gauge", "s", "Process uptime"
+    LOOP_LAG = "quorumlog.loop.lag", "gauge", "s", "Event loop lag"
+    UNTRACED = (
+        "quorumlog.trace.skipped",
+        "counter",
+        "{batch}",
+        "Batches not traced because the tracing budget was used up",
+    )
+    CERTIFICATE = "quorumlog.tls.certificate.remaining", "gauge", "s", "Time until the current certificate expires"
+    READY = "quorumlog.ready", "gauge", "", "1 while /readyz reports ready"
 
 
 @dataclass(slots=True)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-NEEDS_EXTRA: Final = "needs: pip install 'quorumlog[otel]'"
+NEEDS_EXTRA: Final = "needs: pip install '.[otel]' in a clone of quorumlog"
 PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PUSH_SECONDS: Final = 60.0
 """Unless OTEL_METRIC_EXPORT_INTERVAL says otherwise."""
@@ -124,7 +124,7 @@ class Telemetry:
             try:
                 await in_own_thread(partial(push.push, await self._sampler.take()))
             except Exception:
-                log.exception("a sample of the metrics brought out a bug")
+                log.exception("internal error while sampling metrics")
 
     async def _livez(self) -> Page:
         return Page(HTTPStatus.OK, "ok\n")

@@ -59,23 +59,23 @@ def _check(files: TlsFiles, node_id: int, client_host: str, now: datetime) -> Ch
     try:
         key = load_pem_private_key(files.key, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise CertificateUnusable(f"{KEY_NAME} is no private key in PEM without a password") from error
+        raise CertificateUnusable(f"{KEY_NAME} is not an unencrypted PEM private key") from error
     if key.public_key() != own.public_key():
         raise CertificateUnusable(f"{KEY_NAME} is not the key of {CERTIFICATE_NAME}")
     if not isinstance(key, rsa.RSAPrivateKey) and not (
         isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
     ):
-        raise CertificateUnusable(f"{KEY_NAME} is none of RSA, P-256 and P-384, which are all that gRPC can use")
+        raise CertificateUnusable(f"{KEY_NAME} must be an RSA, P-256 or P-384 key; gRPC supports no others")
     _check_names(own, node_id, client_host)
     with suppress(x509.ExtensionNotFound):  # then it is good for everything
         usages = own.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
         if not {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH} <= set(usages):
-            raise CertificateUnusable(f"{CERTIFICATE_NAME} is not for both serverAuth and clientAuth, as a node's is")
+            raise CertificateUnusable(f"{CERTIFICATE_NAME} must allow both serverAuth and clientAuth")
     chain = _chain(own, between, authorities)
     begins, ends = max(one.not_valid_before_utc for one in chain), min(one.not_valid_after_utc for one in chain)
     if not begins <= now <= ends:
         raise CertificateUnusable(
-            f"{CERTIFICATE_NAME} with its authority is valid from {begins:%F %R} to {ends:%F %R} UTC, and this "
+            f"{CERTIFICATE_NAME} with its CA chain is valid from {begins:%F %R} to {ends:%F %R} UTC, and this "
             f"machine's clock says {now:%F %R}: set the clock if it is wrong"
         )
     return Checked(files, begins, ends)
@@ -101,8 +101,8 @@ def _check_names(own: x509.Certificate, node_id: int, client_host: str) -> None:
         raise CertificateUnusable(f"{CERTIFICATE_NAME} is that of node {named}, and this is node {node_id}")
     if {name for name in names if DOMAIN in name.lower()} != {node_name(node_id), ANY_NODE_NAME}:
         raise CertificateUnusable(
-            f"{CERTIFICATE_NAME} is not a node's: it needs the DNS names {node_name(node_id)} and {ANY_NODE_NAME}, and "
-            f"no other one in {DOMAIN}"
+            f"{CERTIFICATE_NAME} is not a node certificate: it needs the DNS names {node_name(node_id)} and "
+            f"{ANY_NODE_NAME}, and no other one in {DOMAIN}"
         )
     try:
         covered = x509.IPAddress(ip_address(client_host)) in alternatives
@@ -110,7 +110,7 @@ def _check_names(own: x509.Certificate, node_id: int, client_host: str) -> None:
         host = client_host.lower().removesuffix(".")
         covered = any(name.lower() in (host, f"*.{host.partition('.')[2]}") for name in names)
     if not covered:
-        raise CertificateUnusable(f"{CERTIFICATE_NAME} does not name {client_host}, where clients are sent")
+        raise CertificateUnusable(f"{CERTIFICATE_NAME} does not name {client_host}, the host advertised to clients")
 
 
 def _chain(
@@ -123,7 +123,7 @@ def _chain(
             return [*chain, max(signers, key=lambda one: one.not_valid_after_utc)]
         if following is not None and _has_signed(following, chain[-1]):
             chain.append(following)
-    raise CertificateUnusable(f"{CERTIFICATE_NAME} is signed by none of the authorities in {AUTHORITIES_NAME}")
+    raise CertificateUnusable(f"{CERTIFICATE_NAME} is not signed by any CA in {AUTHORITIES_NAME}")
 
 
 def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:

@@ -29,10 +29,10 @@ def cert(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="ID=HOST[,...]",
-        help="its node_id, and all names and addresses by which clients dial it",
+        help="a node_id, and all host names and addresses that clients use to reach the node",
     )
     parser.add_argument("--client", type=_client, action="append", default=[], metavar="NAME")
-    parser.add_argument("--days", type=_days, default=365, help="for how long they are valid (default 365)")
+    parser.add_argument("--days", type=_days, default=365, help="validity of the certificates in days (default 365)")
     parser.set_defaults(run=run_cert)
 
 
@@ -44,10 +44,14 @@ def run_cert(arguments: argparse.Namespace) -> int:
         return 2
     try:
         authority = Authority(folder / AUTHORITY_FOLDER, wall_time(SystemClock()))
-        made = "a new authority: whoever has this folder can pass for any node" if authority.is_new else "as it was"
+        made = (
+            "a new certificate authority: keep it secret, its key can impersonate any node"
+            if authority.is_new
+            else "unchanged"
+        )
         print(f"{folder / AUTHORITY_FOLDER}  {made}")
         for other in authority.others:
-            print(f"  its ca.crt, and each that is made now, also believes {other.subject.rfc4514_string()}")
+            print(f"  its ca.crt, and each one written now, also trusts {other.subject.rfc4514_string()}")
         for node_id, hosts in arguments.node:
             ends = authority.issue_to_node(own := folder / f"node-{node_id}", node_id, hosts, lifetime)
             print(f"{own}  until {ends:%F}, for the setting tls of node {node_id}")

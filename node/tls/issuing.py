@@ -39,20 +39,20 @@ def check_host(host: str) -> x509.GeneralName:
             raise ValueError(f"{host!r} is neither a host name nor an IP address; leave out any port") from None
         return x509.DNSName(_not_reserved(host.lower()))
     if address.is_unspecified:
-        raise ValueError(f"nobody dials {host}: name the host of client_advertised")
+        raise ValueError(f"clients cannot connect to {host}: use the host of client_advertised")
     return x509.IPAddress(address)
 
 
 def check_client(name: str) -> str:
     """The name of a client. Raises ValueError, in words for users."""
     if not _CLIENT.fullmatch(name):
-        raise ValueError(f"{name!r} is no name for a client: use 1 to 64 of the characters a-z A-Z 0-9 . _ @ -")
+        raise ValueError(f"{name!r} is not a valid client name: use 1 to 64 of the characters a-z A-Z 0-9 . _ @ -")
     return _not_reserved(name)
 
 
 def _not_reserved(name: str) -> str:
     if name.lower().endswith(DOMAIN):
-        raise ValueError(f"{name!r} cannot be given: names in {DOMAIN} say which node a certificate is for")
+        raise ValueError(f"{name!r} is not allowed: names in {DOMAIN} are reserved for node identities")
     return name
 
 
@@ -80,7 +80,7 @@ class Authority:
         """Believed beside it, while one authority takes the place of another."""
         self._trusted = b"".join(map(_pem, (self._certificate, *self.others)))
         if self._certificate.not_valid_after_utc <= now:
-            raise CertificateUnusable(f"the authority in {folder} has ended: make a new one in another folder")
+            raise CertificateUnusable(f"the CA in {folder} has expired: create a new one in another folder")
 
     def issue_to_node(
         self, folder: Path, node_id: int, hosts: Sequence[x509.GeneralName], lifetime: timedelta
@@ -111,8 +111,8 @@ def _load(
 ) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate, list[x509.Certificate]]:
     """The key, its certificate, and the other ones in that file."""
     unusable = CertificateUnusable(
-        f"{key_path} and {AUTHORITIES_NAME} beside it are not those of one authority that `quorumlog cert` has made: "
-        "put them back, or make a new one in another folder"
+        f"{key_path} and {AUTHORITIES_NAME} beside it are not a matching CA created by `quorumlog cert`: restore "
+        "them, or create a new CA in another folder"
     )
     try:
         key = serialization.load_pem_private_key(key_path.read_bytes(), password=None)

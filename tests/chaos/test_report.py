@@ -66,7 +66,7 @@ def test_without_matplotlib_it_says_what_to_install(world: World, monkeypatch: p
     monkeypatch.delitem(sys.modules, "quorumlog.chaos.report.picture", raising=False)
     monkeypatch.setitem(sys.modules, "matplotlib.axes", None)
     text = report(world)
-    assert "There is no picture without matplotlib: pip install 'quorumlog[chaos]'" in text
+    assert "There is no picture without matplotlib: pip install '.[chaos]' in a clone of quorumlog" in text
     assert "<svg" not in text
     assert "<h2>Gates</h2>" in text
 

@@ -151,7 +151,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     fourth.start()
     assert "is a member" in join()
     for node in nodes:
-        node.main.until_said("has taken new files for TLS")
+        node.main.until_said("reloaded its TLS files")
     for node in (*nodes, fourth):
         node.until("readinessProbe")
         assert node.passes_startup_probe()

@@ -84,7 +84,7 @@ def test_the_services_form_a_cluster_of_which_prometheus_has_all_that_is_asked_f
     up("cli", entrypoint=["python"], command=[str(Path(__file__).with_name("traffic.py"))])
     assert "already initialized" in up("init").result()
     for node in nodes:
-        node.until_said("has taken new files for TLS")
+        node.until_said("reloaded its TLS files")
 
     (prometheus := hosts["prometheus"]).until(9090, "/-/ready")
     for expression in ("sum(quorumlog_ready) == 3", *(query.expression for query in PANEL_QUERIES)):

@@ -47,9 +47,9 @@ def test_what_is_installed_serves_without_root_and_is_healthy_once_founded(
     def result(*command: str, code: int = 0) -> str:
         return containers.start(host, command, environment, mounts).result(code)
 
-    assert "without TLS anybody" in result(*image.ENTRYPOINT, *image.COMMAND, code=2)
+    assert "without TLS anyone" in result(*image.ENTRYPOINT, *image.COMMAND, code=2)
     node = containers.start(host, [*image.ENTRYPOINT, *image.COMMAND, "--insecure"], environment, mounts)
-    node.until_said("waits to be founded")
+    node.until_said("is uninitialized")
     assert "node 1 is not ready" in result(*image.HEALTH_CHECK, code=1)
     result(*image.ENTRYPOINT, "cluster", "init", "--expect", "1")
     host.until(7270, "/readyz")

@@ -39,7 +39,7 @@ def test_a_new_user_gets_a_cluster_that_keeps_its_records_and_sends_telemetry(
         environment = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path)}
         said = run(*apart, "bash", "-e", "-o", "pipefail", "-c", script, cwd=ROOT, env=environment)
 
-    for words in ("node 1 is not ready", "initialized with 3 nodes", "has taken new files for TLS"):
+    for words in ("node 1 is not ready", "initialized with 3 nodes", "reloaded its TLS files"):
         assert words in said
     assert {"first", "second", "third"} <= set(said.splitlines())
     assert all("quorumlog.tls.certificate.remaining" in collector.metrics(node) for node in (1, 2, 3))

@@ -269,7 +269,7 @@ def test_stale_producer_epoch(shared: LocalCluster, own_topic: str) -> None:
     says(stale, pb.PRODUCER_FENCED, "producer 77 epoch 1", "close this one")
     assert stale.outcome == pb.NOT_APPENDED
     gap = append(node, own_topic, batch_of(b"gap", producer_id=77, producer_epoch=2, base_sequence=9)).error
-    says(gap, pb.OUT_OF_ORDER_SEQUENCE, "sequence 9", "expected is 1")
+    says(gap, pb.OUT_OF_ORDER_SEQUENCE, "sequence 9", "expected 1")
     again = append(node, own_topic, batch_of(b"new", producer_id=77, producer_epoch=2))
     assert again.duplicate
     assert again.base_offset == 0

@@ -180,13 +180,13 @@ def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: LocalClus
     for word in (
         f"cluster {before.cluster_id.hex()} knows node 3 under incarnation {before.incarnation.hex()}",
         f"data folder {wiped.data} has incarnation {status.incarnation.hex()}",
-        "wiped or exchanged",
+        "wiped or replaced",
     ):
         assert word in own.message
-    for word in ("a majority of the others", "admit it as a new incarnation", "an older copy has forgotten"):
+    for word in ("a majority of the others", "readmits it automatically as a new incarnation", "never an older copy"):
         assert word in own.fix
     assert "cluster init" not in own.fix
-    warned = [line for line in wiped.output().splitlines() if "WARNING" in line and "wiped or exchanged" in line]
+    warned = [line for line in wiped.output().splitlines() if "WARNING" in line and "wiped or replaced" in line]
     assert len(warned) == 1, "once per cause, although the record is handed over again and again"
     assert own.fix in warned[0]
 

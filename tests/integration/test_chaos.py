@@ -103,7 +103,7 @@ def test_an_interrupted_run_leaves_nothing_running(tmp_path: Path, number: signa
         process.send_signal(number)
         rest = process.stderr.read()
         assert process.wait(RUN_SECONDS) == 130
-    assert f"interrupted; what there is of the run is in {directory}" in rest
+    assert f"interrupted; the partial run is in {directory}" in rest
     assert running(directory) == []
 
 

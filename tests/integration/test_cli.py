@@ -305,7 +305,7 @@ def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster
     program = Program(cluster.nodes[0].client_address)
     nodes = [part for node in cluster.nodes for part in ("--node", f"{node.node_id}={node.peer_address}")]
     init = ["cluster", "init", *nodes]
-    assert program.json("doctor")["findings"][0]["message"] == "it belongs to no cluster and waits"
+    assert program.json("doctor")["findings"][0]["message"] == "it belongs to no cluster yet"
     assert len(program.json(*init)["cluster_id"]) == 32
     cluster.until_ready()
     assert "already initialized: it has 3 nodes" in program.run(*init).stdout
@@ -334,7 +334,7 @@ def test_founding_with_a_wrong_peer_address_says_which_and_what_is_wrong(make_cl
     own = f"2={second.peer_address}"
     for wrong, reason in (
         (first.peer_address, "connection refused, so nothing listens there"),
-        (second.client_address, "what listens there is not the peer port of a node"),
+        (second.client_address, "that address is not the peer port of a node"),
     ):
         done = program.run("cluster", "init", "--node", f"1={wrong}", "--node", own, code=1)
         said = [line for line in done.stderr.splitlines() if not line.startswith("quorumlog: waiting: ")]
@@ -353,7 +353,7 @@ def test_commands_that_wait_say_for_what(make_cluster: MakeCluster) -> None:
     unfounded = program.run("topic", "create", "orders", "--timeout", 3, code=1).stderr.splitlines()
     assert "belongs to no cluster yet" in unfounded[0]
     assert unfounded[0].startswith("quorumlog: waiting: node ")
-    assert unfounded[-1] == "hint: found a cluster (quorumlog cluster init) or add the node to one"
+    assert unfounded[-1] == "hint: initialize a cluster (quorumlog cluster init) or add the node to one"
 
     cluster.found()
     cluster.until_ready()

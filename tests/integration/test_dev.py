@@ -182,7 +182,7 @@ def test_dev_starts_again_without_a_node_that_was_removed_or_deleted(make_dev: M
     assert second.interrupt() == 0
     _, advice = second.process.communicate()
     assert f"node 1 is not a member of the cluster and serves nothing; if it was removed, delete {tmp_path}" in advice
-    assert f"node 3 is a member, but {tmp_path / 'node-3' / 'node.toml'} is not there" in advice
+    assert f"node 3 is a member, but {tmp_path / 'node-3' / 'node.toml'} is missing" in advice
 
 
 def test_dev_that_does_not_get_ready_says_what_is_in_the_way(make_dev: MakeDev, tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ def test_dev_that_does_not_get_ready_says_what_is_in_the_way(make_dev: MakeDev, 
     late.touch()
     _, said = second.process.communicate(timeout=LINE_SECONDS)
     assert second.process.returncode == 1
-    assert "the cluster is not ready after 60 s: node 2: not heard of by node 1" in said
+    assert "the cluster is not ready after 60 s: node 2: unreachable from node 1" in said
     assert "start node 2 again" in said
     assert f"see {tmp_path}/node-*/node.log" in said
 

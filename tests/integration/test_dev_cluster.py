@@ -83,7 +83,7 @@ def test_a_cluster_that_does_not_come_up_says_why(tmp_path: Path) -> None:
         DevCluster(99, random.Random()),
     ):
         pytest.fail("it has come up")
-    assert "pip install 'quorumlog[node]'" in caught.value.hint
+    assert "pip install '.[node]' in a clone of quorumlog" in caught.value.hint
     assert list(tmp_path.iterdir()) == []
 
 

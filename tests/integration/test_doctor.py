@@ -57,8 +57,8 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
     ]
 
     moved = quorumlog("cluster", "transfer", "events", "0", "--to", "3", "--timeout", "1", node=survivor, code=1)
-    assert "node 3 does not lead topic 'events' partition 0: node " in moved[0]
-    assert "does not hear of it" in moved[0]
+    assert "cannot make node 3 the leader of topic 'events' partition 0: " in moved[0]
+    assert "is unreachable from" in moved[0]
     assert any("quorumlog doctor says whether node 3 is up" in line for line in moved)
 
     second.kill()
@@ -73,8 +73,8 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
     problem, fix, summary = told
     assert problem.startswith("PROBLEM  nodes 2, 3: cannot connect to ")
     assert problem.endswith(
-        f"; not heard of by node 1, and without a majority {groups} of the {groups} groups on node 1 have no leader: "
-        f"events partition 0, events partition 1, events partition 2 and {groups - 3} more (failed at: tcp)"
+        f"; unreachable from node 1, and without a majority {groups} of the {groups} Raft groups on node 1 have no "
+        f"leader: events partition 0, events partition 1, events partition 2 and {groups - 3} more (failed at: tcp)"
     )
     assert fix == (
         "         fix: start the node (quorumlog dev, or quorumlog node), or check the port; only if permanently lost: "
@@ -103,7 +103,7 @@ def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(cl
 
     def known(node: NodeProcess) -> bool:
         status = node.status()
-        return status is not None and any("wiped or exchanged" in finding.message for finding in status.findings)
+        return status is not None and any("wiped or replaced" in finding.message for finding in status.findings)
 
     for node in (survivor, wiped):
         eventually(f"node {node.node_id} knows", lambda node=node: known(node))  # type: ignore[misc]
@@ -111,7 +111,7 @@ def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(cl
     problem, fix = next((line, told[number + 1]) for number, line in enumerate(told) if "PROBLEM  node 3:" in line)
     assert problem.startswith("PROBLEM  node 3: cluster ")
     assert f"its data folder {wiped.data} has incarnation " in problem
-    assert fix.startswith("         fix: keep node 3 and a majority of the others up")
+    assert fix.startswith("         fix: keep node 3 and a majority of the others running")
     assert sum(line.startswith("PROBLEM  node 3") for line in told) == 1
     # The wiped one has forgotten its fellows, and says the same of itself.
     assert doctor(wiped, 1)[:2] == [problem, fix]

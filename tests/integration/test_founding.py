@@ -44,8 +44,8 @@ def test_waiting_node_serves_nobody_and_says_what_to_do(waiting: LocalCluster) -
     assert status is not None
     (finding,) = status.findings
     assert (finding.severity, finding.subject) == (pb.INFO, "node 2")
-    assert finding.message == "it belongs to no cluster and waits"
-    assert "found a cluster with `quorumlog cluster init`, if there is none" in finding.fix
+    assert finding.message == "it belongs to no cluster yet"
+    assert "create a cluster with `quorumlog cluster init`" in finding.fix
 
 
 def test_founding_happens_once_and_requests_wait_for_it(waiting: LocalCluster) -> None:
@@ -107,8 +107,8 @@ def test_founding_names_what_is_wrong_and_leaves_the_nodes_waiting(waiting: Loca
 
     without = refused(waiting.node(1), {2: peers[2], 3: peers[3]})
     assert without.code == pb.INVALID_REQUEST
-    assert "node 1 is asked to found a cluster of the nodes [2, 3]" in without.message
-    assert "among them" in without.hint
+    assert "node 1 cannot initialize a cluster from the node list [2, 3]" in without.message
+    assert "including the node that receives" in without.hint
 
     odd = refused(waiting.node(1), peers, cluster_id=b"short")
     assert odd.code == pb.INVALID_REQUEST

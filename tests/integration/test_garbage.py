@@ -128,7 +128,7 @@ def hello(shared: LocalCluster, **changes: object) -> peer_pb2.Hello:
         ({"cluster_id": bytes(16)}, ("belongs to cluster", "check the peer addresses")),
         ({"protocol_version": 9}, (f"peer protocol {PROTOCOL_VERSION}, not 9", "upgrade")),
         ({"to_node_id": 3}, ("node 1 answers where node 3 was expected", "check the peer addresses")),
-        ({"incarnation": b"x" * 16}, ("node 2 comes with incarnation", "folder")),
+        ({"incarnation": b"x" * 16}, ("node 2 has incarnation", "folder")),
         ({"node_id": 9}, ("node 9", "not a member")),
     ],
 )

@@ -107,5 +107,5 @@ def test_a_node_stays_within_its_memory_and_loses_nothing(make_cluster: MakeClus
         assert read == {ack.offset: f"{ack.producer}-{ack.number}".encode() for ack in stream.acks}
         eventually("node 1 answers", node.status)
         check_everywhere(cluster, "legal", 1, stream.acks)
-    assert "in requests or unread answers; stop that client, or raise memory_bytes" in node.output()
+    assert "in requests or unread responses; stop that client, or raise memory_bytes" in node.output()
     assert "Traceback" not in node.output()

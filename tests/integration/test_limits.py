@@ -88,7 +88,8 @@ def test_the_items_of_a_request(node: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sent", "said"), [([], "the call has ended without a request"), ([b"\xff"], "what was sent is no HelloRequest")]
+    ("sent", "said"),
+    [([], "the call has ended without a request"), ([b"\xff"], "the request is not a valid HelloRequest")],
 )
 def test_what_is_no_request_is_told_so(node: NodeProcess, sent: list[bytes], said: str) -> None:
     hello: grpc.StreamUnaryMultiCallable[bytes, bytes] = node.channel.stream_unary(LOG + "Hello")
@@ -224,7 +225,7 @@ def test_one_that_fills_the_memory_for_clients_and_never_reads_is_hung_up_on(nod
             await connection.reading
 
     run(scene())
-    eventually("it says so", lambda: "hung up on 1 connection(s), of which 127.0.0.1:" in node.output())
+    eventually("it says so", lambda: "closed 1 connection(s), of which 127.0.0.1:" in node.output())
     eventually("the memory is free", lambda: node.status() and len(node.log.Fetch(fetch).partitions[0].batches) == 3)
 
 
@@ -244,4 +245,4 @@ def test_what_another_node_has_taken_is_replicated_to_a_tight_one_and_read_there
 def test_a_node_says_how_much_memory_it_has_found(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=1, settings={"log_level": "info"}).up()
     found = memory_bytes_here(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    assert f"memory_bytes is not set: node 1 goes by {found >> 20} MiB" in cluster.node(1).output()
+    assert f"memory_bytes is not set: node 1 limits itself to {found >> 20} MiB" in cluster.node(1).output()

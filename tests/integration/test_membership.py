@@ -130,7 +130,7 @@ def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(clust
         return found[0] if found else None
 
     message = eventually("it says that it is no member any more", told)
-    assert "counts for nothing" in message
+    assert "ignores the old incarnation" in message
 
 
 def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitted(cluster: LocalCluster) -> None:

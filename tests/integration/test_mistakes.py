@@ -25,12 +25,12 @@ def test_a_clock_that_is_minutes_ahead_and_a_second_node_of_one_id(make_cluster:
         return [f"{one.message}; {one.fix}" for one in (status.findings if status else ()) if "clock" in one.message]
 
     assert eventually("the clock is told of", told)[0].startswith(
-        "its clock is 5 minutes ahead of the others; have a time service set the clocks"
+        "its clock is 5 minutes ahead of the others; synchronize the clocks"
     )
     twin.until_waiting()
     *_, message, hint = quorumlog("cluster", "add", twin.peer_address, node=first, code=1)
-    assert f"waits at {twin.peer_address} as node 2, and a member of that id is up at {ahead.peer_address}" in message
-    assert hint == "hint: give every node a node_id of its own"
+    assert f"{twin.peer_address} has node_id 2, but a member with that id is running at {ahead.peer_address}" in message
+    assert hint == "hint: give every node a unique node_id"
 
 
 def test_a_founding_without_a_first_election_is_not_called_failed(make_cluster: MakeCluster) -> None:

@@ -35,8 +35,8 @@ def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
     assert get(address, "/livez") == (200, "ok\n")
     status, text = get(address, "/readyz")
     assert (status, "belongs to no cluster" in text) == (503, True)
-    assert get(address, "/metrics") == (501, "/metrics needs: pip install 'quorumlog[otel]'\n")
-    assert "pip install 'quorumlog[otel]'" in node.output()
+    assert get(address, "/metrics") == (501, "/metrics needs: pip install '.[otel]' in a clone of quorumlog\n")
+    assert "pip install '.[otel]' in a clone of quorumlog" in node.output()
     assert serving(node) == {"", "quorumlog.v1.Admin"}
     with pytest.raises(grpc.RpcError, match="NOT_FOUND"):
         HealthStub(node.channel).Check(HealthCheckRequest(service="quorumlog.v1.Nothing"))
@@ -56,5 +56,5 @@ def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
     eventually("it says whom it awaits", lambda: "catching up, and waits for node 3" in get(address, "/readyz")[1])
 
     cluster.node(2).kill()
-    eventually("it says what it lacks", lambda: "hears no leader of __cluster" in get(address, "/readyz")[1])
+    eventually("it says what it lacks", lambda: "cannot reach a leader of __cluster" in get(address, "/readyz")[1])
     assert get(address, "/livez") == (200, "ok\n")

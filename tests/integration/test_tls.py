@@ -10,7 +10,7 @@ from tests.integration.collector import Scrape
 from tests.integration.conftest import MakeCluster
 from tests.integration.test_cli import Program
 
-TAKEN = "has taken new files for TLS"
+TAKEN = "reloaded its TLS files"
 
 
 def deliver(cluster: LocalCluster, source: Path, target: Path, *names: str) -> None:

@@ -79,4 +79,4 @@ def test_a_failed_node_ends_although_a_thread_hangs(tmp_path: Path, trouble: str
 def test_a_node_that_is_told_to_stop_while_it_salvages_ends_in_order(tmp_path: Path) -> None:
     ended = run(SALVAGES, tmp_path)
     assert ended.returncode == 0, ended.stderr
-    assert "its next start begins it anew" in ended.stderr
+    assert "the salvage restarts at the next start" in ended.stderr

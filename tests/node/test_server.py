@@ -75,7 +75,7 @@ async def found_to_be_an_older_copy(
 
 @pytest.mark.parametrize(
     ("votes_forgotten", "then", "recover"),
-    [(False, "enters REPAIR", "--from 1"), (True, "moves all that it has to quarantine/", "--from 1 --quarantine")],
+    [(False, "enters REPAIR", "--from 1"), (True, "moves its data to quarantine/", "--from 1 --quarantine")],
 )
 def test_an_older_copy_says_what_its_next_start_will_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, votes_forgotten: bool, then: str, recover: str

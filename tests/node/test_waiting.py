@@ -85,8 +85,8 @@ class Waiting:
 
 def test_a_node_that_nobody_knows_proposes_to_found_a_cluster() -> None:
     finding = Waiting().finding()
-    assert (finding.severity, finding.message) == (pb.INFO, "it belongs to no cluster and waits")
-    assert finding.fix.startswith("found a cluster with `quorumlog cluster init`, if there is none")
+    assert (finding.severity, finding.message) == (pb.INFO, "it belongs to no cluster yet")
+    assert finding.fix.startswith("create a cluster with `quorumlog cluster init`")
 
 
 def test_a_node_that_members_greet_is_told_to_be_patient_instead() -> None:
@@ -94,9 +94,9 @@ def test_a_node_that_members_greet_is_told_to_be_patient_instead() -> None:
     node.bootstrap.greeted_by[2] = peer_pb2.Hello(node_id=2, cluster_id=CLUSTER)
     finding = node.finding()
     assert finding.severity == pb.INFO
-    assert f"node 2 of cluster {CLUSTER.hex()} takes it for one of its own" in finding.message
+    assert f"node 2 of cluster {CLUSTER.hex()} lists it as a member" in finding.message
     assert "cluster init" not in finding.fix
-    assert "about to be handed the founding record" in finding.fix
+    assert "about to receive the bootstrap record" in finding.fix
 
 
 def test_a_node_known_under_another_incarnation_warns_once_and_has_a_problem(caplog: pytest.LogCaptureFixture) -> None:
@@ -109,7 +109,7 @@ def test_a_node_known_under_another_incarnation_warns_once_and_has_a_problem(cap
     assert finding.severity == pb.PROBLEM
     assert {answer.message for answer in answers} == {finding.message}
     assert f"knows node 1 under incarnation {(b'o' * 16).hex()}" in finding.message
-    assert "they admit it as a new incarnation by themselves" in finding.fix
+    assert "readmits it automatically as a new incarnation" in finding.fix
     assert [entry.message for entry in caplog.records] == [f"{finding.message}; {finding.fix}"]
 
 
@@ -130,8 +130,8 @@ def test_a_node_whose_identity_is_damaged_has_a_problem_before_anyone_tells_it()
     files.replace(IDENTITY_NAME, b"torn")
     finding = Waiting(files).finding()
     assert finding.severity == pb.PROBLEM
-    assert "it was another incarnation before this start" in finding.message
-    assert "they admit it as a new incarnation by themselves" in finding.fix
+    assert "it restarted as a new incarnation" in finding.message
+    assert "readmits it automatically as a new incarnation" in finding.fix
 
 
 def test_an_older_copy_that_waits_is_told_one_way_back_and_that_its_disk_may_be_sound() -> None:
@@ -148,7 +148,7 @@ def test_an_older_copy_that_waits_is_told_one_way_back_and_that_its_disk_may_be_
     assert "everything was moved to" in opening.message
     assert "restored from a backup" in opening.message
     assert opening.fix == "keep quarantine/ until every partition has all its replicas"
-    assert "they admit it as a new incarnation by themselves" in waiting.fix
+    assert "readmits it automatically as a new incarnation" in waiting.fix
 
 
 def test_a_founding_whose_caller_hangs_up_is_carried_to_its_end_before_the_next_is_looked_at() -> None:

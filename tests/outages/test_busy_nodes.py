@@ -85,8 +85,8 @@ def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long(
         set_turn(busy, 0.2)
         await asyncio.sleep(HANDED_OVER_SECONDS)
         (trouble,) = await scene.operator.diagnoses()  # and not its clock, although it hears the others late
-        assert f"node {busy.node_id}: gets round to its work" in trouble
-        assert any("a core to itself" in told.fix for told in broker_of(busy).findings.look())
+        assert f"node {busy.node_id}: event loop lag is" in trouble
+        assert any("a full CPU core" in told.fix for told in broker_of(busy).findings.look())
         set_turn(busy, 0.0)
         await asyncio.sleep(LATELY_SECONDS / 2)
         assert not led_by(busy)

@@ -53,7 +53,7 @@ def test_the_doctor_names_a_node_whose_reads_hang_until_they_return() -> None:
         machine.disk.hanging = {"read"}
         assert not await reader.poll(timeout=HANGING_SECONDS + 1.0)
         (told,) = await scene.operator.diagnoses()
-        assert told.startswith(f"node {machine.config.node_id}: a read of old records")
+        assert told.startswith(f"node {machine.config.node_id}: a disk read has been blocked")
         machine.disk.heal()
         assert await reader.poll(timeout=SOON_SECONDS)
         assert not await scene.operator.diagnoses()

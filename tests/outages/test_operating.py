@@ -35,7 +35,7 @@ def test_two_wiped_nodes_found_no_cluster_beside_the_one_that_has_the_data() -> 
         first, second, survivor = scene.site.machines
         await wipe(first, second)
         for founders in ([first, second], [second, first], [second]):
-            with pytest.raises(Fatal, match=r"node 3 at node3:7170 takes .* of cluster .*cluster recover --all"):
+            with pytest.raises(Fatal, match=r"node 3 at node3:7170 lists .* of cluster .*cluster recover --all"):
                 await init(*founders)
         survivor.kill()
         await asyncio.sleep(30.0)
@@ -50,7 +50,7 @@ def test_a_node_that_nobody_knows_founds_no_cluster_with_one_that_is_claimed() -
         first, second, _ = scene.site.machines
         new = scene.site.add()
         await wipe(first, second)
-        with pytest.raises(Fatal, match="takes node 2 for a member"):
+        with pytest.raises(Fatal, match="lists node 2 as a member"):
             await init(new, second)
 
     play(act)

@@ -68,7 +68,7 @@ def test_a_node_that_the_others_do_not_reach() -> None:
         with scene.fault("alone", third):
             await asyncio.sleep(SOON_SECONDS)
             told = {one.subject: one for one in await troubles(first)}
-            assert "not heard of by node 1; its peer address is node3:7170" in told["node 3"].message
+            assert "unreachable from node 1; its peer address is node3:7170" in told["node 3"].message
             assert "check the network" in told["node 3"].fix
 
     play(act)
@@ -93,7 +93,7 @@ def test_a_wrong_clock() -> None:
         first, _, third = scene.site.machines
         third.clock.set_wall_offset(-3 * 3600.0)
         await asyncio.sleep(2.0)
-        await the_trouble(first, "WARNING", "node 3", says="its clock is 3 hours behind", fix="time service")
+        await the_trouble(first, "WARNING", "node 3", says="its clock is 3 hours behind", fix="NTP")
 
     play(act)
 

@@ -144,7 +144,7 @@ def test_a_verb_whose_extra_is_missing_says_what_to_install(plain: Path, outside
         assert "needs: pip install '.[node]'" in done.stderr
     done = run(plain / "quorumlog", "chaos", "run", folder=outside, check=False)
     assert done.returncode == 2
-    assert done.stderr == "quorumlog: chaos run needs: pip install 'quorumlog[chaos]'\n"
+    assert done.stderr == "quorumlog: chaos run needs: pip install '.[chaos]' in a clone of quorumlog\n"
     done = run(plain / "quorumlog", "top", folder=outside, check=False)
     assert (done.returncode, done.stderr.splitlines()[0]) == (2, "quorumlog: top needs: pip install '.[top]'")
 

@@ -153,7 +153,7 @@ def without_crc(batch: pb.RecordBatch) -> pb.RecordBatch:
         (sealed(max_timestamp_ms=5), pb.BATCH_INVALID, "max_timestamp_ms 5"),
         (with_unknown_field(sealed()), pb.BATCH_INVALID, "a field that is not known"),
         (without_crc(sealed()), pb.BATCH_INVALID, "no CRC"),
-        (sealed(compression=pb.ZSTD), pb.BATCH_INVALID, "zstd payload cannot be opened"),
+        (sealed(compression=pb.ZSTD), pb.BATCH_INVALID, "zstd payload cannot be decompressed"),
         (
             resealed(pb.RecordBatch(format=pb.COLUMNS, count=1, payload=b"\xff")),
             pb.BATCH_INVALID,

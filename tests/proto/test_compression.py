@@ -146,7 +146,7 @@ for codec in (2, 3, 4):
         try:
             call()
         except CodecUnavailable as error:
-            assert "pip install 'quorumlog[fast]'" in str(error) and error.hint
+            assert "pip install '.[fast]' in a clone of quorumlog" in str(error) and error.hint
         else:
             raise SystemExit(f"codec {codec} worked without its library")
 """

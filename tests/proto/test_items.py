@@ -27,7 +27,7 @@ def test_packed_numbers_count_by_their_bytes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "why"), [(b"\x12\x05", "cut off"), (b"\x80" * 20, "no end"), (b"\x0b", "wire type 3")]
+    ("data", "why"), [(b"\x12\x05", "truncated"), (b"\x80" * 20, "not terminated"), (b"\x0b", "wire type 3")]
 )
 def test_what_cannot_be_followed_is_refused(data: bytes, why: str) -> None:
     with pytest.raises(ValueError, match=why):

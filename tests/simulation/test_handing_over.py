@@ -44,7 +44,7 @@ def test_the_leader_of_a_partition_does_not_say_that_it_both_leads_and_does_not(
     replica_of(node).raft.transfer_leadership(NodeId(successor.node_id))
     error = answer(world, produce(node, batch([b"a"]))).error
     assert error.code == pb.NOT_LEADER
-    assert error.message.endswith("; that is changing hands just now")
+    assert error.message.endswith("; leadership is being transferred")
 
 
 def test_nor_does_a_coordinator() -> None:
@@ -62,4 +62,4 @@ def test_nor_does_a_coordinator() -> None:
     node.broker.groups.commit_offsets(pb.CommitOffsetsRequest(group="g", offsets=[offset]), answers.append)
     error = answer(world, answers).error
     assert error.code == pb.NOT_COORDINATOR
-    assert error.message.endswith("; that is changing hands just now")
+    assert error.message.endswith("; leadership is being transferred")

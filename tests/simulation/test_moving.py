@@ -638,7 +638,7 @@ def test_moves_to_a_node_whose_syncs_hang_do_not_keep_others_from_moving(decidin
     assert not any(one.settled for one in topics["t"].partitions[:-1])
     (told,) = (one for one in first.broker.findings.look() if one.subject == f"node {hanging}")
     assert told.severity == pb.WARNING
-    assert told.message.endswith(f"and {GROUPS_MAX - 3} more cannot be settled without it")
+    assert told.message.endswith(f"and {GROUPS_MAX - 3} more")
     assert "check its disk" in told.fix
 
     world.nodes[hanging].release_syncs()

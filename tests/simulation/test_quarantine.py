@@ -225,8 +225,10 @@ def test_of_two_copies_the_operator_chooses() -> None:
     lose_identity(world, node)
     refused = retrieve(world, node).error
     assert re.search(f"{FOLDER} has it up to index \\d+; quarantine/0002-wiped has it up to index", refused.message)
-    assert "say --quarantine FOLDER" in refused.hint
-    assert f"is none of its folders with a database: {FOLDER}, " in retrieve(world, node, folder="../..").error.message
+    assert "with --quarantine FOLDER" in refused.hint
+    assert (
+        f"is not a quarantined database; available: {FOLDER}, " in retrieve(world, node, folder="../..").error.message
+    )
     assert retrieve(world, node, folder="quarantine/0002-wiped").from_folder == "quarantine/0002-wiped"
     assert values_on(world, node) == values
 
@@ -237,7 +239,7 @@ def test_a_replica_in_repair_that_has_more_is_not_replaced() -> None:
     node.files.remove(WATERMARK_NAME)
     node.start()
     world.run(3.0)
-    assert f"reaches as far as the one in {FOLDER}, or further" in retrieve(world, node).error.message
+    assert f"is at least as up to date as the one in {FOLDER}" in retrieve(world, node).error.message
     assert replica_of(node).log_end_offset == len(values)
 
 
@@ -332,7 +334,7 @@ def test_a_second_operator_is_told_what_is_under_way() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
     recover(node, "t", accept_loss=True, from_quarantine=True)
-    assert "is taking topic 't' partition 0 out of its quarantine" in retrieve(world, node).error.message
+    assert "is restoring topic 't' partition 0 from quarantine" in retrieve(world, node).error.message
 
 
 def test_a_replica_that_has_forgotten_nothing_is_not_replaced() -> None:
@@ -344,7 +346,7 @@ def test_a_replica_that_has_forgotten_nothing_is_not_replaced() -> None:
         other.crash()
     world.run(3.0)
     refused = retrieve(world, node).error
-    assert "has a replica of topic 't' partition 0 that has forgotten nothing" in refused.message
+    assert "has an intact replica of topic 't' partition 0" in refused.message
     assert "leave --quarantine out" in refused.hint
 
 
@@ -362,7 +364,7 @@ def test_a_replica_that_cannot_be_salvaged_is_named_with_what_it_lacks() -> None
     lose_identity(world, node)
     set_aside(node).damage(Family.META, meta_key(group_of(world).group_id, MetaRow.LAST), None)
     told = retrieve(world, node).error.message
-    assert re.search(f"the replica in {FOLDER} cannot be used: .*its term table is not the one", told)
+    assert re.search(f"the replica in {FOLDER} cannot be used: .*its term table does not match", told)
     assert not rows_of(node, group_of(world).group_id)
 
 
@@ -371,7 +373,7 @@ def test_a_replica_that_is_salvaged_and_cannot_be_opened_is_named_with_what_it_l
     for key in list(set_aside(node).keys(Family.STATE)):
         set_aside(node).damage(Family.STATE, key, None)
     told = retrieve(world, node).error.message
-    assert re.search(f"the replica in {FOLDER} cannot be used: .*no fold of what came before", told)
+    assert re.search(f"the replica in {FOLDER} cannot be used: .*no snapshot of the state before", told)
     assert not rows_of(node, group_of(world).group_id)
 
 
@@ -402,4 +404,4 @@ def test_offsets_of_groups_that_may_be_a_strangers_are_taken_only_from_a_folder_
 def test_the_metadata_group_is_not_taken_from_there() -> None:
     world, node, _ = scene()
     lose_identity(world, node)
-    assert "__cluster is not recovered from quarantine" in retrieve(world, node, "__cluster").error.message
+    assert "__cluster cannot be recovered from quarantine" in retrieve(world, node, "__cluster").error.message

@@ -530,7 +530,7 @@ def test_a_group_that_has_a_leader_is_left_alone() -> None:
     assert told.error.code == pb.INVALID_REQUEST
     assert f"is led by node {node.node_id}" in told.error.message
     (told,) = recover(node, "nowhere", accept_loss=True)
-    assert "has nothing of topic 'nowhere' partition 0" in told.error.message
+    assert "has no data for topic 'nowhere' partition 0" in told.error.message
 
 
 def test_a_replica_with_damage_among_what_it_has_applied_goes_on_by_its_state() -> None:
@@ -800,7 +800,7 @@ def test_nothing_is_recovered_from_a_metadata_group_that_holds_nothing() -> None
     survivor.start()
     world.run(3.0)
     (told,) = recover(survivor, "__cluster", accept_loss=True)
-    assert "has nothing of topic '__cluster'" in told.error.message
+    assert "has no data for topic '__cluster'" in told.error.message
 
 
 def test_a_group_recovered_before_it_had_settled_once_gets_other_replicas() -> None:

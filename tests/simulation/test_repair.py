@@ -421,7 +421,7 @@ def test_a_node_that_lost_the_end_of_its_votes_with_its_database_elects_nobody_w
 def leaderless(world: World) -> list[str]:
     """What the nodes say of groups that could elect a leader and have none."""
     found = [finding.message for broker in world.brokers().values() for finding in broker.findings.look()]
-    return [message for message in found if "although a majority of the voters is heard of" in message]
+    return [message for message in found if "although a majority of the voters is reachable" in message]
 
 
 def test_operators_hear_of_groups_that_elect_nobody_and_not_of_elections() -> None:

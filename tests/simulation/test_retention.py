@@ -146,7 +146,7 @@ def test_a_replica_that_takes_nothing_is_not_waited_for_though_its_node_is_heard
     fill(world, node, 40, first=5)
     world.run(1.0)
     assert node.broker is not None
-    (finding,) = [one for one in node.broker.findings.look() if "for its sake" in one.message]
+    (finding,) = [one for one in node.broker.findings.look() if "delays retention" in one.message]
     assert "back" not in finding.fix, "it is there"
     world.run_until(lambda: replica_of(node).raft.first_index > 20, 5.0, "the log grows without end")
     world.cut.clear()
@@ -165,7 +165,7 @@ def test_nothing_is_said_to_be_kept_for_a_replica_where_nothing_could_be_cut() -
     former.start()
     world.run(0.5)
     assert node.broker is not None
-    assert [one.message for one in node.broker.findings.look() if "for its sake" in one.message] == []
+    assert [one.message for one in node.broker.findings.look() if "delays retention" in one.message] == []
 
 
 def test_a_follower_reads_what_it_serves_from_where_its_log_begins(small: None) -> None:

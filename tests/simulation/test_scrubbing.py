@@ -65,7 +65,7 @@ def test_a_flipped_bit_that_nobody_reads_is_mended_while_its_group_sleeps() -> N
     assert (status.storage.damage_found, status.storage.entries_mended) == (1, 1)
     assert 0.0 <= status.storage.scrubbed_seconds_ago < 5.0
     assert [finding.message for finding in status.findings if finding.severity == pb.INFO] == [
-        "1 damaged entry was met since its start and replaced by what other replicas have"
+        "1 damaged entry was repaired from other replicas since the node started"
     ]
 
 

@@ -260,7 +260,7 @@ def test_a_replica_that_the_database_has_lost_counts_only_when_it_has_all_again(
     assert not replica_of(lossy).counting
     assert lossy.broker is not None
     findings = [one for one in lossy.broker.findings.look() if one.subject == f"node {lossy.node_id}"]
-    assert any("1 replica was here and gone from the database: t partition 0" in one.message for one in findings)
+    assert any("1 replica was lost from the database: t partition 0" in one.message for one in findings)
 
     # Its word makes no majority: with the third node away nothing is acknowledged.
     results = produce(node, batch([b"b"]))

@@ -60,8 +60,8 @@ def test_a_node_that_is_down_is_refused_without_stopping_the_partition() -> None
     (told,) = transfer(node, target.node_id)
     assert (told.error.code, told.error.retriable) == (pb.NOT_YET_AVAILABLE, True)
     assert told.error.message == (
-        f"node {target.node_id} does not lead topic 't' partition 0: node {node.node_id} does not hear of it; "
-        f"node {node.node_id} leads it still"
+        f"cannot make node {target.node_id} the leader of topic 't' partition 0: "
+        f"it is unreachable from node {node.node_id}; node {node.node_id} is still the leader"
     )
     assert f"whether node {target.node_id} is up" in told.error.hint
     acked(world, produce(node, batch([b"a"])), ELECTION_SECONDS)
@@ -77,7 +77,7 @@ def test_a_node_whose_replica_still_learns_is_refused_for_now_only() -> None:
     world.run(1.0)
     (told,) = transfer(leader(world), new)
     assert (told.error.code, told.error.retriable) == (pb.NOT_YET_AVAILABLE, True)
-    assert "its replica is still being filled" in told.error.message
+    assert "its replica is still catching up" in told.error.message
 
 
 def test_a_node_that_is_stopping_is_refused_as_well() -> None:
@@ -89,7 +89,7 @@ def test_a_node_that_is_stopping_is_refused_as_well() -> None:
     world.run(0.05)
     (told,) = transfer(node, target.node_id)
     assert (told.error.code, told.error.retriable) == (pb.NOT_YET_AVAILABLE, True)
-    assert f"it is stopping; node {node.node_id} leads it still" in told.error.message
+    assert f"it is stopping; node {node.node_id} is still the leader" in told.error.message
 
 
 def test_a_transfer_that_is_only_tried_out_is_refused_like_another_and_moves_nothing() -> None:
@@ -116,7 +116,7 @@ def test_a_node_that_does_not_take_over_is_given_up_after_an_election_timeout() 
     told = refused(world, answers)
     assert (told.code, told.retriable) == (pb.NOT_YET_AVAILABLE, True)
     assert "it did not take over within an election timeout" in told.message
-    assert f"node {node.node_id} leads it still" in told.message
+    assert f"node {node.node_id} is still the leader" in told.message
     assert told.leader.node_id == node.node_id
     assert not replica_of(third).raft.is_leader
 
@@ -140,7 +140,7 @@ def test_a_leader_that_loses_everybody_meanwhile_answers_too() -> None:
     isolate(world, node)
     told = refused(world, answers)
     assert told.retriable
-    assert "leads it still" in told.message or "no leader is known here" in told.message
+    assert "is still the leader" in told.message or "no leader is known here" in told.message
 
 
 def test_a_deleted_topic_ends_it() -> None:
@@ -169,7 +169,7 @@ def test_a_node_that_could_not_catch_up_does_not_stop_the_partition_again_until_
     assert "it did not take over" in refused(world, transfer(node, target.node_id)).message
     for validate_only in (True, False):
         (told,) = transfer(node, target.node_id, validate_only=validate_only)
-        assert "it still lacks entries that it lacked at the last attempt" in told.error.message
+        assert "it has not caught up since the last attempt" in told.error.message
         assert told.error.retriable
     assert replica_of(node).raft.transferring_to is None
     target.release_syncs()

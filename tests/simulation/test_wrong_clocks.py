@@ -150,7 +150,7 @@ def test_operators_are_told_which_logs_end_in_the_future() -> None:
     acked(world, produce(leader(world), batch([b"a"])))
     set_clocks(world, 0)
     (finding,) = warnings(leader(world))
-    assert "stamped records of 1 log led here up to 3 days ahead" in finding.message
+    assert "left timestamps in 1 log led here up to 3 days ahead" in finding.message
     assert finding.message.endswith("t partition 0")
 
 

@@ -44,7 +44,7 @@ def _instruments() -> "Instruments | None":
 
         return find_instruments()
     except ImportError as error:  # no warning: the variables may be meant for other programs
-        _log.info("no telemetry is exported: %s; that needs: pip install 'quorumlog[otel]'", error)
+        _log.info("no telemetry is exported: %s; that needs: pip install '.[otel]' in a clone of quorumlog", error)
     except Exception as error:  # noqa: BLE001 # the exporters raise that very class for some values
         _log.warning("no telemetry is exported: %s; correct the OTEL_* variables", error)
     return None

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 _NODES: Final = re.compile(r"nodes? (\d+(?:, \d+)*)")
-_SILENCE: Final = "not heard of by"
+_SILENCE: Final = ("unreachable from", "not heard of by")  # the second is the wording of 0.1 nodes
 """So begins what a node says of one that it does not hear of. Where nothing else follows from it, it adds nothing to
 "does not answer"."""
 _GONE_FOR_GOOD: Final = (

@@ -76,7 +76,7 @@ class NodeAdmission:
                 log.warning("node %d is not admitted yet: %s", found.node_id, outcome.message)
             else:
                 log.warning(
-                    "node %d has lost its data folder; it is admitted as incarnation %s in the place of %s",
+                    "node %d has lost its data folder; it is admitted as incarnation %s, replacing %s",
                     found.node_id,
                     found.incarnation.hex(),
                     decision.replaced_incarnation.hex(),

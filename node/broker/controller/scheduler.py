@@ -124,7 +124,7 @@ class ReassignmentScheduler:
             wiped = [voter for voter in now.voters if voter in unfit and not self._may_hand_over(voter)]
             voters = reassigning.voters(self._catalogue, now.voters, replica.node_id, unfit, wiped)
             if voters is not None:
-                log.info("the metadata group shall have the voters %s", list(voters.voters))
+                log.info("changing the voters of the metadata group to %s", list(voters.voters))
                 return internal_pb2.ClusterCommand(change_voters=voters)
         self._moving = self._on_their_way(unfit, full)
         room = self._groups_max - len(self._moving - stranded)
@@ -133,7 +133,7 @@ class ReassignmentScheduler:
         plan = reassigning.heal(self._catalogue, unfit | full, only_full=full - unfit, groups_max=room)
         for change in plan.changes:
             log.info(
-                "%s partition %d shall move from nodes %s to %s",
+                "reassigning %s partition %d from nodes %s to %s",
                 change.topic,
                 change.partition,
                 list(change.before),
@@ -170,4 +170,4 @@ class ReassignmentScheduler:
         self._proposed = False
         if isinstance(outcome, client_pb2.Error) and not outcome.retriable:
             # Decided on this very state, so it should have fitted; the next round decides anew.
-            log.warning("a change of placement was refused: %s", outcome.message)
+            log.warning("a reassignment was rejected: %s", outcome.message)

@@ -143,7 +143,7 @@ class MetadataGroup:
         if replica is not None and leader.node_id == replica.node_id:
             return make_error(
                 client_pb2.NOT_YET_AVAILABLE,
-                f"node {leader.node_id} has just begun to lead the metadata group __cluster, and catches up first",
+                f"node {leader.node_id} was just elected leader of the metadata group __cluster and is catching up",
                 outcome=client_pb2.OUTCOME_UNSPECIFIED,
             )
         return make_error(
@@ -167,7 +167,7 @@ class MetadataGroup:
                 assert isinstance(result.value, CatalogueChange | client_pb2.Error)
                 reply(result.value)
             else:
-                lost = "leadership of __cluster was lost before the change was committed: it may yet be made"
+                lost = "leadership of __cluster was lost before the change was committed: it may still take effect"
                 reply(make_error(client_pb2.NOT_LEADER, lost, outcome=client_pb2.OUTCOME_UNKNOWN))
 
         once = partial(self._answer_once, on_result)
@@ -175,7 +175,7 @@ class MetadataGroup:
             replica.propose(EntryKind.COMMAND, command.SerializeToString(), wall_ms=self._clock.wall_ms(), reply=once)
         except (NotLeader, ReplicaStopped):
             # Not `not_leader`: it would say that this node leads, and whoever decides anew then would do so at once.
-            handed_over = "leadership of the metadata group __cluster is being handed over"
+            handed_over = "leadership of the metadata group __cluster is being transferred"
             reply(make_error(client_pb2.NO_LEADER, handed_over))
             return
         except ProposalRefused as error:

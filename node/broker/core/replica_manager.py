@@ -137,7 +137,7 @@ class ReplicaManager:
                 # It would lead groups that it cannot serve, and get them back from whoever took them over.
                 raise FormatTooNew(f"{cluster.stopped}; without it this node does not know the topics that it holds")
             # What a snapshot of __cluster has removed, if the node stopped before it could do so.
-            self._remove_all(list(self._multi.replicas), "it is placed here no more")
+            self._remove_all(list(self._multi.replicas), "it is no longer assigned to this node")
         for group in self._catalogue.assignments_for(self.node_id, self.incarnation):
             self._bear_placed(group)
 
@@ -196,7 +196,7 @@ class ReplicaManager:
         """
         batch, group_id = self._multi.next_batch, replica.group_id
         self._multi.remove(group_id)
-        replica.stop("its group is recovered from it")
+        replica.stop("it is the source of an unsafe recovery")
         self._on_removed(replica)
         replica.drop_unsound(batch)
         replica.take_snapshot(batch)  # its newest fold may be older than damage among what was applied since
@@ -245,7 +245,7 @@ class ReplicaManager:
 
     def make_way(self, group: HostedGroup) -> None:
         """The rows of another replica of this group are about to be written; `take_in` or `give_up` ends that."""
-        self._remove(group.group_id, "one from quarantine takes its place")
+        self._remove(group.group_id, "it is replaced by a replica from quarantine")
         self._put_descriptor(self._describe(group, arriving=True))
         self._arriving.add(group.group_id)
 
@@ -280,7 +280,7 @@ class ReplicaManager:
         Returns the new replicas, and the ids of the groups that were removed.
         """
         here = [*self._multi.replicas, *self._recovered, *self._anew]
-        removed = self._remove_all(here, "it is placed here no more")
+        removed = self._remove_all(here, "it is no longer assigned to this node")
         return self.on_applied(index, self._catalogue.assignments_for(self.node_id, self.incarnation)), removed
 
     def on_removed(self, groups: Iterable[HostedGroup]) -> list[int]:
@@ -440,7 +440,7 @@ class ReplicaManager:
         stored, hard_state = StoredRaftLog(self._storage, group_id), self._hard_state(group_id)
         last_term = stored.term(stored.last_index()) or 0
         if last_term > (hard_state.term if hard_state is not None else 0):
-            raise LogLost(group_id, f"it ends in term {last_term}, and what this node promised in that is forgotten")
+            raise LogLost(group_id, f"its log ends in term {last_term}, and this node's vote in that term is lost")
         if whole is None:
             whole = is_whole(self._storage, group_id, self._opened.repair_id)
             if not whole and descriptor.voters and hard_state is None:

@@ -135,7 +135,7 @@ def no_room() -> client_pb2.Error:
     """What one is told who has none."""
     return make_error(
         client_pb2.THROTTLED,
-        "requests and unread answers fill the node's memory for clients",
-        hint="ask again, and for less at a time; if it lasts, raise memory_bytes of the node",
+        "the node's memory pool for client requests and unread responses is full",
+        hint="retry with smaller requests; if this persists, raise the node's memory_bytes",
         retry_after_ms=NO_ROOM_RETRY_MS,
     )

@@ -70,9 +70,11 @@ class Router:
         if topic_id:
             name += f" with id {topic_id.hex()}"
         if up_to_date:
-            hint = "it was deleted; if there is a new one of that name, begin again with that"
+            hint = "it was deleted; if it was recreated under the same name, start again with the new topic"
             return make_error(client_pb2.UNKNOWN_TOPIC, f"{name} is gone", hint=hint)
-        behind = f"node {self.node_id} does not know {name}, and no leader of __cluster says whether it is new"
+        behind = (
+            f"node {self.node_id} does not know {name}, and cannot reach a leader of __cluster to refresh its metadata"
+        )
         return make_error(client_pb2.NOT_YET_AVAILABLE, behind)
 
     def _topic(self, topic_id: bytes, topic_name: str) -> Topic | None:
@@ -96,7 +98,7 @@ class Router:
     def who_does(self, leader: client_pb2.Leader) -> str:
         """In words, behind "this node does not". It is the leader itself while it takes over or hands over."""
         if leader.node_id == self.node_id:
-            return "that is changing hands just now"
+            return "leadership is being transferred"
         return f"node {leader.node_id} at {leader.address} does"
 
     def not_leader(
@@ -111,7 +113,9 @@ class Router:
         where = self.who_does(leader) if leader else "no leader is known here"
         # The table's hint is to go to the leader named; where there is none, it is being elected, or cannot be.
         hint = (
-            None if leader else "an election may be under way: try again in a moment; quorumlog doctor if it stays so"
+            None
+            if leader
+            else "an election may be in progress: retry shortly, and run quorumlog doctor if this persists"
         )
         message = f"node {self.node_id} does not lead {name}; {where}"
         return make_error(code, message, hint=hint, outcome=outcome, leader=leader)

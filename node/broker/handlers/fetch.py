@@ -25,7 +25,7 @@ def check_fetch(partitions: Iterable[client_pb2.FetchPartition], fetch_format: i
     """Why a fetch or a subscription cannot be understood, None when it can."""
     if fetch_format not in client_pb2.FetchFormat.values():
         return make_error(
-            client_pb2.UNSUPPORTED_VERSION, f"fetch format {fetch_format} is not known; known are 0 BATCHES and 1 ROWS"
+            client_pb2.UNSUPPORTED_VERSION, f"fetch format {fetch_format} is not supported; use 0 (BATCHES) or 1 (ROWS)"
         )
     for count, wanted in enumerate(partitions, 1):
         if wanted.offset < 0:

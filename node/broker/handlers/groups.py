@@ -127,7 +127,7 @@ class GroupsHandler:
             if isinstance(result, Committed):
                 on_result(result.value)  # type: ignore[arg-type]  # what GroupsState.apply returns
             else:
-                lost = f"the coordinator of group {command.group!r} was deposed before the change was committed"
+                lost = f"the coordinator of group {command.group!r} lost leadership before the change was committed"
                 on_result(make_error(client_pb2.NOT_COORDINATOR, lost, outcome=client_pb2.OUTCOME_UNKNOWN))
 
         payload = command.SerializeToString()
@@ -332,7 +332,7 @@ class GroupsHandler:
 
 
 def _not_founded() -> client_pb2.Error:
-    return make_error(client_pb2.NOT_YET_AVAILABLE, "the cluster is not founded yet, or this node is behind")
+    return make_error(client_pb2.NOT_YET_AVAILABLE, "the cluster is not initialized yet, or this node is behind")
 
 
 def _partition_of(topic: Topic, group: str) -> Partition:

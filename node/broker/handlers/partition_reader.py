@@ -272,24 +272,25 @@ def _divergence(
         return None  # no epoch at all, or no entry to hold against it
     # Where all entries are of later epochs, as in a partition that went on empty, nothing in the log is the reader's.
     epoch, end_offset = known or (0, replica.log_start_offset)
-    here = f"epoch {epoch} ends at offset {end_offset}" if known else "the whole log is of later epochs"
+    here = f"epoch {epoch} ends at offset {end_offset}" if known else "the log has only later epochs"
     if known and wanted.last_leader_epoch - epoch >= RECOVERED_TERMS // 2:
         # The reader has followed a recovery of which this log knows nothing, not even how much that had kept.
         if committed_only and end_offset >= replica.high_watermark:
             return None  # it may be still to come
         end_offset = replica.log_start_offset
-        here = f"is nothing of that recovery, and other records may stand from offset {end_offset} on"
+        here = f"that recovery epoch is unknown, so records may differ from offset {end_offset} on"
     elif known and epoch < wanted.last_leader_epoch:
         # The end of the earlier epoch may be what a deposed leader alone had appended, and the reader has never seen.
         in_doubt = _first_offset_in_doubt(replica, epoch)
         if in_doubt is not None and in_doubt < end_offset:
-            end_offset, here = in_doubt, f"is no such epoch, and other records may stand from offset {in_doubt} on"
+            end_offset, here = in_doubt, f"that epoch is unknown, so records may differ from offset {in_doubt} on"
     if end_offset >= wanted.offset or (committed_only and end_offset >= replica.high_watermark):
         return None
     return make_error(
         client_pb2.DIVERGED,
-        f"a record of leader epoch {wanted.last_leader_epoch} before offset {wanted.offset} of topic "
-        f"{replica.descriptor.topic!r} partition {wanted.partition} was read, but here {here}",
+        f"log diverged: the client read a record of leader epoch {wanted.last_leader_epoch} before offset "
+        f"{wanted.offset} of topic {replica.descriptor.topic!r} partition {wanted.partition}, but on this replica "
+        f"{here}",
         end_offset=end_offset,
         leader_epoch=epoch,
     )
@@ -379,7 +380,7 @@ def _add_rows(answer: client_pb2.FetchedPartition, entries: Sequence[Entry], off
             error = make_error(client_pb2.UNSUPPORTED_VERSION, where + f"cannot be unpacked: {unavailable}")
         batch_bytes = sum(row.ByteSize() for row in rows)
         if batch_bytes > ROWS_SIZE_BYTES_MAX:
-            message = where + f"has {batch_bytes} bytes as rows, and {ROWS_SIZE_BYTES_MAX} fit into an answer"
+            message = where + f"has {batch_bytes} bytes as rows; the limit for a response is {ROWS_SIZE_BYTES_MAX}"
             error = make_error(client_pb2.RECORD_TOO_LARGE, message, hint="fetch it in the format BATCHES")
         if error is not None:
             if not size_bytes:

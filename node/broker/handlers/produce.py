@@ -243,7 +243,7 @@ def _storage_full(found: Found, node_id: int) -> client_pb2.Error:
     return make_error(
         client_pb2.STORAGE_FULL,
         f"partition {found.partition.partition} of topic {found.topic.name!r} has a replica on node {node_id}, whose "
-        "disk has less than disk_free_bytes_min free: it takes no records",
+        "disk has less than disk_free_bytes_min free: writes are rejected",
         hint=f"free disk space on node {node_id}, or shorten the retention of topics",
     )
 
@@ -258,16 +258,16 @@ def _sequence_error(header: BatchHeader, judgement: Judgement, attempt: int) -> 
     sequence = f"sequence {header.base_sequence}"
     match judgement.verdict:
         case Verdict.FENCED:
-            return make_error(client_pb2.PRODUCER_FENCED, f"{who} is older than the epoch that has written last")
+            return make_error(client_pb2.PRODUCER_FENCED, f"{who} is fenced by a newer epoch")
         case Verdict.OUT_OF_ORDER:
             return make_error(
                 client_pb2.OUT_OF_ORDER_SEQUENCE,
-                f"{who} sent {sequence}, expected is {judgement.expected_sequence}",
+                f"{who} sent {sequence}, expected {judgement.expected_sequence}",
             )
         case Verdict.UNKNOWN_PRODUCER:
             return make_error(
                 client_pb2.UNKNOWN_PRODUCER,
-                f"{who} sent {sequence}, but this partition knows no earlier batch of it",
+                f"{who} sent {sequence}, but this partition has no state for that producer",
                 outcome=client_pb2.OUTCOME_UNKNOWN if attempt else client_pb2.NOT_APPENDED,
             )
         case Verdict.FORGOTTEN_DUPLICATE:
@@ -279,7 +279,7 @@ def _sequence_error(header: BatchHeader, judgement: Judgement, attempt: int) -> 
             return make_error(
                 client_pb2.BATCH_INVALID,
                 f"{who} sent {sequence} with {header.count} records, which overlaps a batch that was appended",
-                hint="send a batch again exactly as it was",
+                hint="do not change a batch when retrying it",
             )
 
 
@@ -334,7 +334,7 @@ class _Answer:
         self.fail(
             make_error(
                 client_pb2.TIMED_OUT,
-                "the batch was not committed in time: too few replicas answer",
+                "the batch was not committed in time: too few replicas acknowledged it",
             )
         )
 

@@ -132,24 +132,24 @@ class Findings:
             if self._opened.state is NodeState.WIPED:
                 # It is about who this node was. As a member, which it is if anybody looks here, it was admitted anew.
                 finding.severity = client_pb2.INFO
-                finding.message += "; it has been admitted since"
+                finding.message += "; the node has since been readmitted"
             elif finding.fix == REPAIR_FIX and not in_repair:
                 finding.severity = client_pb2.INFO
-                finding.message += "; it has everything again since"
+                finding.message += "; the repair has since completed"
                 finding.fix = CHECK_DISK
             yield finding
         if self._gate.disk_full is not None:
             yield _problem(self._me, self._gate.disk_full, "free disk space, or shorten the retention of topics")
         if (seconds := self._reads.waited_seconds()) >= HANGING_SECONDS:
-            message = f"a read of old records has not returned for {seconds:.0f} s: consumers that are behind wait here"
-            yield _problem(self._me, message, f"{CHECK_DISK}; stop the node, and others lead its partitions")
+            message = f"a disk read has been blocked for {seconds:.0f} s: lagging consumers are stalled on this node"
+            yield _problem(self._me, message, f"{CHECK_DISK}; stop the node to move leadership to other nodes")
         if self._lag.ms > LAGGING_MS:
             yield client_pb2.Finding(
                 severity=client_pb2.WARNING,
                 subject=self._me,
-                message=f"gets round to its work {self._lag.ms} ms late; if others are much quicker, they lead for it",
-                fix="see that it has a core to itself (limits of its container, other processes) and does not swap; "
-                "if it uses a whole one, add nodes",
+                message=f"event loop lag is {self._lag.ms} ms; leadership moves to much faster nodes, if any",
+                fix="give the node a full CPU core (check container limits and other processes) and make sure it "
+                "does not swap; if it already saturates a core, add nodes",
             )
         yield from self._forgotten()
         yield from self._stopped()
@@ -169,7 +169,7 @@ class Findings:
             yield client_pb2.Finding(
                 severity=client_pb2.WARNING,
                 subject=f"node {node_id}",
-                message=f"not heard of by {self._me}; its peer address is {address}",
+                message=f"unreachable from {self._me}; its peer address is {address}",
                 fix="start it again, or check the network between the two",
             )
         yield from self._held()
@@ -185,8 +185,8 @@ class Findings:
         if lost := sorted(self._replica_manager.lost.values()):
             yield _problem(
                 self._me,
-                f"{_count(len(lost), 'replica was', 'replicas were')} here and gone from the database: {some(lost)}; "
-                "made again in repair, without voting or leading",
+                f"{_count(len(lost), 'replica was', 'replicas were')} lost from the database: {some(lost)}; recreated "
+                "in repair, without voting or leading",
                 REPAIR_FIX,
             )
         # One that was placed after its group began is merely not full yet.
@@ -195,8 +195,8 @@ class Findings:
         if repaired:
             yield _problem(
                 self._me,
-                f"{len(repaired)} of its {len(replicas)} replicas are in repair (they have forgotten something, so "
-                f"they follow without voting or leading): {some(_names(repaired))}",
+                f"{len(repaired)} of its {len(replicas)} replicas are in repair (they lost durable state, and cannot "
+                f"vote or lead until they catch up): {some(_names(repaired))}",
                 REPAIR_FIX,
             )
 
@@ -217,7 +217,7 @@ class Findings:
             entries = _count(sum(len(one.log.damaged) for one in alone), "entry is", "entries are")
             yield _problem(
                 self._me,
-                f"{entries} damaged of which no other node has a replica: {some(_names(alone))}",
+                f"{entries} damaged, with no other replica to repair from: {some(_names(alone))}",
                 f"{CHECK_DISK}; quorumlog cluster reassign gives a topic more replicas",
             )
         elsewhere = [one for one in damaged if len(one.members) > 1]
@@ -234,7 +234,7 @@ class Findings:
             yield client_pb2.Finding(
                 severity=client_pb2.INFO,
                 subject=self._me,
-                message=f"{repaired} met since its start and replaced by what other replicas have",
+                message=f"{repaired} repaired from other replicas since the node started",
                 fix=CHECK_DISK,
             )
 
@@ -249,9 +249,10 @@ class Findings:
             yield client_pb2.Finding(
                 severity=client_pb2.WARNING,
                 subject=self._me,
-                message="leads what was recovered and has fewer voters than replicas, so that fewer disks may have "
-                f"what is acknowledged: {some(sorted(few, key=lambda name: name.startswith('__')))}",
-                fix="nothing while the others fill up; start the nodes that are down, or drain those that are gone",
+                message="recovered partitions have fewer voters than replicas, so writes are less durable: "
+                f"{some(sorted(few, key=lambda name: name.startswith('__')))}",
+                fix="wait for the other replicas to catch up; start the nodes that are down, or drain those that "
+                "are permanently lost",
             )
 
     def _wrong_times(self) -> Iterator[client_pb2.Finding]:
@@ -264,7 +265,7 @@ class Findings:
                 severity=client_pb2.WARNING,
                 subject=self._me,
                 message=f"its clock is {_duration(abs(seconds))} {'ahead of' if seconds > 0 else 'behind'} the others",
-                fix="have a time service set the clocks of all nodes (timedatectl set-ntp true)",
+                fix="synchronize the clocks of all nodes with NTP (timedatectl set-ntp true)",
             )
         latest_ms = {
             _name(one): one.log.last_append_time_ms
@@ -277,9 +278,9 @@ class Findings:
             yield client_pb2.Finding(
                 severity=client_pb2.WARNING,
                 subject=self._me,
-                message=f"a clock that was wrong has stamped records of {_count(len(ahead), 'log', 'logs')} led here "
-                f"up to {longest} ahead, and retention.ms keeps all that follow for so much longer: {some(ahead)}",
-                fix="limit these topics by retention.bytes, or go on in new ones",
+                message=f"a wrong clock left timestamps in {_count(len(ahead), 'log', 'logs')} led here up to "
+                f"{longest} ahead, which delays deletion by retention.ms by as much: {some(ahead)}",
+                fix="limit these topics by retention.bytes, or switch to new topics",
             )
 
     def _leaderless(self, guilty: set[int]) -> Iterator[client_pb2.Finding]:
@@ -299,23 +300,23 @@ class Findings:
                 dead.append(replica)
             elif self._is_long_without_leader(replica):
                 electing.append(replica)
-        total = f"of the {len(self._multi.replicas)} groups on {self._me} have no leader"
+        total = f"of the {len(self._multi.replicas)} Raft groups on {self._me} have no leader"
         if dead:
             nodes = nodes_named(sorted(guilty))
             yield _problem(
                 nodes,
-                f"not heard of by {self._me}, and without a majority {len(dead)} {total}: {some(_names(dead))}",
+                f"unreachable from {self._me}, and without a majority {len(dead)} {total}: {some(_names(dead))}",
                 f"start {nodes} again, or check the network between them and {self._me}, and its peer_advertised; if "
-                "all nodes have new addresses, name each: quorumlog cluster add PEER_ADDRESS; only if they are gone "
-                "for good: quorumlog cluster recover says what can be saved",
+                "all nodes have new addresses, register each: quorumlog cluster add PEER_ADDRESS; only if they are "
+                "permanently lost: quorumlog cluster recover shows what can be saved",
             )
         if electing:
             yield _problem(
                 self._me,
-                f"{len(electing)} {total}, although a majority of the voters is heard of: {some(_names(electing))}",
-                "look again in a moment; if it stays so, see the logs of the nodes: "
-                "where a majority of replicas is in repair, or an entry is damaged that only silent nodes have as "
-                "well, nothing heals by itself, and quorumlog cluster recover says what can be saved",
+                f"{len(electing)} {total}, although a majority of the voters is reachable: {some(_names(electing))}",
+                "check again shortly; if this persists, see the node logs: if a majority of replicas is in repair, or "
+                "the only good copies of a damaged entry are on unreachable nodes, recovery is not automatic, and "
+                "quorumlog cluster recover shows what can be saved",
             )
 
     def _never_led(self, silent: set[int], guilty: set[int]) -> Iterator[client_pb2.Finding]:
@@ -334,9 +335,9 @@ class Findings:
             nodes = nodes_named(sorted(missed))
             yield _problem(
                 nodes,
-                f"not heard of by {self._me}, and no leader sends it what shall move there: {some(_names(waiting))}",
-                f"start {nodes} again, or check the network; only if gone for good: quorumlog cluster recover says "
-                "what can be saved",
+                f"unreachable from {self._me}, whose new replicas have no leader to copy from: {some(_names(waiting))}",
+                f"start {nodes} again, or check the network; only if permanently lost: quorumlog cluster recover "
+                "shows what can be saved",
             )
 
     def _is_long_without_leader(self, replica: Replica) -> bool:
@@ -352,13 +353,14 @@ class Findings:
             for held in logs:
                 group = self._catalogue.group(held.group_id)
                 name = f"{group.topic} partition {group.partition}" if group else f"group {held.group_id}"
-                places.append(f"{name} ({held.size_bytes} bytes, held up to index {held.match_index})")
+                places.append(f"{name} ({held.size_bytes} bytes, replicated up to index {held.match_index})")
             yield client_pb2.Finding(
                 severity=client_pb2.WARNING,
                 subject=f"node {node_id}",
-                message=f"for its sake {self._me} keeps {sum(held.size_bytes for held in logs)} bytes of "
-                f"{_count(len(logs), 'log', 'logs')} that retention would drop in part: {some(places)}",
-                fix=f"nothing while node {node_id} catches up; if this stays, check its disk and the network to it",
+                message=f"its replicas lag, so {self._me} delays retention on "
+                f"{sum(held.size_bytes for held in logs)} bytes of {_count(len(logs), 'log', 'logs')}: "
+                f"{some(places)}",
+                fix=f"wait while node {node_id} catches up; if this persists, check its disk and network",
             )
 
 

@@ -14,11 +14,12 @@ EXAMPLES_MAX: Final = 3
 VOTERS_SAFE: Final = 3
 """With so many voters the metadata group bears the loss of one."""
 
-WAIT: Final = "nothing, unless a problem is in the way: quorumlog cluster status shows what is left"
+WAIT: Final = "no action needed unless another problem blocks it: quorumlog cluster status shows the progress"
 GO_ON_EMPTY: Final = (
-    "go on empty: quorumlog cluster reassign --no-wait it to another node, then quorumlog cluster recover it"
+    "restart empty: move it to another node with quorumlog cluster reassign --no-wait, then run quorumlog cluster "
+    "recover"
 )
-IN_DOUBT: Final = f"not settled since {CLUSTER_TOPIC} was recovered"
+IN_DOUBT: Final = f"unconfirmed since {CLUSTER_TOPIC} was recovered"
 
 Found = tuple[Topic, Partition, int]
 
@@ -49,10 +50,10 @@ def placement_findings(
         yield _finding(
             client_pb2.WARNING,
             "placement",
-            f"{IN_DOUBT}: {_some(in_doubt)}; any node may have the only copy, so no drain ends and no node can be "
-            "removed",
-            "recover those that have no leader (quorumlog cluster recover) or delete their topics, and drain the nodes "
-            "that are gone; the others settle by themselves",
+            f"assignments {IN_DOUBT}: {_some(in_doubt)}; any node may have the only copy, so drains cannot finish and "
+            "no node can be removed",
+            "recover the partitions that have no leader (quorumlog cluster recover) or delete their topics, and drain "
+            "the nodes that are permanently lost; the others are confirmed automatically",
         )
     under_way = [one for one in moving if one[1].placement_version > 0 and not one[1].settled]
     for node_id in sorted({node_id for _, partition, _ in under_way for node_id in partition.replicas}):
@@ -61,31 +62,31 @@ def placement_findings(
             yield _finding(
                 client_pb2.WARNING,
                 f"node {node_id}",
-                f"not heard of, and {_some(waiting)} cannot be settled without it",
-                f"start node {node_id} again, or send them elsewhere: quorumlog cluster reassign",
+                f"unreachable, which blocks the reassignment of {_some(waiting)}",
+                f"start node {node_id} again, or choose other nodes: quorumlog cluster reassign",
             )
     for node_id in sorted(set(stalled) - silent):
         waiting = [one for one in under_way if node_id in one[1].replicas]
-        held_up = f", and {_some(waiting)} cannot be settled without it" if waiting else ""
+        held_up = f", and it blocks the reassignment of {_some(waiting)}" if waiting else ""
         yield _finding(
             client_pb2.WARNING,
             f"node {node_id}",
-            f"heard of, but it has stored no further entry of {CLUSTER_TOPIC} for a minute: it is given nothing"
-            f"{held_up}",
-            "nothing if it has just come back; if this stays, check its disk (dmesg, smartctl), whose syncs may hang, "
-            "or drain it",
+            f"reachable, but its replica of {CLUSTER_TOPIC} has been stalled for a minute: it gets no new "
+            f"replicas{held_up}",
+            "wait if it has just restarted; if this persists, check its disk for hanging syncs (dmesg, smartctl), or "
+            "drain it",
         )
     going_on = [one for one in under_way if {*silent, *stalled}.isdisjoint(one[1].replicas) and not one[1].in_doubt]
     if arriving := [one for one in going_on if one not in stranded]:
-        yield _finding(client_pb2.INFO, "placement", f"on the way to other nodes: {_some(arriving)}", WAIT)
+        yield _finding(client_pb2.INFO, "placement", f"reassignment in progress: {_some(arriving)}", WAIT)
     missing = [one for one in moving if len(one[1].placed) < one[2] and one[1].settled and one not in going_on]
     if missing:
         yield _finding(
             client_pb2.WARNING,
             "placement",
-            f"with fewer replicas than wanted: {_some(missing)}",
-            "bring nodes back, or add one (quorumlog cluster add), and they are filled up by themselves; or want "
-            "fewer: quorumlog cluster reassign",
+            f"fewer replicas than the replication factor: {_some(missing)}",
+            "bring nodes back, or add one (quorumlog cluster add), and replicas are added automatically; or lower the "
+            "replica count: quorumlog cluster reassign",
         )
 
 
@@ -101,8 +102,8 @@ def _draining(
                 client_pb2.WARNING,
                 f"node {node_id}",
                 f"being drained, and no other node that is up has room for {_some(stuck)}",
-                "add a node (quorumlog cluster add), start those that are down, or free space on full disks; or use it "
-                f"again: quorumlog cluster drain {node_id} --end",
+                "add a node (quorumlog cluster add), start those that are down, or free space on full disks; or end "
+                f"the drain: quorumlog cluster drain {node_id} --end",
             )
             continue
         left = [one for one in moving if one[1].may_be_on(node_id)]
@@ -118,10 +119,10 @@ def _draining(
         if left or votes:
             what = _some(left) if left else "its vote in the metadata group"
             message = f"being drained; still on it: {what}"
-            fix = f"see to what has {IN_DOUBT}" if any(one[1].in_doubt for one in left) else WAIT
+            fix = f"first resolve the assignments {IN_DOUBT}" if any(one[1].in_doubt for one in left) else WAIT
         else:
             message = "drained, and empty"
-            fix = f"take it out with quorumlog cluster remove {node_id}, or place on it again with "
+            fix = f"remove it with quorumlog cluster remove {node_id}, or return it to service with "
             fix += f"quorumlog cluster drain {node_id} --end"
         yield _finding(client_pb2.INFO, f"node {node_id}", message, fix)
 
@@ -132,8 +133,8 @@ def _single_voter(catalogue: CatalogueState) -> Iterator[client_pb2.Finding]:
         yield _finding(
             client_pb2.WARNING,
             f"node {catalogue.voters[0]}",
-            "votes alone in the metadata group, as so many others are drained: while it is down no topic, node or "
-            "placement can change",
+            "the only voter in the metadata group, because other nodes are drained: if it goes down, topics, nodes "
+            "and assignments cannot change",
             "add a node (quorumlog cluster add), or end a drain: quorumlog cluster drain "
             f"{min(catalogue.draining)} --end",
         )
@@ -149,9 +150,9 @@ def _lost(catalogue: CatalogueState, moving: Sequence[Found]) -> Iterator[client
                 f"node {node_id}",
                 f"the only replica of {_some(lost)} was on it before it lost its data folder and was admitted as "
                 f"incarnation {node.incarnation.hex()}",
-                "where its former database is in quarantine/: quorumlog cluster recover TOPIC PARTITION --from "
-                f"{node_id} --quarantine; else delete the topic if its records are not needed, or let the partition "
-                f"{GO_ON_EMPTY}",
+                "if its former database is in quarantine/: quorumlog cluster recover TOPIC PARTITION --from "
+                f"{node_id} --quarantine; otherwise delete the topic if its records are not needed, or let the "
+                f"partition {GO_ON_EMPTY}",
             )
 
 
@@ -173,8 +174,8 @@ def _stranded(stranded: Sequence[Found]) -> Iterator[client_pb2.Finding]:
             client_pb2.PROBLEM,
             f"node {node_id}",
             f"it has lost its data folder, and no replica is left to move from: {_some(waiting)}",
-            "unless that has been done, go on with what has arrived, which may be nothing: quorumlog cluster recover "
-            f"TOPIC PARTITION; where its former database is in quarantine/, add --from {node_id} --quarantine",
+            "if not done yet, recover from the records copied so far (possibly none): quorumlog cluster recover TOPIC "
+            f"PARTITION; if its former database is in quarantine/, add --from {node_id} --quarantine",
         )
 
 
@@ -194,9 +195,9 @@ def _out_of_reach(catalogue: CatalogueState, silent: set[int]) -> Iterator[clien
         yield _finding(
             client_pb2.PROBLEM,
             nodes,
-            f"not heard of, and no other node has a replica of {_some(away)}",
-            f"start {nodes} again, or check the network; only if gone for good: delete the topic, or let the partition "
-            f"{GO_ON_EMPTY}",
+            f"unreachable, and no other node has a replica of {_some(away)}",
+            f"start {nodes} again, or check the network; only if permanently lost: delete the topic, or let the "
+            f"partition {GO_ON_EMPTY}",
         )
 
 

@@ -90,7 +90,7 @@ class Transfers:
         if replica is None or not replica.leads:
             return self._router.not_leader(found)
         if target not in replica.voters and target in found.partition.replicas:
-            return self._leads_on(found, target, "its replica is still being filled")
+            return self._leads_on(found, target, "its replica is still catching up")
         if target not in replica.voters:
             return make_error(
                 client_pb2.INVALID_REQUEST,
@@ -100,7 +100,7 @@ class Transfers:
         # To one that cannot take over: the partition would take no records until the transfer is given up.
         progress = replica.raft.progress(NodeId(target))
         if progress is not None and not self._liveness.is_alive(target):
-            return self._leads_on(found, target, f"node {replica.node_id} does not hear of it")
+            return self._leads_on(found, target, f"it is unreachable from node {replica.node_id}")
         if progress is not None and self._liveness.is_stopping(target):
             return self._leads_on(found, target, "it is stopping")
         if progress is not None and not progress.counting:
@@ -108,7 +108,7 @@ class Transfers:
         # Clients ask again and again. To be behind is no reason by itself: under load a sound follower mostly is.
         missed = self._missed.get((replica.group_id, replica.raft.term, target), 0)
         if progress is not None and progress.match_index < missed:
-            return self._leads_on(found, target, "it still lacks entries that it lacked at the last attempt")
+            return self._leads_on(found, target, "it has not caught up since the last attempt")
         return None
 
     def _on_late(self, transfer: _Transfer) -> None:
@@ -153,7 +153,7 @@ class Transfers:
         here = self._router.node_id
         return make_error(
             client_pb2.NOT_YET_AVAILABLE,
-            f"node {target} does not lead {_name(found)}: {reason}; node {here} leads it still",
+            f"cannot make node {target} the leader of {_name(found)}: {reason}; node {here} is still the leader",
             hint=f"try again; quorumlog doctor says whether node {target} is up",
             leader=self._router.leader_of(found.partition.group_id),
         )

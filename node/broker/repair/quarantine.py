@@ -73,7 +73,7 @@ class Salvaged:
                 # Once beside the twin, and once in the node's own database.
                 needed_bytes = 2 * StoredRaftLog(source, group.group_id).size_bytes + ROOM_TO_SPARE_BYTES
                 if quarantine.free_bytes() < needed_bytes:
-                    raise NothingToTake(f"what {self.folder} has of it needs {needed_bytes >> 20} MiB free on the disk")
+                    raise NothingToTake(f"the replica in {self.folder} needs {needed_bytes >> 20} MiB free on the disk")
                 self.storage = twin.make_copy()
                 made.callback(self.storage.close)
                 lost = copy_database(source, self.storage, as_whole=False, only=group.group_id).lost
@@ -108,7 +108,7 @@ def _choose(
     """The folder to take the replica from, its twin, and what can be read of that until `opened` is closed."""
     folders = quarantine.folders()
     if named and named not in folders:
-        raise NothingToTake(f"{named} is none of its folders with a database: {', '.join(folders) or 'it has none'}")
+        raise NothingToTake(f"{named} is not a quarantined database; available: {', '.join(folders) or 'it has none'}")
     told, usable = [], []
     for folder in [named] if named else folders:
         try:

@@ -86,7 +86,7 @@ class QuarantineRestore:
         if objection is not None or self.errand.on_arrived is None:
             self._end(objection)
             return
-        log.warning("%s partition %d is retrieved from %s", group.topic, group.partition, salvaged.folder)
+        log.warning("%s partition %d is restored from %s", group.topic, group.partition, salvaged.folder)
         self._replica_manager.make_way(group)
         self._next_step = self._read_rows
 
@@ -110,8 +110,8 @@ class QuarantineRestore:
         group = self.errand.group
         node_id = self._replica_manager.node_id
         what = f"topic {group.topic!r} partition {group.partition} from the quarantine of node {node_id}"
-        hint = "reason.txt in a folder says why it was set aside; to choose one of several, say --quarantine FOLDER"
-        self._end(make_error(client_pb2.INVALID_REQUEST, f"cannot take {what}: {reason}", hint=hint))
+        hint = "reason.txt in each folder explains why it was quarantined; choose a folder with --quarantine FOLDER"
+        self._end(make_error(client_pb2.INVALID_REQUEST, f"cannot restore {what}: {reason}", hint=hint))
 
     def _end(self, error: client_pb2.Error | None) -> None:
         assert self.errand is not None

@@ -50,7 +50,7 @@ def refuse_older_copy(known: internal_pb2.PeerFolder, hello: peer_pb2.Hello) -> 
         older = known.processes >= lineage.forgotten  # the last one that was heard would be named
     if not older and not votes_forgotten:
         return None
-    message = f"node {hello.node_id} comes with an older copy of its data folder, which has held more since"
+    message = f"node {hello.node_id} was started with an older copy of its data folder (rollback detected)"
     return peer_pb2.Refusal(message=message, final=True, older_copy=True, votes_forgotten=votes_forgotten)
 
 

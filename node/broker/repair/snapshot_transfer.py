@@ -169,7 +169,7 @@ class SnapshotTransfer:
         if now < self._handed_over.get(replica.group_id, -inf) + HAND_OVER_SECONDS:
             return
         self._handed_over[replica.group_id] = now
-        log.error("group %d cannot send a snapshot, another replica is to lead it: %s", replica.group_id, error)
+        log.error("Raft group %d cannot send a snapshot, so another replica must lead it: %s", replica.group_id, error)
         # Round in a ring, so that it comes to each of them: the next one may not be able to read it either.
         for voter in sorted(replica.voters, key=lambda voter: (voter <= replica.node_id, voter)):
             progress = replica.raft.progress(voter)

@@ -36,7 +36,7 @@ IDS_SKIPPED_MIN = 1 << 20
 """Ids of groups and producers, and versions of its catalogue, that a recovered `__cluster` leaves out at least: it may
 have forgotten as many."""
 
-FROM_THAT_ONE = "recover from that one: leave --quarantine out"
+FROM_THAT_ONE = "recover from that replica: leave --quarantine out"
 
 
 class UnsafeRecovery:
@@ -120,14 +120,14 @@ class UnsafeRecovery:
         if request.topic == CLUSTER_TOPIC:
             return make_error(
                 client_pb2.INVALID_REQUEST,
-                f"{CLUSTER_TOPIC} is not recovered from quarantine: node {here} may be a stranger to what is there",
-                hint="recover it from a replica that runs; quorumlog cluster status says what each node has",
+                f"{CLUSTER_TOPIC} cannot be recovered from quarantine: that copy may not list node {here} as a member",
+                hint="recover it from a running replica; quorumlog cluster status lists the replicas of each node",
             )
         if (errand := self._restore.errand) is not None:
             return make_error(
                 client_pb2.NOT_YET_AVAILABLE,
-                f"node {here} is taking {_name(errand.group.topic, errand.group.partition)} out of its quarantine",
-                hint="it takes one at a time, and goes on when nobody waits for it; ask again later",
+                f"node {here} is restoring {_name(errand.group.topic, errand.group.partition)} from quarantine",
+                hint="a node restores one partition at a time, and continues in the background; retry later",
             )
         found = self._router.find(b"", request.topic, request.partition)
         if isinstance(found, client_pb2.Error):
@@ -146,7 +146,7 @@ class UnsafeRecovery:
         if self._replica_manager.remembers(group.group_id):
             return make_error(
                 client_pb2.INVALID_REQUEST,
-                f"node {here} has a replica of {name} that has forgotten nothing",
+                f"node {here} has an intact replica of {name}",
                 hint=FROM_THAT_ONE,
             )
         if in_earnest and self._gate.disk_full is not None:
@@ -161,7 +161,7 @@ class UnsafeRecovery:
         name = _name(present.descriptor.topic, present.descriptor.partition)
         return make_error(
             client_pb2.INVALID_REQUEST,
-            f"the replica of {name} that node {present.node_id} has reaches as far as the one in {folder}, or further",
+            f"the replica of {name} on node {present.node_id} is at least as up to date as the one in {folder}",
             hint=FROM_THAT_ONE,
         )
 
@@ -173,7 +173,7 @@ class UnsafeRecovery:
         return make_error(
             client_pb2.INVALID_REQUEST,
             f"{name} is led by node {led_by}: there is nothing to recover",
-            hint="quorumlog doctor says what heals by itself",
+            hint="quorumlog doctor shows which problems resolve automatically",
         )
 
     def _find(self, request: client_pb2.RecoverRequest) -> Replica | client_pb2.Error:
@@ -192,15 +192,15 @@ class UnsafeRecovery:
             if replica.group_id == CLUSTER_GROUP_ID and self._lacks_this_node(replica):
                 return make_error(
                     client_pb2.INVALID_REQUEST,
-                    f"what node {here} has of {name} ends before its own admission, or after its removal: it would be "
-                    "no member of the cluster that it leads",
-                    hint="name another node with --from; quorumlog cluster status says what each one has",
+                    f"node {here}'s replica of {name} ends before its own admission, or after its removal: it would "
+                    "not be a member of the recovered cluster",
+                    hint="choose another node with --from; quorumlog cluster status lists the replicas of each node",
                 )
             return replica
         return make_error(
             client_pb2.INVALID_REQUEST,
-            f"node {here} has nothing of {name}",
-            hint="name a node that has one with --from; quorumlog cluster status says which have",
+            f"node {here} has no data for {name}",
+            hint="choose a node that has a replica with --from; quorumlog cluster status lists them",
         )
 
     def _lacks_this_node(self, cluster: Replica) -> bool:

@@ -34,7 +34,7 @@ class HealthService:
     ) -> health_pb2.HealthCheckResponse:
         """One service, now."""
         if request.service not in (WHOLE_NODE, *SERVICES):
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"no such service: ask for one of {', '.join(SERVICES)}")
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"no such service: use one of {', '.join(SERVICES)}")
         return self._health(request.service)
 
     async def List(  # noqa: N802 # the name in the contract

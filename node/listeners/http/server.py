@@ -88,13 +88,13 @@ class HttpServer:
 
     async def _page(self, method: str, path: str) -> Page:
         if method not in ("GET", "HEAD"):
-            return Page(HTTPStatus.METHOD_NOT_ALLOWED, "ask with GET\n")
+            return Page(HTTPStatus.METHOD_NOT_ALLOWED, "use GET\n")
         if path not in self._pages:
-            return Page(HTTPStatus.NOT_FOUND, f"no such page: ask for one of {', '.join(self._pages)}\n")
+            return Page(HTTPStatus.NOT_FOUND, f"no such page: use one of {', '.join(self._pages)}\n")
         try:
             return await self._pages[path]()
         except Exception:
-            log.exception("%s brought out a bug", path)
+            log.exception("internal error while handling %s", path)
             return Page(HTTPStatus.INTERNAL_SERVER_ERROR, f"{path} has failed: see the log of the node\n")
 
 

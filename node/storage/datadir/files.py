@@ -162,7 +162,9 @@ class _OsFile:
     def _usable(self) -> int:
         assert self._descriptor is not None, f"{self._path} is closed"
         if self._sync_failed:
-            raise StorageFailed(f"{self._path}: an earlier sync failed, nothing is known of it; start the node again")
+            raise StorageFailed(
+                f"{self._path}: an earlier sync failed, so the file's state is unknown; start the node again"
+            )
         return self._descriptor
 
     def size_bytes(self) -> int:
@@ -238,7 +240,7 @@ class DataFolder:
         except OSError as error:
             os.close(descriptor)
             raise StorageFailed(
-                f"locking {path} failed: {error.strerror}; keep the data folder on a local disk that knows flock"
+                f"locking {path} failed: {error.strerror}; keep the data folder on a local disk that supports flock"
             ) from error
         try:
             with _failing_as("writing", path):

@@ -81,7 +81,7 @@ class Founding:
 
     def __post_init__(self) -> None:
         ids = [founder.node_id for founder in self.founders]
-        assert ids, "somebody must found it"
+        assert ids, "a cluster needs at least one initial node"
         assert ids == sorted(set(ids)), f"founders must be sorted and distinct: {ids}"
         assert len(self.cluster_id) == ID_BYTES, "a cluster id is 16 bytes"
 
@@ -105,7 +105,7 @@ class Identity:
     def __post_init__(self) -> None:
         assert self.node_id > 0, "node ids begin at 1"
         assert len(self.incarnation) == ID_BYTES, "an incarnation is 16 bytes"
-        assert self.founding is None or self.founding.cluster_id == self.cluster_id, "founded as another cluster"
+        assert self.founding is None or self.founding.cluster_id == self.cluster_id, "initialized as another cluster"
 
     @property
     def state(self) -> IdentityState:
@@ -122,16 +122,16 @@ class Identity:
             return self
         if self.cluster_id is not None:
             raise FoundingRefused(
-                f"node {self.node_id} already belongs to cluster {self.cluster_id.hex()}: it cannot found "
+                f"node {self.node_id} already belongs to cluster {self.cluster_id.hex()}: it cannot bootstrap "
                 f"{founding.cluster_id.hex()}; use an empty data folder for a new cluster"
             )
         if Founder(self.node_id, self.incarnation) not in founding.founders:
             named = [founder.incarnation.hex() for founder in founding.founders if founder.node_id == self.node_id]
             reason = f"under incarnation {named[0]}" if named else "not at all"
             raise FoundingRefused(
-                f"the founding record of cluster {founding.cluster_id.hex()} names node {self.node_id} {reason}, but "
-                f"its incarnation is {self.incarnation.hex()}: bring the folder of that incarnation back, or wait "
-                "until the cluster has admitted this one"
+                f"the bootstrap record of cluster {founding.cluster_id.hex()} names node {self.node_id} {reason}, but "
+                f"its incarnation is {self.incarnation.hex()}: restore the original data folder, or wait until the "
+                "cluster has admitted this incarnation"
             )
         return replace(self, cluster_id=founding.cluster_id, founding=founding)
 
@@ -236,7 +236,7 @@ def decode_identity(data: bytes, where: str) -> Identity:
     """
     text, mark, check = data.rpartition(b"crc32c ")
     if not mark or check != b"%08x\n" % crc32c(text):
-        raise StorageCorrupt(f"identity file {where} is damaged: its CRC-32C does not fit its content")
+        raise StorageCorrupt(f"identity file {where} is damaged: CRC-32C mismatch")
     fields = cast("Mapping[str, object]", json.loads(text))
     oldest = fields["oldest_version"]
     if not isinstance(oldest, int) or oldest > FORMAT_VERSION:

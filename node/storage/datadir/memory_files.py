@@ -81,7 +81,9 @@ class _MemoryFile:
         assert not self._closed, f"{self._name} is closed"
         assert self._boot == self._files.crashes, f"{self._name} was opened before the crash"
         if self._sync_failed:
-            raise StorageFailed(f"{self._name}: an earlier sync failed, nothing is known of it; start the node again")
+            raise StorageFailed(
+                f"{self._name}: an earlier sync failed, so the file's state is unknown; start the node again"
+            )
         return self._inode
 
     def size_bytes(self) -> int:

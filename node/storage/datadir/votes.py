@@ -128,7 +128,7 @@ def _decode_file(data: bytes, where: str) -> list[VoteRecord]:
     """Return the records before the torn tail. Raises StorageCorrupt."""
     header = data[: _HEADER.size]
     if not header.startswith(_MAGIC) or data[_HEADER.size : _HEADER_BYTES] != _CRC.pack(crc32c(header)):
-        raise StorageCorrupt(f"votes file {where} is damaged or of a newer version: its header does not check")
+        raise StorageCorrupt(f"votes file {where} is damaged or of a newer version: its header is invalid")
     # The last piece may be shorter than a record; it never checks.
     count = -(-(len(data) - _HEADER_BYTES) // _RECORD_BYTES)
     decoded = [_decode(data, position) for position in range(count)]
@@ -141,7 +141,7 @@ def _decode_file(data: bytes, where: str) -> list[VoteRecord]:
         records.append(entry[0])
     if len(records) < durable:
         raise StorageCorrupt(
-            f"votes file {where} is damaged: record {len(records)} of {durable} that were synced does not check"
+            f"votes file {where} is damaged: record {len(records)} of {durable} that were synced is invalid"
         )
     return records
 

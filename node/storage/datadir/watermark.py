@@ -116,11 +116,11 @@ class Watermark:
         data = files.read(WATERMARK_NAME)
         where = files.describe(WATERMARK_NAME)
         if data is None:
-            raise StorageCorrupt(f"watermark {where} is missing")
+            raise StorageCorrupt(f"durability marker {where} is missing")
         *slots, note = [decode_slot(data[at : at + _SLOT_BYTES]) for at in (0, SLOT_STRIDE_BYTES, _NOTE_AT)]
         sound = [slot for slot in slots if slot is not None]
         if not sound:
-            raise StorageCorrupt(f"watermark {where} is damaged: neither of its two slots fits its CRC-32C")
+            raise StorageCorrupt(f"durability marker {where} is damaged: both slots fail their CRC-32C check")
         counter, mark = max(sound, key=lambda slot: slot[0])
         watermark = cls(files, counter, mark, slots_valid=len(sound))
         noted = mark if note is None else note[1]

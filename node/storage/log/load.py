@@ -129,7 +129,7 @@ def _rebuild_epochs(
         header = item[0]
         if header.term != epochs.last_term:
             if hole is not None:
-                raise LogLost(group_id, f"its term table is damaged, and {hole}: nobody knows where a term began")
+                raise LogLost(group_id, f"its term table is damaged, and {hole}: term boundaries cannot be rebuilt")
             epochs.extend(header.term, header.index, header.base_offset)
         hole = None
     return epochs
@@ -146,7 +146,7 @@ def _check_nothing_behind(storage: Storage, group_id: int, last: LastRow) -> Non
     except StorageCorrupt:
         return  # an unreadable block, perhaps of other groups
     if behind:
-        raise LogLost(group_id, f"entry {index_of_log_key(behind[0][0])} stands behind its last one")
+        raise LogLost(group_id, f"entry {index_of_log_key(behind[0][0])} is beyond the end of the log")
 
 
 def _last_sound_row(storage: Storage, group_id: int, prefix: Milestone, last_index: int) -> Milestone:

@@ -41,7 +41,7 @@ def counted(files: FileSystem) -> Iterator[Callable[[int], None]]:
 
     def begin(group_id: int) -> None:
         if group_id in given_up:
-            raise StorageCorrupt(f"{ATTEMPTS_MAX} starts have ended in trying to, all at group {group_id}")
+            raise StorageCorrupt(f"{ATTEMPTS_MAX} starts crashed during the salvage, all at group {group_id}")
         place = _COPYING.pack(ended + 1 if group_id == last else 1, group_id)
         # Without a sync, which would take longer than many a group: what ends the process leaves this.
         file.write_at(0, place + b"".join(map(_GROUP.pack, given_up)))

@@ -38,7 +38,7 @@ class _Copy:
 
     def _check(self) -> None:
         if self._stopping.is_set():
-            raise Interrupted("the node stops, and has broken off copying")
+            raise Interrupted("copying was interrupted because the node is stopping")
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._storage, name)

@@ -125,11 +125,11 @@ class _Opening(Verifier):
             forgotten = self._replace_damaged()
         if forgotten is not None:
             if identity.state is IdentityState.WAITING:
-                return self._wipe(f"{forgotten}; the node still waited for a cluster, so no promise is lost")
+                return self._wipe(f"{forgotten}; the node was uninitialized, so no data is lost")
             if votes_lost is not None:
-                return self._wipe(f"{forgotten}, and {votes_lost}: nobody knows what this node has voted")
+                return self._wipe(f"{forgotten}, and {votes_lost}: this node's Raft votes are lost")
             if self._exchanged:
-                return self._wipe(f"{forgotten}, with the watermark: nobody knows what this node has voted")
+                return self._wipe(f"{forgotten}, with the durability marker: this node's Raft votes are lost")
             return self._enter_repair(identity, forgotten)
         self._own(identity)
         return self._opened(identity, self._state_when_nothing_is_missing(identity))
@@ -167,12 +167,12 @@ class _Opening(Verifier):
         if self._watermark is not None and self._votes.promised < self._watermark.mark.promised:
             self._votes.close()
             self._votes = None
-            return f"votes file {self._files.describe(VOTES_NAME)} has lost its end"
+            return f"votes file {self._files.describe(VOTES_NAME)} is truncated"
         if self._votes.torn_bytes:
             self._find(
                 Severity.INFO,
-                f"the last {self._votes.torn_bytes} bytes of the votes file were torn and are cut off; nobody had "
-                "relied on them",
+                f"the last {self._votes.torn_bytes} bytes of the votes file were torn and are discarded; they were "
+                "never acknowledged",
                 "nothing to do",
             )
         return None
@@ -205,7 +205,7 @@ class _Opening(Verifier):
             self._votes = VotesFile.create(self._files, known)
             self._find(
                 Severity.WARNING,
-                f"{votes_lost}; it was made again from the database, which is whole and knows {len(known)} groups",
+                f"{votes_lost}; it was rebuilt from the database, which is intact and has {len(known)} groups",
                 "check the disk (dmesg, smartctl)",
             )
         behind = []
@@ -248,8 +248,8 @@ class _Opening(Verifier):
             return NodeState.WHOLE
         self._find(
             Severity.ERROR,
-            f"this node entered REPAIR at an earlier start ({repair_id.hex()}); {len(whole)} replicas have left it, "
-            f"{len(in_repair)} that the database knows have not: {in_repair}",
+            f"this node entered REPAIR at an earlier start ({repair_id.hex()}); {len(whole)} replicas are repaired, "
+            f"{len(in_repair)} are still in repair: {in_repair}",
             REPAIR_FIX,
         )
         return NodeState.REPAIR
@@ -326,7 +326,7 @@ class _Opening(Verifier):
         wiped = None if cut_off else self._move_all_aside(reason)
         self._files.replace(CREATING_NAME, b"")
         if self._database.exists() and self._open_database():
-            self._database.move(self._quarantine("database", "the making of this data folder was cut off"))
+            self._database.move(self._quarantine("database", "the creation of this data folder was interrupted"))
         identity = new_identity(self._node_id, self._draw)
         storage = self._make_database(identity)
         sequence = storage.sequence_number()
@@ -341,8 +341,7 @@ class _Opening(Verifier):
             return self._opened(identity, NodeState.WAITING)
         self._find(
             Severity.ERROR,
-            f"{wiped}. This node is now incarnation {identity.incarnation.hex()} and waits, as a stranger to its "
-            "former cluster",
+            f"{wiped}. This node is now incarnation {identity.incarnation.hex()} and must be readmitted to its cluster",
             "keep the other nodes running, acknowledged records are on them; add this node to the cluster as a new "
             "one, and keep quarantine/ until every group has all its replicas",
         )
@@ -376,7 +375,7 @@ class _Opening(Verifier):
 
 
 REPAIR_FIX = (
-    "keep the other nodes running: acknowledged records are on them. Replicas in REPAIR neither vote nor lead, and "
-    "take what they lack from the others by themselves until they have everything; check the disk (dmesg, smartctl), "
-    "and keep quarantine/ until then"
+    "keep the other nodes running: acknowledged records are on them. Replicas in REPAIR catch up automatically, and "
+    "neither vote nor lead until then; check the disk (dmesg, smartctl), and keep quarantine/ until the repair is "
+    "complete"
 )

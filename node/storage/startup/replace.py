@@ -73,8 +73,8 @@ def salvage(database: Database, target: Storage, known: Iterable[int], on_group:
             return f"nothing was salvaged from it: {error}"
         except StorageFailed as error:
             raise StorageFailed(
-                f"{error}. The next start tries again to salvage the damaged database; where other nodes have all that "
-                f"is in it, move the folder {DATABASE_NAME} away to go on without"
+                f"{error}. The next start tries again to salvage the damaged database; if other nodes have all its "
+                f"data, move the folder {DATABASE_NAME} away to skip the salvage"
             ) from error
         saved = copy_database(source, target, as_whole=False, known=known, on_group=on_group)
         return f"salvaged from it: {saved.in_words()}"

@@ -144,7 +144,7 @@ class _Copy:
         """Copy rows, folds and entries of a replica; what makes a log of them comes last. Raises StorageCorrupt."""
         log = open_log(self._source, group_id, max_timestamp_of)
         if not self._as_whole and (log.epochs_rebuilt or bounds.read_last(self._source, group_id) is None):
-            raise LogLost(group_id, "its term table is not the one that its end was written with")
+            raise LogLost(group_id, "its term table does not match the end of its log")
         first, last = log.prefix.next_index, log.end.next_index - 1
         snapshot = self._copy_snapshots(group_id, log)  # whether the log can do without, its replica decides
         self._copy_row(group_id, MetaRow.COMMIT_HINT)

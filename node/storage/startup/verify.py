@@ -78,11 +78,11 @@ class Verifier:
             exchanged = self._refuse_owner(self._storage, identity)
             if exchanged is not None:
                 return f"{watermark_lost}, and {exchanged}"
-            return f"{watermark_lost}, so nobody knows how far the database had come"
+            return f"{watermark_lost}, so lost writes cannot be ruled out"
         if self._watermark.slots_valid == 1:
             self._find(
                 Severity.WARNING,
-                "one of the two slots of the watermark is damaged; the other one was used",
+                "one of the two slots of the durability marker is damaged; the other one was used",
                 "nothing to do after a power cut; otherwise check the disk (dmesg, smartctl)",
             )
         return self._compare(self._storage, mark, identity)
@@ -131,19 +131,19 @@ class Verifier:
             # It may hold groups of another cluster under the same ids: nothing in it can be used.
             self._foreign = True
             self._close_storage()
-            return f"the database has id {found.hex()}, but the watermark belongs to {mark.database_id.hex()}"
+            return f"the database has id {found.hex()}, but the durability marker belongs to {mark.database_id.hex()}"
         exchanged = self._refuse_owner(storage, identity)
         if exchanged is not None:
             self._exchanged = True  # the votes may be of either node
             return exchanged
         if mark.sequence == NOT_REACHED:
-            return "the node stopped while it entered REPAIR, before the database had been given the votes"
+            return "the node stopped while it entered REPAIR, before its votes were copied to the database"
         if sequence < mark.sequence:
             # A loss cannot be told from the mark that an older copy has set itself, see
             # broker/repair/rollback_detection.py.
             return (
-                f"the database ends at sequence number {sequence}, but had safely reached {mark.sequence} (a data "
-                "folder that was restored from a backup reads so too, with nothing damaged)"
+                f"the database ends at sequence number {sequence}, but had synced up to {mark.sequence} (this also "
+                "happens when an undamaged data folder is restored from a backup)"
             )
         return None
 
@@ -183,10 +183,10 @@ class Verifier:
             return f"the database cannot be copied as a whole: {error}"
         self._find(
             Severity.WARNING,
-            f"a table of the database was damaged ({damage}). All else is in a new one, nothing is forgotten: "
-            f"{saved.in_words()}; the old one is in {self._files.describe(QUARANTINE_NAME)}",
-            "damaged entries come back from other nodes by themselves; check the disk (dmesg, smartctl), and "
-            "remove the old database once every group has all its replicas",
+            f"a table of the database was damaged ({damage}). The rest was copied to a new database, and no Raft "
+            f"state is lost: {saved.in_words()}; the old one is in {self._files.describe(QUARANTINE_NAME)}",
+            "damaged entries are repaired from other nodes automatically; check the disk (dmesg, smartctl), and "
+            "remove the old database once every partition has all its replicas",
         )
         return None
 
@@ -206,8 +206,8 @@ class Verifier:
             return f"the database cannot be opened: {error}"
         self._find(
             Severity.WARNING,
-            f"the write-ahead log does not end as it should ({refusal}); it was read up to the first record that does "
-            f"not check, and is kept as it was in {self._files.describe(folder)}",
+            f"the write-ahead log has a damaged tail ({refusal}); it was replayed up to the first invalid record, and "
+            f"the original is kept in {self._files.describe(folder)}",
             "nothing to do after a power cut, that folder may be removed; otherwise check the disk (dmesg, smartctl)",
         )
         return ""

@@ -35,7 +35,7 @@ def test_a_node_that_answers_at_two_addresses_is_one() -> None:
 @pytest.mark.parametrize(
     ("third", "expected", "code", "said"),
     [
-        ("no answer", 3, pb.NOT_YET_AVAILABLE, "sees 2 that wait: node 1 at a:1, node 2 at b:1; c:1: no answer"),
+        ("no answer", 3, pb.NOT_YET_AVAILABLE, "sees 2 uninitialized: node 1 at a:1, node 2 at b:1; c:1: no answer"),
         ("no answer", 2, pb.NOT_YET_AVAILABLE, "c:1: no answer"),  # it may be a member of a cluster that there is
         (waits(2, advertised="clone:1"), 2, pb.INVALID_REQUEST, "two nodes have node_id = 2"),
         (waits(3), 2, pb.INVALID_REQUEST, "2 nodes are expected, and node 1 sees 3"),
@@ -90,7 +90,7 @@ def test_a_node_that_would_not_be_found_where_it_says_is_not_taken_in(tmp_path: 
                 address = f"127.0.0.1:{free.getsockname()[1]}"
             async with running(2, tmp_path / "2", peer_address=address, peer_advertised=CLOSED):
                 error = (await node.add_node(pb.AddNodeRequest(address=address, max_wait_ms=1000))).error
-            assert f"node 2 is not reached at {CLOSED}, which it advertises: connection refused" in error.message
+            assert f"node 2 is unreachable at {CLOSED}, which it advertises: connection refused" in error.message
             assert "peer_advertised" in error.hint
 
     asyncio.run(story())
@@ -103,7 +103,7 @@ def test_a_node_founds_no_cluster_in_which_it_would_not_be_found_itself(tmp_path
             async with running(1, tmp_path / "1", peer_advertised=elsewhere) as node:
                 nodes = [pb.FoundingNode(node_id=number, address=elsewhere) for number in (1, 2)]
                 error = (await node.init_cluster(pb.InitClusterRequest(nodes=nodes))).error
-                assert f"node 1 is not reached at {elsewhere}, which it advertises: another node" in error.message
+                assert f"node 1 is unreachable at {elsewhere}, which it advertises: another node" in error.message
                 assert node.broker is None
 
     asyncio.run(story())
@@ -115,7 +115,7 @@ def test_a_member_that_advertises_what_nobody_reaches_is_named(tmp_path: Path) -
             async with running(2, tmp_path / "2", stop_timeout_seconds=0) as peer:
                 await found(node, peer)
             async with running(2, tmp_path / "2", peer_advertised=CLOSED, stop_timeout_seconds=0):
-                finding = await finding_of(node, f"node 1 hears it, but does not reach it at {CLOSED}")
+                finding = await finding_of(node, f"node 1 receives its messages, but cannot connect to it at {CLOSED}")
                 assert finding.subject == "node 2"
                 assert "peer_advertised" in finding.fix
 

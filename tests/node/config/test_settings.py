@@ -88,7 +88,7 @@ def test_a_setting_that_is_missing_is_named(tmp_path: Path, missing: str) -> Non
         ("produce_timeout_seconds = -1", "produce_timeout_seconds = -1.0 is not between"),
         ("retention_check_seconds = inf", "retention_check_seconds = inf is not between"),
         ("stop_timeout_seconds = -0.5", "stop_timeout_seconds = -0.5 is not between"),
-        ("disk_free_bytes_min = -1", "disk_free_bytes_min = -1 is not at least 1, or 0, which checks nothing"),
+        ("disk_free_bytes_min = -1", "disk_free_bytes_min = -1 is not at least 1, or 0, which disables the check"),
         ("scrub_bytes_per_second = -1", "or 0, which turns it off"),
         ("scrub_bytes_per_second = nan", "scrub_bytes_per_second = nan is not between"),
         ("scrub_period_seconds = 0", "scrub_period_seconds = 0.0 is not between"),
@@ -99,8 +99,8 @@ def test_a_setting_that_is_missing_is_named(tmp_path: Path, missing: str) -> Non
         ('log_level = "loud"', "log_level = 'loud' is not one of debug, info"),
         ('cluster_id = "mine"', "cluster_id = 'mine' is not a UUID"),
         ('client_advertised = "example.org"', "client_advertised = 'example.org' is not host:port"),
-        ('peer_advertised = "example.org:0"', "names no port"),
-        ('peers = "a:7170"', "peers = 'a:7170' must be a list of texts"),
+        ('peer_advertised = "example.org:0"', "needs a port other than 0"),
+        ('peers = "a:7170"', "peers = 'a:7170' must be a list of quoted strings"),
         ('peers = ["a"]', "peers = 'a' is not host:port"),
         ("this is no TOML", "is not TOML"),
     ],
@@ -196,7 +196,7 @@ def test_a_misspelt_variable_is_told_of_and_those_of_others_are_not() -> None:
     others = ("BOOTSTRAP", "CLIENT_TLS", "PORT", "SERVICE_HOST", "PORT_7070_TCP_ADDR", "PRELOAD_DATA", "RACK")
     environment = dict.fromkeys((f"QUORUMLOG_{name}" for name in (*others, "NODEID")), "1")
     assert list(misspelt_in(environment)) == [
-        "QUORUMLOG_NODEID is no setting, and is passed over: did you mean QUORUMLOG_NODE_ID?"
+        "QUORUMLOG_NODEID is not a setting and is ignored: did you mean QUORUMLOG_NODE_ID?"
     ]
 
 

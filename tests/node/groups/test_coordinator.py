@@ -786,7 +786,7 @@ def test_the_limit_of_a_question_for_offsets_is_named() -> None:
     answers: list[pb.FetchOffsetsResponse] = []
     request = pb.FetchOffsetsRequest(group="billing", partitions=[pb.TopicPartition(topic="orders")] * 3)
     world.coordinator.fetch_offsets(request, answers.append)
-    assert answers[0].error.message == "one question for offsets names 3 partitions"
+    assert answers[0].error.message == "one offset fetch names 3 partitions"
     assert answers[0].error.hint == "name at most 2 at a time"
 
 

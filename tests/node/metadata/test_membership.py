@@ -216,7 +216,7 @@ class TestWishes:
         cluster = Cluster(nodes=4)
         before = placed(cluster, [1, 2, 3], settled=False)
         error = refused(cluster, change_placement=target_assignment(before, [1, 2, 4]))
-        assert "committed" in error.message
+        assert "first commit" in error.message
 
     def test_a_decision_on_an_earlier_wish_may_be_made_again(self) -> None:
         cluster = Cluster(nodes=5)

@@ -152,7 +152,7 @@ class TestReassigning:
         here = cluster.catalogue.topics["orders"].partitions[0].replicas[0]
         error = bad(reassigning.reassign(cluster.catalogue, [named("orders", 0, here % 3 + 1)]))
         assert error.code == pb.NOT_YET_AVAILABLE
-        assert "not yet committed" in error.message
+        assert "before its first commit" in error.message
 
 
 class TestBalance:
@@ -408,8 +408,8 @@ class TestAdmission:
         other = descriptor(3)
         other.incarnation = ANEW
         error = bad(reassigning.admit(cluster_of(3).catalogue, other, alive=True))
-        assert "a member of that id is up" in error.message
-        assert "of its own" in error.hint
+        assert "a member with that id is running" in error.message
+        assert "unique node_id" in error.hint
 
 
 class TestRemoval:

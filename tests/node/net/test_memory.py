@@ -63,7 +63,7 @@ def test_without_room_a_fetch_is_throttled_and_a_subscription_goes_on_later() ->
     host.broker.fetching.fetch(pb.FetchRequest(partitions=wanted), answers.append, reservation)
     error = answers.pop().partitions[0].error
     assert (error.code, error.retriable) == (pb.THROTTLED, True)
-    assert "raise memory_bytes" in error.hint
+    assert "raise the node's memory_bytes" in error.hint
     opening = pb.SubscribeRequest(open=pb.SubscribeOpen(partitions=wanted, credit_bytes=1000))
     host.broker.subscribing.open(opening, answers.append, reservation)
     host.lone.pass_time(10)
@@ -175,7 +175,7 @@ def test_the_watch_goes_on_after_a_look_that_failed(caplog: pytest.LogCaptureFix
         assert went_on
 
     asyncio.run(scene())
-    assert "a look at the memory has failed" in caplog.text
+    assert "the memory check failed" in caplog.text
 
 
 def test_framing_does_not_add_up_and_hides_no_unfinished_message() -> None:

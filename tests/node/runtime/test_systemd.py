@@ -28,7 +28,7 @@ def test_the_watchdog_is_armed_after_the_start_and_fed_whether_the_node_is_ready
 
     async def run() -> None:
         notifier.starting()
-        assert await heard(systemd) == ["STATUS=opening the data folder, which takes long where it has to be salvaged"]
+        assert await heard(systemd) == ["STATUS=opening the data folder (slow if the database must be salvaged)"]
         with notifier.running(lambda: next(reasons, None)):
             assert await heard(systemd) == ["READY=1", "WATCHDOG=1", "STATUS=not ready: it waits STOPPING=1"]
             assert await heard(systemd) == ["WATCHDOG=1", "STATUS=ready"]

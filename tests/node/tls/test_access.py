@@ -129,8 +129,8 @@ def test_a_node_cannot_speak_as_another(pki: Pki, tmp_path: Path) -> None:
     async def story() -> None:
         async with running(1, tmp_path / "data", tls=pki.node(1)) as node:
             address = node.identify().peer_address
-            assert "calls itself node 3 has the certificate of node 2" in await refusal(address, 3)
-            assert "waits" in await refusal(address, 2)
+            assert "claims to be node 3 has the certificate of node 2" in await refusal(address, 3)
+            assert "is uninitialized" in await refusal(address, 2)
             assert [hello.node_id for hello in node.identify().greeted_by] == [2]
 
     asyncio.run(story())
@@ -143,7 +143,7 @@ def test_a_node_cannot_listen_as_another(pki: Pki, tmp_path: Path) -> None:
             async with transport.dial(address, 3) as to_another, transport.dial(address, 1) as to_it:
                 with pytest.raises(grpc.aio.AioRpcError) as failed:
                     await PeerStub(to_another).Identify(peer_pb2.IdentifyRequest())
-                assert "has not the certificate of that node" in failure_of(failed.value.details() or "").words
+                assert "certificate is not for that node" in failure_of(failed.value.details() or "").words
                 assert await identify_through(to_it) == await ask_who(transport, address, 30) == node.identify()
 
     asyncio.run(story())
@@ -158,6 +158,6 @@ def test_a_node_that_calls_itself_another_is_not_taken_for_it(
             monkeypatch.setattr(node, "identify", lambda: peer_pb2.IdentifyResponse(node_id=3, peer_address=address))
             told = await ask_who(Transport(read_tls(pki.node(1))), address, 2)
             assert isinstance(told, str)
-            assert told.startswith("one that calls itself node 3, but")
+            assert told.startswith("the peer claims to be node 3, but")
 
     asyncio.run(story())

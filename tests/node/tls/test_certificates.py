@@ -64,7 +64,7 @@ def test_cert_says_why_it_makes_nothing(tmp_path: Path, capsys: pytest.CaptureFi
     assert main(["cert", str(tmp_path), "--node", "1=a", "--node", "1=b"]) == 2
     assert "a node is named twice: give all its hosts at once" in capsys.readouterr().err
     assert main(["cert", str(Pki(tmp_path / "old", 11 * YEAR).folder), "--client", "billing"]) == 1
-    assert "has ended: make a new one in another folder" in capsys.readouterr().err
+    assert "has expired: create a new one in another folder" in capsys.readouterr().err
     (tmp_path / "file").touch()
     assert main(["cert", str(tmp_path / "file")]) == 1
     assert "Not a directory; name a folder that this user can" in capsys.readouterr().err
@@ -73,7 +73,7 @@ def test_cert_says_why_it_makes_nothing(tmp_path: Path, capsys: pytest.CaptureFi
 def test_another_authority_that_is_handed_on_is_named(pki: Pki, capsys: pytest.CaptureFixture[str]) -> None:
     trust(pki.folder / "authority", pki, Pki(pki.folder / "former"))
     assert main(["cert", str(pki.folder), "--client", "billing"]) == 0
-    assert "also believes CN=quorumlog authority" in capsys.readouterr().out
+    assert "also trusts CN=quorumlog authority" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("lost", ["ca.key", "ca.crt"])
@@ -81,7 +81,7 @@ def test_half_an_authority_is_not_replaced(pki: Pki, lost: str, capsys: pytest.C
     before = read_tls(pki.node(1))
     (pki.folder / "authority" / lost).unlink()
     assert main(["cert", str(pki.folder), "--node", "1=a"]) == 1
-    assert "put them back, or make a new one in another folder" in capsys.readouterr().err
+    assert "restore them, or create a new CA in another folder" in capsys.readouterr().err
     assert read_tls(pki.folder / "node-1") == before
 
 
@@ -90,12 +90,12 @@ def test_half_an_authority_is_not_replaced(pki: Pki, lost: str, capsys: pytest.C
     [
         ("--node 1", "is not ID=HOST"),
         ("--node 0=a", "is not ID=HOST"),
-        ("--node 1=0.0.0.0", "nobody dials 0.0.0.0"),
+        ("--node 1=0.0.0.0", "clients cannot connect to 0.0.0.0"),
         ("--node 1=a:7070", "leave out any port"),
-        ("--node 1=node-2.quorumlog.internal", "say which node a certificate is for"),
-        ("--node 1=*.Quorumlog.internal", "say which node a certificate is for"),
-        ("--client node-2.quorumlog.internal", "say which node a certificate is for"),
-        ("--client ../up", "is no name for a client"),
+        ("--node 1=node-2.quorumlog.internal", "reserved for node identities"),
+        ("--node 1=*.Quorumlog.internal", "reserved for node identities"),
+        ("--client node-2.quorumlog.internal", "reserved for node identities"),
+        ("--client ../up", "is not a valid client name"),
         ("--days 0", "from 1 to 3650"),
     ],
 )
@@ -144,12 +144,12 @@ def with_file(folder: Path, name: str, content: bytes) -> Path:
         (lambda pki: without(pki.node(1), "tls.key"), "cannot read .*tls.key"),
         (lambda pki: pki.nobody(), "tls.crt is missing"),
         (lambda pki: with_file(pki.node(1), "ca.crt", b"\xff"), "ca.crt is missing, or holds no certificate"),
-        (lambda pki: with_file(pki.node(1), "tls.key", b""), "tls.key is no private key"),
+        (lambda pki: with_file(pki.node(1), "tls.key", b""), "tls.key is not an unencrypted PEM private key"),
         (lambda pki: with_file(pki.node(1), "tls.key", read_tls(pki.node(2)).key), "is not the key of tls.crt"),
         (lambda pki: pki.node(2), "is that of node 2, and this is node 1"),
-        (lambda pki: pki.client(), "is not a node's: it needs the DNS names node-1.quorumlog.internal"),
-        (lambda pki: pki.node(1, "10.0.0.1"), "does not name 127.0.0.1, where clients are sent"),
-        (lambda pki: trust(pki.node(1), Pki(pki.folder / "other")), "signed by none of the authorities"),
+        (lambda pki: pki.client(), "is not a node certificate: it needs the DNS names node-1.quorumlog.internal"),
+        (lambda pki: pki.node(1, "10.0.0.1"), "does not name 127.0.0.1, the host advertised to clients"),
+        (lambda pki: trust(pki.node(1), Pki(pki.folder / "other")), "not signed by any CA"),
         (lambda pki: Pki(pki.folder / "old", 2 * YEAR).node(1), "is valid from .* clock says"),
         (lambda pki: Pki(pki.folder / "early", -YEAR).node(1), "is valid from .* clock says"),
     ],
@@ -178,7 +178,7 @@ def test_a_node_both_listens_and_dials_with_its_certificate(pki: Pki, usage: x50
         own.issuer, own.subject, own.public_key(), 1, own.not_valid_before_utc, own.not_valid_after_utc, others
     )
     narrow = builder.add_extension(x509.ExtendedKeyUsage([usage]), False).sign(key, hashes.SHA256())
-    with pytest.raises(CertificateUnusable, match=r"is not for both serverAuth and clientAuth.*quorumlog cert"):
+    with pytest.raises(CertificateUnusable, match=r"must allow both serverAuth and clientAuth.*quorumlog cert"):
         check(with_file(folder, "tls.crt", narrow.public_bytes(Encoding.PEM)))
 
 
@@ -204,7 +204,7 @@ def test_another_kind_of_authority_will_do_unless_grpc_would_fail_or_be_fooled(t
     check(foreign(tmp_path, key), "one")
     with pytest.raises(CertificateUnusable, match=r"no other one in quorumlog\.internal"):
         check(foreign(tmp_path, key, "*.quorumlog.internal"), "one")
-    with pytest.raises(CertificateUnusable, match="all that gRPC can use"):
+    with pytest.raises(CertificateUnusable, match="gRPC supports no others"):
         check(foreign(tmp_path, ec.generate_private_key(ec.SECP521R1())), "one")
 
 
@@ -271,8 +271,8 @@ def test_the_end_of_a_certificate_is_told_in_time(
     clock.advance(days * DAY_SECONDS)
     assert [finding.severity for finding in rotation.findings()] == severities
     for finding in rotation.findings():
-        assert f"its certificate {'has ended' if days > lifetime_days else 'ends'} on 2" in finding.message
-        assert "as `quorumlog cert` makes it; no restart is needed" in finding.fix
+        assert f"its certificate {'expired' if days > lifetime_days else 'expires'} on 2" in finding.message
+        assert "(see `quorumlog cert`); no restart is needed" in finding.fix
 
 
 def test_files_that_stay_as_they_are_are_checked_again_only_when_their_time_is_over(pki: Pki) -> None:

@@ -117,7 +117,7 @@ async def finding_of(node: NodeServer, words: str) -> pb.Finding:
 @pytest.mark.parametrize(
     ("of_peer", "said"),
     [
-        (lambda pki: Pki(pki.folder / "other").node(2), "is of no authority in ca.crt here"),
+        (lambda pki: Pki(pki.folder / "other").node(2), "is not signed by a CA in this node's ca.crt"),
         (lambda pki: None, "does not speak TLS"),
     ],
 )

@@ -12,5 +12,5 @@ def test_that_a_node_lost_its_identity_is_no_problem_any_more_once_it_was_admitt
     (finding,) = LoneBroker(files=files).broker.findings.look()
     assert finding.severity == pb.INFO
     assert "its identity file is lost" in finding.message
-    assert "admitted since" in finding.message
+    assert "since been readmitted" in finding.message
     assert "quarantine/" in finding.fix

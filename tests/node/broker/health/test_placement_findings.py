@@ -53,7 +53,7 @@ def test_a_node_that_stores_nothing_is_told_with_the_moves_that_wait_for_it() ->
     assert told(cluster, down=[spare], stalled=[spare]) == [], "that is no matter of its disk"
     good(cluster.move(partition, [*partition.replicas[:2], spare]))
     (stuck,) = told(cluster, stalled=[spare])
-    assert stuck.message == f"{idle.message}, and orders partition 0 cannot be settled without it"
+    assert stuck.message == f"{idle.message}, and it blocks the reassignment of orders partition 0"
 
 
 def test_a_drained_node_is_told_until_it_is_empty_and_then_what_to_do_with_it() -> None:
@@ -78,11 +78,11 @@ def test_what_has_not_settled_since_a_recovery_is_told_with_what_it_holds_up() -
     for partition in cluster.catalogue.topics[GROUPS_TOPIC].partitions:
         cluster.report(partition)
     drained, doubted = told(cluster)
-    assert drained.fix == "see to what has not settled since __cluster was recovered"
+    assert drained.fix == "first resolve the assignments unconfirmed since __cluster was recovered"
     assert doubted.severity == pb.WARNING
-    assert doubted.message.startswith("not settled since __cluster was recovered: orders partition 0; ")
-    assert doubted.message.endswith("no drain ends and no node can be removed")
-    assert "recover those that have no leader" in doubted.fix
+    assert doubted.message.startswith("assignments unconfirmed since __cluster was recovered: orders partition 0; ")
+    assert doubted.message.endswith("drains cannot finish and no node can be removed")
+    assert "recover the partitions that have no leader" in doubted.fix
     cluster.report(cluster.catalogue.topics["orders"].partitions[0])
     assert [finding.message for finding in told(cluster)] == ["drained, and empty"]
 
@@ -119,11 +119,11 @@ def test_a_voter_that_drains_have_left_alone_is_told() -> None:
     cluster = settled(4, 1)
     good(cluster.drain(3))
     good(cluster.drain(4))
-    assert not [finding for finding in told(cluster) if "votes alone" in finding.message]
+    assert not [finding for finding in told(cluster) if "the only voter" in finding.message]
     wanted = reassigning.voters(cluster.catalogue, cluster.catalogue.voters, 1)
     assert wanted is not None
     good(cluster.apply(change_voters=wanted))
-    (alone,) = [finding for finding in told(cluster) if "votes alone" in finding.message]
+    (alone,) = [finding for finding in told(cluster) if "the only voter" in finding.message]
     (voter,) = cluster.catalogue.voters
     assert (alone.severity, alone.subject) == (pb.WARNING, f"node {voter}")
     assert "quorumlog cluster drain 3 --end" in alone.fix
@@ -137,7 +137,7 @@ def test_missing_replicas_are_told_with_what_fills_them_up() -> None:
             cluster.report(partition)
     (finding,) = told(cluster, down=[3])
     assert finding.severity == pb.WARNING
-    assert "fewer replicas than wanted: orders partition 0" in finding.message
+    assert "fewer replicas than the replication factor: orders partition 0" in finding.message
 
 
 def test_the_loss_of_an_only_replica_is_a_problem() -> None:
@@ -159,7 +159,7 @@ def test_an_only_replica_that_was_lost_stays_a_problem_on_its_way_to_another_nod
     (problem,) = [finding for finding in told(cluster) if "orders" in finding.message]
     assert (problem.severity, problem.subject) == (pb.PROBLEM, f"node {holder}")
     assert "quorumlog cluster recover TOPIC PARTITION" in problem.fix
-    assert "reassign" not in problem.fix, "that has been done"
+    assert "reassign" not in problem.fix, "if not done yet"
     assert "no replica is left to move from: orders partition 0" in problem.message
     cluster.report(cluster.catalogue.topics["orders"].partitions[0])
     assert not [finding for finding in told(cluster) if "orders" in finding.message]

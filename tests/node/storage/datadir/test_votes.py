@@ -146,7 +146,7 @@ def test_a_record_in_the_place_of_another_is_damage() -> None:
     data = written_file()
     first, second = (data[HEADER_BYTES + at * RECORD_BYTES :][:RECORD_BYTES] for at in (0, 1))
     swapped = data[:HEADER_BYTES] + second + first + data[HEADER_BYTES + 2 * RECORD_BYTES :]
-    with pytest.raises(StorageCorrupt, match="record 0 of 4 that were synced does not check"):
+    with pytest.raises(StorageCorrupt, match="record 0 of 4 that were synced is invalid"):
         VotesFile.open(with_content(swapped))
 
 

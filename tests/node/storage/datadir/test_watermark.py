@@ -135,11 +135,11 @@ def test_the_damaged_slot_is_the_one_written_next() -> None:
 
 def test_two_damaged_slots_or_no_file_are_a_lost_watermark() -> None:
     files = MemoryFileSystem()
-    with pytest.raises(StorageCorrupt, match=r"watermark .* is missing"):
+    with pytest.raises(StorageCorrupt, match=r"durability marker .* is missing"):
         Watermark.open(files)
     Watermark.create(files, MARK)
     overwrite(files, 0, bytes(SLOT_STRIDE_BYTES * 2))
-    with pytest.raises(StorageCorrupt, match="neither of its two slots"):
+    with pytest.raises(StorageCorrupt, match="both slots fail"):
         Watermark.open(files)
 
 

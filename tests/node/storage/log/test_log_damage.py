@@ -247,7 +247,7 @@ def test_a_milestone_that_lies_is_passed_over_by_reads(storage: MemoryStorage, l
         (MetaRow.PREFIX, bytes(48), "begins at entry 0"),
         (MetaRow.PREFIX, b"short", "PREFIX row has 5 bytes"),
         (MetaRow.LAST, b"short", "LAST row has 5 bytes"),
-        (MetaRow.LAST, "first append", "entry 11 stands behind its last one"),
+        (MetaRow.LAST, "first append", "entry 11 is beyond the end of the log"),
     ],
 )
 def test_a_log_of_unknown_shape_is_lost_and_says_which_it_is(

@@ -259,7 +259,7 @@ def in_repair(machine: Machine, why: str) -> Opened:
 def test_a_database_below_its_mark_enters_repair_and_keeps_what_it_has() -> None:
     machine = member_machine()
     lose_database_tail(machine)
-    in_repair(machine, "ends at sequence number 1, but had safely reached 7")
+    in_repair(machine, "ends at sequence number 1, but had synced up to 7")
     assert machine.quarantine() == []
 
 
@@ -269,7 +269,7 @@ def test_a_database_that_lacks_what_was_synced_last_before_a_kill_enters_repair(
     opened.watermark.note(opened.storage.sequence_number() + 1, 0)  # what that covers is cut off; nothing was published
     machine.files.close()
     machine.database.crash()  # the process ends; its files are what they were
-    in_repair(machine, "but had safely reached")
+    in_repair(machine, "but had synced up to")
 
 
 def test_a_database_of_another_id_enters_repair_and_is_put_aside() -> None:
@@ -314,14 +314,14 @@ def test_a_database_that_only_the_lenient_mode_opens_is_whole_when_it_is_not_bel
     assert machine.database.wals_kept == ["quarantine/0001-wal"]
     (finding,) = opened.findings
     assert finding.severity is Severity.WARNING
-    assert "kept as it was in memory:/quarantine/0001-wal" in finding.message
+    assert "the original is kept in memory:/quarantine/0001-wal" in finding.message
 
 
 @pytest.mark.parametrize("fault", [lose, damage])
 def test_a_lost_watermark_enters_repair(fault: Callable[[Machine, str], None]) -> None:
     machine = member_machine()
     fault(machine, WATERMARK_NAME)
-    in_repair(machine, "nobody knows how far the database had come")
+    in_repair(machine, "lost writes cannot be ruled out")
 
 
 def test_repair_outlives_restarts_until_every_replica_has_proved_itself() -> None:
@@ -467,7 +467,7 @@ def test_lost_votes_beside_a_whole_database_are_made_again_from_it(fault: Callab
     assert opened.state is NodeState.WHOLE
     assert opened.votes.get(GROUP) == HardState(Term(3), NodeId(2))
     (finding,) = opened.findings
-    assert "made again from the database" in finding.message
+    assert "rebuilt from the database" in finding.message
     machine.crash()
     assert machine.open().votes.get(GROUP) == HardState(Term(3), NodeId(2))
 
@@ -479,7 +479,7 @@ def test_a_votes_file_that_lost_its_end_is_made_again_from_a_whole_database() ->
     assert opened.state is NodeState.WHOLE
     assert opened.votes.get(GROUP) == HardState(Term(3), NodeId(2))
     (finding,) = opened.findings
-    assert "has lost its end; it was made again from the database" in finding.message
+    assert "is truncated; it was rebuilt from the database" in finding.message
     machine.crash()
     assert machine.open().findings == ()
 
@@ -552,7 +552,7 @@ def test_a_votes_file_that_lost_its_end_with_the_database_makes_a_new_incarnatio
     former = incarnation_of(machine)
     cut_votes(machine)
     forget(machine)
-    wiped(machine, former, "has lost its end: nobody knows what this node has voted")
+    wiped(machine, former, "is truncated: this node's Raft votes are lost")
 
 
 @pytest.mark.parametrize("fault", [lose, damage])
@@ -564,7 +564,7 @@ def test_lost_votes_and_a_database_that_is_not_whole_make_a_new_incarnation(
     former = incarnation_of(machine)
     fault(machine, "votes")
     forget(machine)
-    wiped(machine, former, "nobody knows what this node has voted")
+    wiped(machine, former, "this node's Raft votes are lost")
 
 
 def test_after_being_wiped_the_node_waits_as_any_new_one() -> None:
@@ -581,7 +581,7 @@ def test_a_waiting_node_with_a_damaged_database_starts_over() -> None:
     former = machine.open().identity.incarnation
     machine.crash()
     machine.database.storage = None
-    wiped(machine, former, "no promise is lost")
+    wiped(machine, former, "no data is lost")
 
 
 def test_the_wiped_folder_of_a_known_node_is_a_stranger_that_waits() -> None:

@@ -205,20 +205,20 @@ def test_one_flipped_bit_in_the_middle_of_the_log_enters_repair(node: Node, runn
     flip(damaged, damaged.stat().st_size // 2)
     before = damaged.read_bytes()
     opened = runner.start(node)
-    assert_repair(opened, "but had safely reached")
+    assert_repair(opened, "but had synced up to")
     assert 0 < count(opened) < SYNCED
     assert (node.path / "quarantine/0001-wal" / damaged.name).read_bytes() == before
 
 
 def test_a_deleted_log_enters_repair(node: Node, runner: Runner) -> None:
     node.wal.unlink()
-    assert_repair(runner.start(node), "but had safely reached")
+    assert_repair(runner.start(node), "but had synced up to")
 
 
 def test_a_log_cut_in_half_enters_repair(node: Node, runner: Runner) -> None:
     os.truncate(node.wal, node.wal.stat().st_size // 2)
     opened = runner.start(node)
-    assert_repair(opened, "but had safely reached")
+    assert_repair(opened, "but had synced up to")
     assert 0 < count(opened) < SYNCED
 
 
@@ -279,7 +279,7 @@ def test_a_log_that_is_lost_after_tables_were_compacted_enters_repair(
     killed = node.copy(tmp_path / "killed")
     for log in killed.database.glob("*.log"):
         os.truncate(log, 0)
-    assert_repair(runner.start(killed), "but had safely reached")
+    assert_repair(runner.start(killed), "but had synced up to")
 
 
 def test_a_node_that_fails_while_it_enters_repair_does_not_come_back_whole(
@@ -388,7 +388,7 @@ def test_an_older_log_that_lost_what_was_synced_enters_repair(
     node = node_with_two_logs.copy(tmp_path / "data")
     os.truncate(node.wal, node.synced_bytes // 2)
     opened = runner.start(node)
-    assert_repair(opened, "but had safely reached")
+    assert_repair(opened, "but had synced up to")
     assert indexes(opened) == list(range(count(opened)))
 
 
@@ -396,7 +396,7 @@ def test_an_older_log_that_is_gone_enters_repair(node_with_two_logs: Node, tmp_p
     node = node_with_two_logs.copy(tmp_path / "data")
     node.wal.unlink()
     opened = runner.start(node)
-    assert_repair(opened, "but had safely reached")
+    assert_repair(opened, "but had synced up to")
     assert indexes(opened) == []
 
 
@@ -500,7 +500,7 @@ def test_an_older_copy_of_the_database_enters_repair(node: Node, tmp_path: Path,
     shutil.rmtree(node.database)
     shutil.copytree(older.database, node.database)
     opened = runner.start(node)
-    assert_repair(opened, "but had safely reached")
+    assert_repair(opened, "but had synced up to")
     assert count(opened) == SYNCED, "what is there is kept, for the day the node is healed"
 
 
@@ -537,7 +537,7 @@ def test_an_older_copy_of_all_but_the_watermark_enters_repair(node: Node, tmp_pa
     vote_again(runner.start(node), HardState(Term(9), NodeId(3)))
     runner.stop(node)
     shutil.copyfile(node.path / "watermark", older.path / "watermark")
-    assert_repair(runner.start(older), "but had safely reached")
+    assert_repair(runner.start(older), "but had synced up to")
 
 
 @pytest.mark.parametrize(
@@ -560,7 +560,7 @@ def test_files_of_two_nodes_in_one_folder_never_pass_for_whole(
         assert opened.state is NodeState.WIPED
         assert "the database belongs to incarnation" in opened.findings[-1].message
     else:
-        assert_repair(opened, "but the watermark belongs to")
+        assert_repair(opened, "but the durability marker belongs to")
 
 
 def test_a_database_of_another_node_without_a_watermark_to_tell_is_not_used_either(
@@ -580,7 +580,7 @@ def test_the_database_of_another_node_is_not_used(
     shutil.rmtree(node.database)
     shutil.copytree(nodes_with_unsynced_tail[1].database, node.database)
     opened = runner.start(node)
-    assert_repair(opened, "but the watermark belongs to")
+    assert_repair(opened, "but the durability marker belongs to")
     assert count(opened) == 0
 
 

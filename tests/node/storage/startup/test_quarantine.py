@@ -72,6 +72,6 @@ def test_a_disk_without_room_is_told_how_much_it_needs(
     tmp_path: Path, group: HostedGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ScratchCopies, "free_bytes", lambda _: 64 << 20)
-    with pytest.raises(NothingToTake, match=f"what {FOLDER} has of it needs 64 MiB free on the disk"):
+    with pytest.raises(NothingToTake, match=f"the replica in {FOLDER} needs 64 MiB free on the disk"):
         Salvaged(ScratchCopies(tmp_path, RocksStorage), group, "", ())
     assert [path.name for path in tmp_path.iterdir()] == ["quarantine"]

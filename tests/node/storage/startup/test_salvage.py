@@ -367,7 +367,7 @@ def test_a_database_that_ends_whoever_reads_it_is_given_up_in_the_end(monkeypatc
         machine.kill()
     opened = machine.open()
     assert opened.state is NodeState.REPAIR
-    assert f"{ATTEMPTS_MAX} starts have ended in trying" in opened.findings[-1].message
+    assert f"{ATTEMPTS_MAX} starts crashed during the salvage" in opened.findings[-1].message
 
 
 class Deadly(BadBlocks):
@@ -801,7 +801,7 @@ def test_a_damaged_table_is_left_behind_at_the_next_start_and_the_node_stays_who
         check_copy(opened.storage, group_id, [*find_damage(opened.storage, group_id, 1, 100), *missing[group_id]])
         assert is_whole(opened.storage, group_id, opened.repair_id)
     (finding,) = opened.findings
-    assert "nothing is forgotten" in finding.message
+    assert "no Raft state is lost" in finding.message
     assert not (folder / COPY_NAME).exists()
     for _ in range(3):
         opened.storage.reclaim(Family.LOG, [group_range(SMALL)])
