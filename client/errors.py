@@ -161,6 +161,24 @@ class UnknownPartition(Fatal):
     """The topic has no such partition."""
 
 
+class UnknownQueue(Fatal):
+    """No queue has that name."""
+
+
+class QueueExists(Fatal):
+    """A queue of that name exists already."""
+
+
+class QueueFull(Fatal):
+    """The queue has reached `max_length` or `max_bytes`; `.room` more messages would fit."""
+
+    room = 0
+
+
+class LeaseLost(Fatal):
+    """The job's lease had ended before it was settled, so another worker may run it too."""
+
+
 class TopicExists(Fatal):
     """A topic of this name is there already."""
 
@@ -288,6 +306,8 @@ _CLASSES: dict[str, type[QuorumlogError]] = {
     "UNKNOWN_TOPIC": UnknownTopic,
     "UNKNOWN_PARTITION": UnknownPartition,
     "TOPIC_EXISTS": TopicExists,
+    "UNKNOWN_QUEUE": UnknownQueue,
+    "QUEUE_EXISTS": QueueExists,
     "NOT_LEADER": NotLeader,
     "NOT_YET_AVAILABLE": NotYetAvailable,
     "NO_LEADER": NoLeader,
@@ -338,6 +358,10 @@ def from_wire(error: client_pb2.Error) -> QuorumlogError:
         )
     if error.code == client_pb2.DIVERGED:
         return Diverged(error.message, hint=error.hint, end_offset=error.end_offset, leader_epoch=error.leader_epoch)
+    if error.code == client_pb2.QUEUE_FULL:
+        full = QueueFull(error.message, hint=error.hint, code=code, outcome=outcome_of(error))
+        full.room = error.room
+        return full
     base: type[QuorumlogError] = Retriable if error.retriable else Fatal
     cls = _CLASSES.get(code, base)
     if not issubclass(cls, base):

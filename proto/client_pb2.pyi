@@ -93,6 +93,10 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     STORAGE_CORRUPT: _ErrorCode.ValueType  # 72
     NOT_A_MEMBER: _ErrorCode.ValueType  # 73
     """this node was removed from the cluster"""
+    UNKNOWN_QUEUE: _ErrorCode.ValueType  # 90
+    QUEUE_EXISTS: _ErrorCode.ValueType  # 91
+    QUEUE_FULL: _ErrorCode.ValueType  # 92
+    """`room` says how many messages would still fit"""
 
 class ErrorCode(_ErrorCode, metaclass=_ErrorCodeEnumTypeWrapper):
     """---------------------------------------------------------------------------------------------------------------------------
@@ -157,6 +161,10 @@ ALREADY_FOUNDED: ErrorCode.ValueType  # 71
 STORAGE_CORRUPT: ErrorCode.ValueType  # 72
 NOT_A_MEMBER: ErrorCode.ValueType  # 73
 """this node was removed from the cluster"""
+UNKNOWN_QUEUE: ErrorCode.ValueType  # 90
+QUEUE_EXISTS: ErrorCode.ValueType  # 91
+QUEUE_FULL: ErrorCode.ValueType  # 92
+"""`room` says how many messages would still fit"""
 Global___ErrorCode: _TypeAlias = ErrorCode  # noqa: Y015
 
 class _Outcome:
@@ -296,6 +304,7 @@ class Error(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
     LOG_END_OFFSET_FIELD_NUMBER: _builtins.int
+    ROOM_FIELD_NUMBER: _builtins.int
     code: Global___ErrorCode.ValueType
     message: _builtins.str
     """what went wrong"""
@@ -312,6 +321,8 @@ class Error(_message.Message):
     """OUT_OF_RANGE, and NOT_YET_AVAILABLE when the replica lacks the offset"""
     log_end_offset: _builtins.int
     """the high watermark, in the same cases"""
+    room: _builtins.int
+    """QUEUE_FULL"""
     @_builtins.property
     def leader(self) -> Global___Leader:
         """NOT_LEADER, NOT_COORDINATOR"""
@@ -330,10 +341,11 @@ class Error(_message.Message):
         retry_after_ms: _builtins.int = ...,
         log_start_offset: _builtins.int = ...,
         log_end_offset: _builtins.int = ...,
+        room: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "end_offset", b"end_offset", "hint", b"hint", "leader", b"leader", "leader_epoch", b"leader_epoch", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "message", b"message", "outcome", b"outcome", "retriable", b"retriable", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "end_offset", b"end_offset", "hint", b"hint", "leader", b"leader", "leader_epoch", b"leader_epoch", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "message", b"message", "outcome", b"outcome", "retriable", b"retriable", "retry_after_ms", b"retry_after_ms", "room", b"room"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3261,3 +3273,795 @@ class TransferLeadershipResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TransferLeadershipResponse: _TypeAlias = TransferLeadershipResponse  # noqa: Y015
+
+@_typing.final
+class QueuePolicy(_message.Message):
+    """Limits apply to each partition."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    MAX_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    BACKOFF_MIN_MS_FIELD_NUMBER: _builtins.int
+    BACKOFF_MAX_MS_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    MAX_LENGTH_FIELD_NUMBER: _builtins.int
+    MAX_BYTES_FIELD_NUMBER: _builtins.int
+    DROP_HEAD_FIELD_NUMBER: _builtins.int
+    MAX_PRIORITY_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    ORDERED_BY_KEY_FIELD_NUMBER: _builtins.int
+    lease_ms: _builtins.int
+    """default 30 s"""
+    max_attempts: _builtins.int
+    """default 8; 0: unlimited"""
+    backoff_min_ms: _builtins.int
+    """after a nack, doubling, with jitter; default 1 s; 0: requeue at once"""
+    backoff_max_ms: _builtins.int
+    """default 10 minutes"""
+    dead_letters: _builtins.str
+    """a queue; default NAME.dead, which is created too; empty: drop them"""
+    ttl_ms: _builtins.int
+    max_length: _builtins.int
+    """messages that wait; leased ones do not count"""
+    max_bytes: _builtins.int
+    """of their values"""
+    drop_head: _builtins.bool
+    """when full, dead-letter the oldest instead of answering QUEUE_FULL"""
+    max_priority: _builtins.int
+    """These cannot be altered:
+    0: no priorities
+    """
+    ordered_by_key: _builtins.bool
+    """a message waits until the previous one with its key is settled"""
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """only records with one of these tags; empty: all"""
+
+    def __init__(
+        self,
+        *,
+        lease_ms: _builtins.int | None = ...,
+        max_attempts: _builtins.int | None = ...,
+        backoff_min_ms: _builtins.int | None = ...,
+        backoff_max_ms: _builtins.int | None = ...,
+        dead_letters: _builtins.str | None = ...,
+        ttl_ms: _builtins.int | None = ...,
+        max_length: _builtins.int | None = ...,
+        max_bytes: _builtins.int | None = ...,
+        drop_head: _builtins.bool = ...,
+        max_priority: _builtins.int = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        ordered_by_key: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "dead_letters", b"dead_letters", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "dead_letters", b"dead_letters", "drop_head", b"drop_head", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "max_priority", b"max_priority", "ordered_by_key", b"ordered_by_key", "tags", b"tags", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__backoff_max_ms: _TypeAlias = _typing.Literal["backoff_max_ms"]  # noqa: Y015
+    _WhichOneofArgType__backoff_max_ms: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms"]  # noqa: Y015
+    _WhichOneofReturnType__backoff_min_ms: _TypeAlias = _typing.Literal["backoff_min_ms"]  # noqa: Y015
+    _WhichOneofArgType__backoff_min_ms: _TypeAlias = _typing.Literal["_backoff_min_ms", b"_backoff_min_ms"]  # noqa: Y015
+    _WhichOneofReturnType__dead_letters: _TypeAlias = _typing.Literal["dead_letters"]  # noqa: Y015
+    _WhichOneofArgType__dead_letters: _TypeAlias = _typing.Literal["_dead_letters", b"_dead_letters"]  # noqa: Y015
+    _WhichOneofReturnType__lease_ms: _TypeAlias = _typing.Literal["lease_ms"]  # noqa: Y015
+    _WhichOneofArgType__lease_ms: _TypeAlias = _typing.Literal["_lease_ms", b"_lease_ms"]  # noqa: Y015
+    _WhichOneofReturnType__max_attempts: _TypeAlias = _typing.Literal["max_attempts"]  # noqa: Y015
+    _WhichOneofArgType__max_attempts: _TypeAlias = _typing.Literal["_max_attempts", b"_max_attempts"]  # noqa: Y015
+    _WhichOneofReturnType__max_bytes: _TypeAlias = _typing.Literal["max_bytes"]  # noqa: Y015
+    _WhichOneofArgType__max_bytes: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__max_length: _TypeAlias = _typing.Literal["max_length"]  # noqa: Y015
+    _WhichOneofArgType__max_length: _TypeAlias = _typing.Literal["_max_length", b"_max_length"]  # noqa: Y015
+    _WhichOneofReturnType__ttl_ms: _TypeAlias = _typing.Literal["ttl_ms"]  # noqa: Y015
+    _WhichOneofArgType__ttl_ms: _TypeAlias = _typing.Literal["_ttl_ms", b"_ttl_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__backoff_max_ms) -> _WhichOneofReturnType__backoff_max_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__backoff_min_ms) -> _WhichOneofReturnType__backoff_min_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__dead_letters) -> _WhichOneofReturnType__dead_letters | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lease_ms) -> _WhichOneofReturnType__lease_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_attempts) -> _WhichOneofReturnType__max_attempts | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_bytes) -> _WhichOneofReturnType__max_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_length) -> _WhichOneofReturnType__max_length | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_ms) -> _WhichOneofReturnType__ttl_ms | None: ...
+
+Global___QueuePolicy: _TypeAlias = QueuePolicy  # noqa: Y015
+
+@_typing.final
+class Queue(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    OWNS_TOPIC_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    START_OFFSETS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    queue_id: _builtins.int
+    """never reused"""
+    topic: _builtins.str
+    topic_id: _builtins.bytes
+    owns_topic: _builtins.bool
+    """the topic was created with it, and keeps records only until they are settled"""
+    @_builtins.property
+    def policy(self) -> Global___QueuePolicy: ...
+    @_builtins.property
+    def start_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        queue_id: _builtins.int = ...,
+        topic: _builtins.str = ...,
+        topic_id: _builtins.bytes = ...,
+        owns_topic: _builtins.bool = ...,
+        policy: Global___QueuePolicy | None = ...,
+        start_offsets: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Queue: _TypeAlias = Queue  # noqa: Y015
+
+@_typing.final
+class CreateQueueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ConfigsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    START_OFFSETS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    CONFIGS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    topic: _builtins.str
+    """attach to this topic; empty: create a topic of the queue's name"""
+    partitions: _builtins.int
+    """without `topic`: as in CreateTopicRequest"""
+    replicas: _builtins.int
+    @_builtins.property
+    def policy(self) -> Global___QueuePolicy: ...
+    @_builtins.property
+    def start_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """with `topic`: by partition; missing ones start at the earliest record"""
+
+    @_builtins.property
+    def configs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        policy: Global___QueuePolicy | None = ...,
+        topic: _builtins.str = ...,
+        start_offsets: _abc.Iterable[_builtins.int] | None = ...,
+        partitions: _builtins.int = ...,
+        replicas: _builtins.int = ...,
+        configs: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "name", b"name", "partitions", b"partitions", "policy", b"policy", "replicas", b"replicas", "start_offsets", b"start_offsets", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateQueueRequest: _TypeAlias = CreateQueueRequest  # noqa: Y015
+
+@_typing.final
+class AlterQueueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def policy(self) -> Global___QueuePolicy: ...
+    @_builtins.property
+    def fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the fields of `policy` to change; an unset one returns to its default"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        policy: Global___QueuePolicy | None = ...,
+        fields: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "name", b"name", "policy", b"policy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AlterQueueRequest: _TypeAlias = AlterQueueRequest  # noqa: Y015
+
+@_typing.final
+class DeleteQueueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    queue_id: _builtins.int
+    """if set, only this queue of that name"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        queue_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "queue_id", b"queue_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteQueueRequest: _TypeAlias = DeleteQueueRequest  # noqa: Y015
+
+@_typing.final
+class QueueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def queue(self) -> Global___Queue: ...
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        queue: Global___Queue | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "queue", b"queue"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "queue", b"queue"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueResponse: _TypeAlias = QueueResponse  # noqa: Y015
+
+@_typing.final
+class ListQueuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """only this one, or UNKNOWN_QUEUE"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListQueuesRequest: _TypeAlias = ListQueuesRequest  # noqa: Y015
+
+@_typing.final
+class ListQueuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___Queue]: ...
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        queues: _abc.Iterable[Global___Queue] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "queues", b"queues"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListQueuesResponse: _TypeAlias = ListQueuesResponse  # noqa: Y015
+
+@_typing.final
+class QueuePartition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    queue: _builtins.str
+    partition: _builtins.int
+    queue_id: _builtins.int
+    """if set, only this queue of that name"""
+    def __init__(
+        self,
+        *,
+        queue: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        queue_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "queue", b"queue", "queue_id", b"queue_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueuePartition: _TypeAlias = QueuePartition  # noqa: Y015
+
+@_typing.final
+class Lease(_message.Message):
+    """One delivery of one message; the values come from Deliveries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    leader_epoch: _builtins.int
+    serial: _builtins.int
+    attempt: _builtins.int
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        leader_epoch: _builtins.int = ...,
+        serial: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "leader_epoch", b"leader_epoch", "offset", b"offset", "serial", b"serial"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Lease: _TypeAlias = Lease  # noqa: Y015
+
+@_typing.final
+class Settlement(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Settlement._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        ACK: Settlement._Action.ValueType  # 0
+        """done; takes effect even if the lease was lost"""
+        NACK: Settlement._Action.ValueType  # 1
+        """failed: retry, or dead-letter after max_attempts"""
+        REJECT: Settlement._Action.ValueType  # 2
+        """dead-letter now"""
+        RELEASE: Settlement._Action.ValueType  # 3
+        """requeue at once, and count no attempt"""
+        RENEW: Settlement._Action.ValueType  # 4
+        REOPEN: Settlement._Action.ValueType  # 5
+        """deliver a settled offset again, if the log still has it"""
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
+    ACK: Settlement.Action.ValueType  # 0
+    """done; takes effect even if the lease was lost"""
+    NACK: Settlement.Action.ValueType  # 1
+    """failed: retry, or dead-letter after max_attempts"""
+    REJECT: Settlement.Action.ValueType  # 2
+    """dead-letter now"""
+    RELEASE: Settlement.Action.ValueType  # 3
+    """requeue at once, and count no attempt"""
+    RENEW: Settlement.Action.ValueType  # 4
+    REOPEN: Settlement.Action.ValueType  # 5
+    """deliver a settled offset again, if the log still has it"""
+
+    LEASE_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    DELAY_MS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    action: Global___Settlement.Action.ValueType
+    delay_ms: _builtins.int
+    """NACK: instead of the backoff"""
+    reason: _builtins.str
+    """NACK, REJECT: recorded in a dead letter"""
+    @_builtins.property
+    def lease(self) -> Global___Lease: ...
+    def __init__(
+        self,
+        *,
+        lease: Global___Lease | None = ...,
+        action: Global___Settlement.Action.ValueType = ...,
+        delay_ms: _builtins.int | None = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "lease", b"lease"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "action", b"action", "delay_ms", b"delay_ms", "lease", b"lease", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
+    _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__delay_ms) -> _WhichOneofReturnType__delay_ms | None: ...
+
+Global___Settlement: _TypeAlias = Settlement  # noqa: Y015
+
+@_typing.final
+class WorkOpen(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    WORKER_ID_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    worker_id: _builtins.int
+    """random, not 0; the same after a reconnect"""
+    @_builtins.property
+    def source(self) -> Global___QueuePartition: ...
+    @_builtins.property
+    def held(self) -> _containers.RepeatedCompositeFieldContainer[Global___Lease]:
+        """after a reconnect: what the worker is still processing"""
+
+    def __init__(
+        self,
+        *,
+        source: Global___QueuePartition | None = ...,
+        worker_id: _builtins.int = ...,
+        held: _abc.Iterable[Global___Lease] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "source", b"source", "worker_id", b"worker_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WorkOpen: _TypeAlias = WorkOpen  # noqa: Y015
+
+@_typing.final
+class WorkRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPEN_FIELD_NUMBER: _builtins.int
+    CREDIT_FIELD_NUMBER: _builtins.int
+    ACKS_FIELD_NUMBER: _builtins.int
+    SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    RENEW_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    RELEASE_ALL_FIELD_NUMBER: _builtins.int
+    credit: _builtins.int
+    """so many more messages may be sent; negative takes credit back"""
+    renew: _builtins.bool
+    """renews all leases of this stream"""
+    sequence: _builtins.int
+    """if set, answered in `committed`"""
+    release_all: _builtins.bool
+    """before closing: RELEASE what is still held, and take all credit back"""
+    @_builtins.property
+    def open(self) -> Global___WorkOpen:
+        """in the first request only"""
+
+    @_builtins.property
+    def acks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """short for ACK of offsets that were delivered on this stream"""
+
+    @_builtins.property
+    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]: ...
+    def __init__(
+        self,
+        *,
+        open: Global___WorkOpen | None = ...,
+        credit: _builtins.int = ...,
+        acks: _abc.Iterable[_builtins.int] | None = ...,
+        settlements: _abc.Iterable[Global___Settlement] | None = ...,
+        renew: _builtins.bool = ...,
+        sequence: _builtins.int = ...,
+        release_all: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["open", b"open"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acks", b"acks", "credit", b"credit", "open", b"open", "release_all", b"release_all", "renew", b"renew", "sequence", b"sequence", "settlements", b"settlements"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WorkRequest: _TypeAlias = WorkRequest  # noqa: Y015
+
+@_typing.final
+class Deliveries(_message.Message):
+    """Record i has the lease (records[i].offset, leader_epoch, first_serial + i, attempts[i])."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECORDS_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    REDELIVERED_FIELD_NUMBER: _builtins.int
+    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    FIRST_SERIAL_FIELD_NUMBER: _builtins.int
+    leader_epoch: _builtins.int
+    first_serial: _builtins.int
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """from 1"""
+
+    @_builtins.property
+    def redelivered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """false: this is certainly its first delivery"""
+
+    def __init__(
+        self,
+        *,
+        records: _abc.Iterable[Global___Record] | None = ...,
+        attempts: _abc.Iterable[_builtins.int] | None = ...,
+        redelivered: _abc.Iterable[_builtins.bool] | None = ...,
+        leader_epoch: _builtins.int = ...,
+        first_serial: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "first_serial", b"first_serial", "leader_epoch", b"leader_epoch", "records", b"records", "redelivered", b"redelivered"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Deliveries: _TypeAlias = Deliveries  # noqa: Y015
+
+@_typing.final
+class WorkResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    DELIVERIES_FIELD_NUMBER: _builtins.int
+    COMMITTED_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    committed: _builtins.int
+    """the request with this sequence is committed"""
+    lease_ms: _builtins.int
+    """sent on opening and when it changes"""
+    @_builtins.property
+    def error(self) -> Global___Error:
+        """ends a stream; if it is retriable, open another and repeat what is uncommitted"""
+
+    @_builtins.property
+    def deliveries(self) -> Global___Deliveries: ...
+    @_builtins.property
+    def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """of that request or Settle call: offsets whose lease the caller had lost"""
+
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """leases of this stream that have expired, or could not be kept on opening"""
+
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        deliveries: Global___Deliveries | None = ...,
+        committed: _builtins.int = ...,
+        refused: _abc.Iterable[_builtins.int] | None = ...,
+        lost: _abc.Iterable[_builtins.int] | None = ...,
+        lease_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed", b"committed", "deliveries", b"deliveries", "error", b"error", "lease_ms", b"lease_ms", "lost", b"lost", "refused", b"refused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WorkResponse: _TypeAlias = WorkResponse  # noqa: Y015
+
+@_typing.final
+class ReceiveRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    MAX_WAIT_MS_FIELD_NUMBER: _builtins.int
+    max_messages: _builtins.int
+    """0: one"""
+    max_wait_ms: _builtins.int
+    @_builtins.property
+    def source(self) -> Global___QueuePartition: ...
+    def __init__(
+        self,
+        *,
+        source: Global___QueuePartition | None = ...,
+        max_messages: _builtins.int = ...,
+        max_wait_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_messages", b"max_messages", "max_wait_ms", b"max_wait_ms", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReceiveRequest: _TypeAlias = ReceiveRequest  # noqa: Y015
+
+@_typing.final
+class SettleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def source(self) -> Global___QueuePartition: ...
+    @_builtins.property
+    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settlement]: ...
+    def __init__(
+        self,
+        *,
+        source: Global___QueuePartition | None = ...,
+        settlements: _abc.Iterable[Global___Settlement] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["settlements", b"settlements", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SettleRequest: _TypeAlias = SettleRequest  # noqa: Y015
+
+@_typing.final
+class PeekQueueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    """from here on; an empty answer means that there are no more"""
+    max_messages: _builtins.int
+    """0: one"""
+    @_builtins.property
+    def source(self) -> Global___QueuePartition: ...
+    def __init__(
+        self,
+        *,
+        source: Global___QueuePartition | None = ...,
+        offset: _builtins.int = ...,
+        max_messages: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_messages", b"max_messages", "offset", b"offset", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeekQueueRequest: _TypeAlias = PeekQueueRequest  # noqa: Y015
+
+@_typing.final
+class PurgeQueueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    PURGED_FIELD_NUMBER: _builtins.int
+    purged: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        purged: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "purged", b"purged"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeQueueResponse: _TypeAlias = PurgeQueueResponse  # noqa: Y015
+
+@_typing.final
+class QueueStats(_message.Message):
+    """One queue on one partition."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TotalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    LEASED_FIELD_NUMBER: _builtins.int
+    DELAYED_FIELD_NUMBER: _builtins.int
+    DYING_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    OLDEST_AGE_MS_FIELD_NUMBER: _builtins.int
+    FLOOR_OFFSET_FIELD_NUMBER: _builtins.int
+    TOTALS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    ready: _builtins.int
+    """including those that wait for their key"""
+    leased: _builtins.int
+    delayed: _builtins.int
+    dying: _builtins.int
+    """on their way to the dead-letter queue"""
+    workers: _builtins.int
+    oldest_age_ms: _builtins.int
+    """of the oldest unsettled message"""
+    floor_offset: _builtins.int
+    """the log is kept from here on"""
+    problem: _builtins.str
+    """why messages do not move, if something blocks them"""
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def source(self) -> Global___QueuePartition: ...
+    @_builtins.property
+    def totals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """since creation: acked, retried, rejected, max_attempts, expired, overflow, purged"""
+
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        source: Global___QueuePartition | None = ...,
+        ready: _builtins.int = ...,
+        leased: _builtins.int = ...,
+        delayed: _builtins.int = ...,
+        dying: _builtins.int = ...,
+        workers: _builtins.int = ...,
+        oldest_age_ms: _builtins.int = ...,
+        floor_offset: _builtins.int = ...,
+        totals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "leased", b"leased", "oldest_age_ms", b"oldest_age_ms", "problem", b"problem", "ready", b"ready", "source", b"source", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueStats: _TypeAlias = QueueStats  # noqa: Y015

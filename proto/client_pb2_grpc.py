@@ -1316,3 +1316,477 @@ class Admin:
             timeout,
             metadata,
             _registered_method=True)
+
+
+class QueuesStub:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Work queues. Send with Log.Produce to the queue's topic; the record headers ql-priority, ql-ttl-ms and ql-tag are read.
+
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.CreateQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/CreateQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.CreateQueueRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.QueueResponse.FromString,
+                _registered_method=True)
+        self.AlterQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/AlterQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.AlterQueueRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.QueueResponse.FromString,
+                _registered_method=True)
+        self.DeleteQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/DeleteQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteQueueRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.QueueResponse.FromString,
+                _registered_method=True)
+        self.ListQueues = channel.unary_unary(
+                '/quorumlog.v1.Queues/ListQueues',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ListQueuesRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.ListQueuesResponse.FromString,
+                _registered_method=True)
+        self.Work = channel.stream_stream(
+                '/quorumlog.v1.Queues/Work',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.WorkRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.WorkResponse.FromString,
+                _registered_method=True)
+        self.Receive = channel.unary_unary(
+                '/quorumlog.v1.Queues/Receive',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ReceiveRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.WorkResponse.FromString,
+                _registered_method=True)
+        self.Settle = channel.unary_unary(
+                '/quorumlog.v1.Queues/Settle',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.SettleRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.WorkResponse.FromString,
+                _registered_method=True)
+        self.DescribeQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/DescribeQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.QueuePartition.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.QueueStats.FromString,
+                _registered_method=True)
+        self.PeekQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/PeekQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.PeekQueueRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.WorkResponse.FromString,
+                _registered_method=True)
+        self.PurgeQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/PurgeQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.QueuePartition.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.FromString,
+                _registered_method=True)
+
+
+class QueuesServicer:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Work queues. Send with Log.Produce to the queue's topic; the record headers ql-priority, ql-ttl-ms and ql-tag are read.
+
+    """
+
+    def CreateQueue(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AlterQueue(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteQueue(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListQueues(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Work(self, request_iterator, context):
+        """The calls below go to the leader of a partition of the queue's topic.
+        A worker's stream. When it ends, each message that it still holds counts as a failed attempt.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Receive(self, request, context):
+        """Leases messages without a stream, with a long poll.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Settle(self, request, context):
+        """Acknowledges or returns messages. Answers after the commit.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeQueue(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PeekQueue(self, request, context):
+        """Unsettled messages in offset order. Leases nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PurgeQueue(self, request, context):
+        """Drops all messages that are ready or wait for a retry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_QueuesServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'CreateQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.CreateQueueRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.QueueResponse.SerializeToString,
+            ),
+            'AlterQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.AlterQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.AlterQueueRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.QueueResponse.SerializeToString,
+            ),
+            'DeleteQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteQueueRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.QueueResponse.SerializeToString,
+            ),
+            'ListQueues': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListQueues,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ListQueuesRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.ListQueuesResponse.SerializeToString,
+            ),
+            'Work': grpc.stream_stream_rpc_method_handler(
+                    servicer.Work,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.WorkRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.WorkResponse.SerializeToString,
+            ),
+            'Receive': grpc.unary_unary_rpc_method_handler(
+                    servicer.Receive,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ReceiveRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.WorkResponse.SerializeToString,
+            ),
+            'Settle': grpc.unary_unary_rpc_method_handler(
+                    servicer.Settle,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.SettleRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.WorkResponse.SerializeToString,
+            ),
+            'DescribeQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.QueuePartition.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.QueueStats.SerializeToString,
+            ),
+            'PeekQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.PeekQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.PeekQueueRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.WorkResponse.SerializeToString,
+            ),
+            'PurgeQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.PurgeQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.QueuePartition.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'quorumlog.v1.Queues', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('quorumlog.v1.Queues', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Queues:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Work queues. Send with Log.Produce to the queue's topic; the record headers ql-priority, ql-ttl-ms and ql-tag are read.
+
+    """
+
+    @staticmethod
+    def CreateQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/CreateQueue',
+            quorumlog_dot_proto_dot_client__pb2.CreateQueueRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.QueueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AlterQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/AlterQueue',
+            quorumlog_dot_proto_dot_client__pb2.AlterQueueRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.QueueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/DeleteQueue',
+            quorumlog_dot_proto_dot_client__pb2.DeleteQueueRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.QueueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListQueues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/ListQueues',
+            quorumlog_dot_proto_dot_client__pb2.ListQueuesRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.ListQueuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Work(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/quorumlog.v1.Queues/Work',
+            quorumlog_dot_proto_dot_client__pb2.WorkRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.WorkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Receive(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/Receive',
+            quorumlog_dot_proto_dot_client__pb2.ReceiveRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.WorkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Settle(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/Settle',
+            quorumlog_dot_proto_dot_client__pb2.SettleRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.WorkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/DescribeQueue',
+            quorumlog_dot_proto_dot_client__pb2.QueuePartition.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.QueueStats.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PeekQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/PeekQueue',
+            quorumlog_dot_proto_dot_client__pb2.PeekQueueRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.WorkResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PurgeQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/PurgeQueue',
+            quorumlog_dot_proto_dot_client__pb2.QueuePartition.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -413,3 +413,139 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """Sets the target assignment of partitions. Replicas move in the background: see `moving` in Status."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class QueuesStub:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Work queues. Send with Log.Produce to the queue's topic; the record headers ql-priority, ql-ttl-ms and ql-tag are read.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> QueuesAsyncStub: ...
+    CreateQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.CreateQueueRequest, _client_pb2.QueueResponse]
+    AlterQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.AlterQueueRequest, _client_pb2.QueueResponse]
+    DeleteQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteQueueRequest, _client_pb2.QueueResponse]
+    ListQueues: _grpc.UnaryUnaryMultiCallable[_client_pb2.ListQueuesRequest, _client_pb2.ListQueuesResponse]
+    Work: _grpc.StreamStreamMultiCallable[_client_pb2.WorkRequest, _client_pb2.WorkResponse]
+    """The calls below go to the leader of a partition of the queue's topic.
+    A worker's stream. When it ends, each message that it still holds counts as a failed attempt.
+    """
+    Receive: _grpc.UnaryUnaryMultiCallable[_client_pb2.ReceiveRequest, _client_pb2.WorkResponse]
+    """Leases messages without a stream, with a long poll."""
+    Settle: _grpc.UnaryUnaryMultiCallable[_client_pb2.SettleRequest, _client_pb2.WorkResponse]
+    """Acknowledges or returns messages. Answers after the commit."""
+    DescribeQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.QueuePartition, _client_pb2.QueueStats]
+    PeekQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.PeekQueueRequest, _client_pb2.WorkResponse]
+    """Unsettled messages in offset order. Leases nothing."""
+    PurgeQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.QueuePartition, _client_pb2.PurgeQueueResponse]
+    """Drops all messages that are ready or wait for a retry."""
+
+@_typing.type_check_only
+class QueuesAsyncStub(QueuesStub):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Work queues. Send with Log.Produce to the queue's topic; the record headers ql-priority, ql-ttl-ms and ql-tag are read.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    CreateQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.CreateQueueRequest, _client_pb2.QueueResponse]  # type: ignore[assignment]
+    AlterQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.AlterQueueRequest, _client_pb2.QueueResponse]  # type: ignore[assignment]
+    DeleteQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteQueueRequest, _client_pb2.QueueResponse]  # type: ignore[assignment]
+    ListQueues: _aio.UnaryUnaryMultiCallable[_client_pb2.ListQueuesRequest, _client_pb2.ListQueuesResponse]  # type: ignore[assignment]
+    Work: _aio.StreamStreamMultiCallable[_client_pb2.WorkRequest, _client_pb2.WorkResponse]  # type: ignore[assignment]
+    """The calls below go to the leader of a partition of the queue's topic.
+    A worker's stream. When it ends, each message that it still holds counts as a failed attempt.
+    """
+    Receive: _aio.UnaryUnaryMultiCallable[_client_pb2.ReceiveRequest, _client_pb2.WorkResponse]  # type: ignore[assignment]
+    """Leases messages without a stream, with a long poll."""
+    Settle: _aio.UnaryUnaryMultiCallable[_client_pb2.SettleRequest, _client_pb2.WorkResponse]  # type: ignore[assignment]
+    """Acknowledges or returns messages. Answers after the commit."""
+    DescribeQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.QueuePartition, _client_pb2.QueueStats]  # type: ignore[assignment]
+    PeekQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.PeekQueueRequest, _client_pb2.WorkResponse]  # type: ignore[assignment]
+    """Unsettled messages in offset order. Leases nothing."""
+    PurgeQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.QueuePartition, _client_pb2.PurgeQueueResponse]  # type: ignore[assignment]
+    """Drops all messages that are ready or wait for a retry."""
+
+class QueuesServicer(metaclass=_abc_1.ABCMeta):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Work queues. Send with Log.Produce to the queue's topic; the record headers ql-priority, ql-ttl-ms and ql-tag are read.
+    """
+
+    @_abc_1.abstractmethod
+    def CreateQueue(
+        self,
+        request: _client_pb2.CreateQueueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.QueueResponse, _abc.Awaitable[_client_pb2.QueueResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def AlterQueue(
+        self,
+        request: _client_pb2.AlterQueueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.QueueResponse, _abc.Awaitable[_client_pb2.QueueResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def DeleteQueue(
+        self,
+        request: _client_pb2.DeleteQueueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.QueueResponse, _abc.Awaitable[_client_pb2.QueueResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListQueues(
+        self,
+        request: _client_pb2.ListQueuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.ListQueuesResponse, _abc.Awaitable[_client_pb2.ListQueuesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def Work(
+        self,
+        request_iterator: _MaybeAsyncIterator[_client_pb2.WorkRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_client_pb2.WorkResponse], _abc.AsyncIterator[_client_pb2.WorkResponse]]:
+        """The calls below go to the leader of a partition of the queue's topic.
+        A worker's stream. When it ends, each message that it still holds counts as a failed attempt.
+        """
+
+    @_abc_1.abstractmethod
+    def Receive(
+        self,
+        request: _client_pb2.ReceiveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.WorkResponse, _abc.Awaitable[_client_pb2.WorkResponse]]:
+        """Leases messages without a stream, with a long poll."""
+
+    @_abc_1.abstractmethod
+    def Settle(
+        self,
+        request: _client_pb2.SettleRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.WorkResponse, _abc.Awaitable[_client_pb2.WorkResponse]]:
+        """Acknowledges or returns messages. Answers after the commit."""
+
+    @_abc_1.abstractmethod
+    def DescribeQueue(
+        self,
+        request: _client_pb2.QueuePartition,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.QueueStats, _abc.Awaitable[_client_pb2.QueueStats]]: ...
+
+    @_abc_1.abstractmethod
+    def PeekQueue(
+        self,
+        request: _client_pb2.PeekQueueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.WorkResponse, _abc.Awaitable[_client_pb2.WorkResponse]]:
+        """Unsettled messages in offset order. Leases nothing."""
+
+    @_abc_1.abstractmethod
+    def PurgeQueue(
+        self,
+        request: _client_pb2.QueuePartition,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.PurgeQueueResponse, _abc.Awaitable[_client_pb2.PurgeQueueResponse]]:
+        """Drops all messages that are ready or wait for a retry."""
+
+def add_QueuesServicer_to_server(servicer: QueuesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

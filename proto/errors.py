@@ -192,6 +192,14 @@ _ROWS: Final = (
         retriable=True,
         refresh=True,
     ),
+    _kind(pb.UNKNOWN_QUEUE, "NOT_FOUND", _NONE, "create it: quorumlog queue create NAME"),
+    _kind(pb.QUEUE_EXISTS, "ALREADY_EXISTS", _NONE, "choose another name, or pass if_not_exists=True, --if-not-exists"),
+    _kind(
+        pb.QUEUE_FULL,
+        "RESOURCE_EXHAUSTED",
+        _NOT,
+        "send again later, add workers, or raise the limit: quorumlog queue alter",
+    ),
 )
 
 ERRORS: Final[dict[int, ErrorKind]] = {row.code: row for row in _ROWS}

@@ -10,6 +10,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorumlog.proto import client_pb2 as _client_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -262,6 +263,7 @@ class ClusterCommand(_message.Message):
     INHERIT_REPLICA_FIELD_NUMBER: _builtins.int
     RAISE_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ADD_PARTITIONS_FIELD_NUMBER: _builtins.int
+    CHANGE_QUEUES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def found_cluster(self) -> Global___FoundCluster: ...
     @_builtins.property
@@ -294,6 +296,8 @@ class ClusterCommand(_message.Message):
     def raise_feature_level(self) -> Global___RaiseFeatureLevel: ...
     @_builtins.property
     def add_partitions(self) -> Global___AddPartitions: ...
+    @_builtins.property
+    def change_queues(self) -> Global___ChangeQueues: ...
     def __init__(
         self,
         *,
@@ -313,12 +317,13 @@ class ClusterCommand(_message.Message):
         inherit_replica: Global___InheritReplica | None = ...,
         raise_feature_level: Global___RaiseFeatureLevel | None = ...,
         add_partitions: Global___AddPartitions | None = ...,
+        change_queues: Global___ChangeQueues | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "change_queues"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -900,6 +905,7 @@ class ClusterSnapshot(_message.Message):
     VOTERS_VERSION_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     next_group_id: _builtins.int
     next_producer_id: _builtins.int
@@ -919,6 +925,8 @@ class ClusterSnapshot(_message.Message):
 
     @_builtins.property
     def draining(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.Queue]: ...
     def __init__(
         self,
         *,
@@ -933,10 +941,11 @@ class ClusterSnapshot(_message.Message):
         voters_version: _builtins.int = ...,
         draining: _abc.Iterable[_builtins.int] | None = ...,
         feature_level: _builtins.int = ...,
+        queues: _abc.Iterable[_client_pb2.Queue] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2036,6 +2045,7 @@ class PartitionSnapshot(_message.Message):
     PRODUCERS_FIELD_NUMBER: _builtins.int
     LAST_APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
     PRODUCER_TIME_MS_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     log_start_offset: _builtins.int
     last_append_time_ms: _builtins.int
@@ -2045,6 +2055,8 @@ class PartitionSnapshot(_message.Message):
     def producers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """a ProducerState each: most pass from fold to fold as they are"""
 
+    @_builtins.property
+    def queues(self) -> Global___QueuesSnapshot: ...
     def __init__(
         self,
         *,
@@ -2053,10 +2065,11 @@ class PartitionSnapshot(_message.Message):
         producers: _abc.Iterable[_builtins.bytes] | None = ...,
         last_append_time_ms: _builtins.int = ...,
         producer_time_ms: _builtins.int = ...,
+        queues: Global___QueuesSnapshot | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["queues", b"queues"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2124,3 +2137,269 @@ class ProducedBatch(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ProducedBatch: _TypeAlias = ProducedBatch  # noqa: Y015
+
+@_typing.final
+class ChangeQueues(_message.Message):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Work queues
+
+    A command of __cluster. Deleting a topic also removes its queues.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    catalogue_version: _builtins.int
+    """the version it was decided on; another one is refused"""
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___CreateTopic]: ...
+    @_builtins.property
+    def put(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.Queue]: ...
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with the topics that they own"""
+
+    def __init__(
+        self,
+        *,
+        catalogue_version: _builtins.int = ...,
+        topics: _abc.Iterable[Global___CreateTopic] | None = ...,
+        put: _abc.Iterable[_client_pb2.Queue] | None = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "put", b"put", "remove", b"remove", "topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeQueues: _TypeAlias = ChangeQueues  # noqa: Y015
+
+@_typing.final
+class QueueCommand(_message.Message):
+    """The payload of a partition's entry of kind QUEUE."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONFIGURE_FIELD_NUMBER: _builtins.int
+    UPDATE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def configure(self) -> Global___ConfigureQueues: ...
+    @_builtins.property
+    def update(self) -> Global___QueueUpdate: ...
+    def __init__(
+        self,
+        *,
+        configure: Global___ConfigureQueues | None = ...,
+        update: Global___QueueUpdate | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "configure", b"configure", "update", b"update"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "configure", b"configure", "update", b"update"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["configure", "update"]  # noqa: Y015
+    _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
+
+Global___QueueCommand: _TypeAlias = QueueCommand  # noqa: Y015
+
+@_typing.final
+class ConfigureQueues(_message.Message):
+    """Which queues read the partition, copied from the catalogue."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AddedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    ADDED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    catalogue_version: _builtins.int
+    """a leader whose catalogue is older must not configure"""
+    @_builtins.property
+    def added(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """queue id to start offset"""
+
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        catalogue_version: _builtins.int = ...,
+        added: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        removed: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "catalogue_version", b"catalogue_version", "removed", b"removed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfigureQueues: _TypeAlias = ConfigureQueues  # noqa: Y015
+
+@_typing.final
+class QueueUpdate(_message.Message):
+    """What a dispatcher has changed since its last update."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TotalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    SCANNED_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    BACKLOGS_FIELD_NUMBER: _builtins.int
+    OPEN_OFFSETS_FIELD_NUMBER: _builtins.int
+    OPEN_ROWS_FIELD_NUMBER: _builtins.int
+    SETTLED_FIELD_NUMBER: _builtins.int
+    ATTACHED_FIELD_NUMBER: _builtins.int
+    DETACHED_FIELD_NUMBER: _builtins.int
+    TOTALS_FIELD_NUMBER: _builtins.int
+    queue_id: _builtins.int
+    scanned: _builtins.int
+    """records below are counted in the backlogs"""
+    window: _builtins.int
+    """a leader may deliver this many messages of a backlog beyond the committed cursor"""
+    @_builtins.property
+    def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueBacklog]: ...
+    @_builtins.property
+    def open_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """unsettled messages below their cursor"""
+
+    @_builtins.property
+    def open_rows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """one for each: see node/queues/message.py"""
+
+    @_builtins.property
+    def settled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """no longer open"""
+
+    @_builtins.property
+    def attached(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """workers that a new leader waits for"""
+
+    @_builtins.property
+    def detached(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def totals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """increments"""
+
+    def __init__(
+        self,
+        *,
+        queue_id: _builtins.int = ...,
+        scanned: _builtins.int = ...,
+        window: _builtins.int = ...,
+        backlogs: _abc.Iterable[Global___QueueBacklog] | None = ...,
+        open_offsets: _abc.Iterable[_builtins.int] | None = ...,
+        open_rows: _abc.Iterable[_builtins.bytes] | None = ...,
+        settled: _abc.Iterable[_builtins.int] | None = ...,
+        attached: _abc.Iterable[_builtins.int] | None = ...,
+        detached: _abc.Iterable[_builtins.int] | None = ...,
+        totals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "backlogs", b"backlogs", "detached", b"detached", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "queue_id", b"queue_id", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueUpdate: _TypeAlias = QueueUpdate  # noqa: Y015
+
+@_typing.final
+class QueueBacklog(_message.Message):
+    """The messages of one priority from `cursor` on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    priority: _builtins.int
+    cursor: _builtins.int
+    count: _builtins.int
+    size_bytes: _builtins.int
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """further blocks of offsets that hold any, ascending"""
+
+    def __init__(
+        self,
+        *,
+        priority: _builtins.int = ...,
+        cursor: _builtins.int = ...,
+        count: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        blocks: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "count", b"count", "cursor", b"cursor", "priority", b"priority", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueBacklog: _TypeAlias = QueueBacklog  # noqa: Y015
+
+@_typing.final
+class QueuesSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
+    catalogue_version: _builtins.int
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueUpdate]: ...
+    def __init__(
+        self,
+        *,
+        catalogue_version: _builtins.int = ...,
+        queues: _abc.Iterable[Global___QueueUpdate] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "queues", b"queues"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueuesSnapshot: _TypeAlias = QueuesSnapshot  # noqa: Y015

@@ -240,6 +240,8 @@ class Frame(_message.Message):
     UNHEARD_FIELD_NUMBER: _builtins.int
     OUT_OF_TOUCH_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
+    PRODUCE_REQUESTS_FIELD_NUMBER: _builtins.int
+    PRODUCE_RESULTS_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.bytes
     """of the sender: in every other frame"""
     ping: _builtins.bool
@@ -288,6 +290,14 @@ class Frame(_message.Message):
     def out_of_touch(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """nodes that the sender does not hear, or they not it: groups are led from where few are"""
 
+    @_builtins.property
+    def produce_requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """client ProduceRequest of the sender's own idempotent producer"""
+
+    @_builtins.property
+    def produce_results(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """client ProduceResult"""
+
     def __init__(
         self,
         *,
@@ -312,10 +322,12 @@ class Frame(_message.Message):
         unheard: _builtins.bool = ...,
         out_of_touch: _abc.Iterable[_builtins.int] | None = ...,
         lag_ms: _builtins.int = ...,
+        produce_requests: _abc.Iterable[_builtins.bytes] | None = ...,
+        produce_results: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "lag_ms", b"lag_ms", "out_of_touch", b"out_of_touch", "ping", b"ping", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "lag_ms", b"lag_ms", "out_of_touch", b"out_of_touch", "ping", b"ping", "produce_requests", b"produce_requests", "produce_results", b"produce_results", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

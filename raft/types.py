@@ -35,6 +35,7 @@ class EntryKind(IntEnum):
     RECORDS = 3
     CONTROL = 4
     COMMAND = 5
+    QUEUE = 6
 
 
 @dataclass(frozen=True, slots=True)

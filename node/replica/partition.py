@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from quorumlog.node.queues.state import PartitionQueues
 from quorumlog.node.replica.producers import (
     PURGE_PERIOD_MS,
     TIME_STEP_MS_MAX,
@@ -14,6 +15,7 @@ from quorumlog.node.replica.producers import (
     after_batch,
     judge,
 )
+from quorumlog.node.state_machine import parse_whole
 from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, payload_of
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import BatchHeader, read_stored_header
@@ -47,6 +49,7 @@ class PartitionMachine:
         self.log_start_offset = 0
         self.last_append_time_ms = 0
         self.producer_time_ms = 0
+        self.queues = PartitionQueues()
         self._producers = Producers()
         self._overlay: dict[int, Producer] = {}
 
@@ -72,6 +75,8 @@ class PartitionMachine:
             self.next_offset = header.next_offset
         elif header.kind is EntryKind.CONTROL:
             result = self._apply_control(internal_pb2.ControlRecord.FromString(payload_of(data)))
+        elif header.kind is EntryKind.QUEUE:
+            self.queues.apply(parse_whole(internal_pb2.QueueCommand(), payload_of(data), "a queue command"))
         if self.producer_time_ms // PURGE_PERIOD_MS != before_ms // PURGE_PERIOD_MS:
             self._producers.forget_idle(self.producer_time_ms)
         return result
@@ -80,7 +85,8 @@ class PartitionMachine:
         if control.WhichOneof("control") != "log_start":
             return None
         trim = control.log_start
-        self.log_start_offset = max(self.log_start_offset, min(trim.log_start_offset, self.next_offset))
+        allowed = self.queues.clamp(min(trim.log_start_offset, self.next_offset))
+        self.log_start_offset = max(self.log_start_offset, allowed)
         return Trimmed(self.log_start_offset, trim.upto_index)
 
     def _pass_time(self, append_time_ms: int) -> None:
@@ -114,6 +120,7 @@ class PartitionMachine:
             producers=self._producers.stored(),
             last_append_time_ms=self.last_append_time_ms,
             producer_time_ms=self.producer_time_ms,
+            queues=self.queues.stored(),
         )
         return snapshot.SerializeToString(deterministic=True)
 
@@ -127,6 +134,7 @@ class PartitionMachine:
         self.producer_time_ms = state.producer_time_ms or state.last_append_time_ms
         self._overlay = {}
         self._producers = Producers(state.producers)
+        self.queues = PartitionQueues(state.queues)
 
 
 def _produced(header: EntryHeader, batch: BatchHeader, index: int) -> ProducedBatch:

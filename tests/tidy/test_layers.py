@@ -9,8 +9,9 @@ from tests.tidy.test_code import SOURCES, Source
 
 # A unit imports only from its own layer and those to its left. `*` stands for all units that are not named.
 LAYERS = {
-    "node": "errors clock timers state_machine < config < tls < storage < metadata groups < replica < coordination"
-    " < broker < api < net < peer < listeners < telemetry < bootstrap < runtime < server < dev commands __main__",
+    "node": "errors clock timers state_machine < config < tls < storage < metadata groups queues < replica"
+    " < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
+    " < server < dev commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < broker",
     "client": "errors records descriptions < util < waiting futures < core < aio < sync < testing < cli"

@@ -1,0 +1,25 @@
+"""The queue options of `send`. They travel as record headers, so records with different options share a batch."""
+
+import math
+
+from quorumlog.core.producer.batch import Headers
+from quorumlog.errors import InvalidRequest
+from quorumlog.proto.queue_headers import PRIORITY, PRIORITY_MAX, TAG, TTL
+from quorumlog.util.durations import Duration, limit
+
+
+def option_headers(priority: int | None, ttl: Duration | None, tag: str | None) -> Headers:
+    """Return the headers for the options that are set. Raises InvalidRequest."""
+    headers = []
+    if priority is not None:
+        if not isinstance(priority, int) or not 0 <= priority <= PRIORITY_MAX:
+            hint = f"use a whole number from 0 to {PRIORITY_MAX}"
+            raise InvalidRequest(f"priority={priority!r} is not a priority", hint=hint)
+        headers.append((PRIORITY, b"%d" % priority))
+    if (seconds := limit("ttl", ttl)) is not None:
+        headers.append((TTL, b"%d" % math.ceil(seconds * 1000)))
+    if tag is not None:
+        if not isinstance(tag, str) or not tag or not tag.isprintable():
+            raise InvalidRequest(f"tag={tag!r} is not a tag", hint="use a non-empty, printable str")
+        headers.append((TAG, tag.encode()))
+    return tuple(headers)

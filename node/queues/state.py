@@ -1,0 +1,104 @@
+"""The replicated state of the queues that read one partition. Entries of kind QUEUE change it.
+
+The leader's dispatcher makes every decision and replicates the result, so `apply` needs no policy, no clock and no
+records. Only unfinished work is stored: a waiting message costs nothing but its share of a counter.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from typing import Final
+
+from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.proto import internal_pb2
+
+BLOCK_OFFSETS: Final = 1024
+"""Each priority records which blocks of this many offsets hold its messages, and reads only those."""
+
+
+class QueueState:
+    """One queue on one partition; see `QueueUpdate` for the fields."""
+
+    def __init__(self, queue_id: int, start_offset: int) -> None:
+        self.queue_id = queue_id
+        self.scanned = start_offset
+        self.window = 0
+        self.backlogs: dict[int, internal_pb2.QueueBacklog] = {}
+        self.open: dict[int, bytes] = {}
+        self.workers: set[int] = set()
+        self.totals: Counter[str] = Counter()
+
+    def floor(self) -> int:
+        """The lowest offset that may be unsettled."""
+        cursors = (backlog.cursor for backlog in self.backlogs.values() if backlog.count)
+        return min((self.scanned, *cursors, *self.open))
+
+    def apply(self, update: internal_pb2.QueueUpdate) -> None:
+        """Take over the leader's changes."""
+        self.scanned, self.window = update.scanned, update.window
+        for changed in update.backlogs:
+            backlog = self.backlogs.setdefault(changed.priority, internal_pb2.QueueBacklog(priority=changed.priority))
+            backlog.cursor, backlog.count, backlog.size_bytes = changed.cursor, changed.count, changed.size_bytes
+            backlog.blocks.extend(changed.blocks)
+            del backlog.blocks[: bisect_left(backlog.blocks, backlog.cursor // BLOCK_OFFSETS)]
+        self.open.update(zip(update.open_offsets, update.open_rows, strict=True))
+        for offset in update.settled:
+            self.open.pop(offset, None)
+        self.workers.update(update.attached)
+        self.workers.difference_update(update.detached)
+        self.totals.update(update.totals)
+
+    def stored(self) -> internal_pb2.QueueUpdate:
+        """The update that leads from an empty state to this one."""
+        offsets = sorted(self.open)
+        return internal_pb2.QueueUpdate(
+            queue_id=self.queue_id,
+            scanned=self.scanned,
+            window=self.window,
+            backlogs=[self.backlogs[priority] for priority in sorted(self.backlogs)],
+            open_offsets=offsets,
+            open_rows=[self.open[offset] for offset in offsets],
+            attached=sorted(self.workers),
+            totals=self.totals,
+        )
+
+
+class PartitionQueues:
+    """All queues of one partition, by id."""
+
+    def __init__(self, stored: internal_pb2.QueuesSnapshot | None = None) -> None:
+        self.by_id: dict[int, QueueState] = {}
+        self.catalogue_version = stored.catalogue_version if stored else 0
+        for update in stored.queues if stored else ():
+            self.by_id[update.queue_id] = QueueState(update.queue_id, 0)
+            self.by_id[update.queue_id].apply(update)
+
+    def apply(self, command: internal_pb2.QueueCommand) -> None:
+        """Apply a command. Raises UnknownCommand."""
+        match command.WhichOneof("command"):
+            case "configure":
+                self._configure(command.configure)
+            case "update":
+                if (state := self.by_id.get(command.update.queue_id)) is not None:
+                    state.apply(command.update)
+            case _:
+                raise UnknownCommand("a queue command is empty; a later version may have written it")
+
+    def _configure(self, command: internal_pb2.ConfigureQueues) -> None:
+        self.catalogue_version = command.catalogue_version
+        for queue_id in command.removed:
+            self.by_id.pop(queue_id, None)
+        for queue_id, start_offset in sorted(command.added.items()):
+            self.by_id.setdefault(queue_id, QueueState(queue_id, start_offset))
+
+    def clamp(self, offset: int) -> int:
+        """How far the log may be trimmed towards `offset` without dropping an unsettled message."""
+        return min((offset, *(state.floor() for state in self.by_id.values())))
+
+    def stored(self) -> internal_pb2.QueuesSnapshot | None:
+        """The state for a snapshot; None if the partition never had a queue."""
+        if not self.catalogue_version:
+            return None
+        queues = [self.by_id[queue_id].stored() for queue_id in sorted(self.by_id)]
+        return internal_pb2.QueuesSnapshot(catalogue_version=self.catalogue_version, queues=queues)
