@@ -28,6 +28,7 @@ from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.errors import PortTaken, StorageFailed
 from quorumlog.node.listeners.grpc.servers import Servers
+from quorumlog.node.metadata.features import NEWEST
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.handshake import Handshake, KnownPeers
@@ -396,6 +397,7 @@ class NodeServer:
     def _on_nodes_changed(self) -> None:
         if self._broker is None or self._links is None or self._known_peers is None:
             return
+        self._bootstrap.record_feature_level(self._broker.catalogue.feature_level)
         peers = self._known_peers.peers()
         self._links.set_peers(peers)
         if self._servers.peers is not None:
@@ -451,6 +453,7 @@ class NodeServer:
             response = waiting_status(self._opened, self._bootstrap)
         if self._rotation is not None:
             response.findings.extend(self._rotation.findings())
+        response.feature_level_max = NEWEST
         response.version, response.session_id = self.version, self._session_id
         response.storage.disk_free_bytes = self._disk.look()
         response.storage.uptime_seconds = self._clock.now() - self._started_at

@@ -788,6 +788,21 @@ class AdminStub:
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteTopicRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteTopicResponse.FromString,
                 _registered_method=True)
+        self.AddPartitions = channel.unary_unary(
+                '/quorumlog.v1.Admin/AddPartitions',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.AddPartitionsRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.AddPartitionsResponse.FromString,
+                _registered_method=True)
+        self.DeleteRecords = channel.unary_unary(
+                '/quorumlog.v1.Admin/DeleteRecords',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteRecordsRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteRecordsResponse.FromString,
+                _registered_method=True)
+        self.UpgradeCluster = channel.unary_unary(
+                '/quorumlog.v1.Admin/UpgradeCluster',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterResponse.FromString,
+                _registered_method=True)
         self.DescribeTopic = channel.unary_unary(
                 '/quorumlog.v1.Admin/DescribeTopic',
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeTopicRequest.SerializeToString,
@@ -857,6 +872,27 @@ class AdminServicer:
 
     def DeleteTopic(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AddPartitions(self, request, context):
+        """Raises a topic's partition count. Asking for the current count changes nothing. Needs feature level 2.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteRecords(self, request, context):
+        """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpgradeCluster(self, request, context):
+        """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -938,6 +974,21 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.DeleteTopic,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteTopicRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteTopicResponse.SerializeToString,
+            ),
+            'AddPartitions': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddPartitions,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.AddPartitionsRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.AddPartitionsResponse.SerializeToString,
+            ),
+            'DeleteRecords': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteRecords,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteRecordsRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteRecordsResponse.SerializeToString,
+            ),
+            'UpgradeCluster': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpgradeCluster,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterResponse.SerializeToString,
             ),
             'DescribeTopic': grpc.unary_unary_rpc_method_handler(
                     servicer.DescribeTopic,
@@ -1091,6 +1142,87 @@ class Admin:
             '/quorumlog.v1.Admin/DeleteTopic',
             quorumlog_dot_proto_dot_client__pb2.DeleteTopicRequest.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.DeleteTopicResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddPartitions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Admin/AddPartitions',
+            quorumlog_dot_proto_dot_client__pb2.AddPartitionsRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.AddPartitionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteRecords(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Admin/DeleteRecords',
+            quorumlog_dot_proto_dot_client__pb2.DeleteRecordsRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.DeleteRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpgradeCluster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Admin/UpgradeCluster',
+            quorumlog_dot_proto_dot_client__pb2.UpgradeClusterRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.UpgradeClusterResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -268,6 +268,12 @@ class AdminStub:
     CreateTopic: _grpc.UnaryUnaryMultiCallable[_client_pb2.CreateTopicRequest, _client_pb2.CreateTopicResponse]
     AlterTopic: _grpc.UnaryUnaryMultiCallable[_client_pb2.AlterTopicRequest, _client_pb2.AlterTopicResponse]
     DeleteTopic: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteTopicRequest, _client_pb2.DeleteTopicResponse]
+    AddPartitions: _grpc.UnaryUnaryMultiCallable[_client_pb2.AddPartitionsRequest, _client_pb2.AddPartitionsResponse]
+    """Raises a topic's partition count. Asking for the current count changes nothing. Needs feature level 2."""
+    DeleteRecords: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteRecordsRequest, _client_pb2.DeleteRecordsResponse]
+    """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2."""
+    UpgradeCluster: _grpc.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]
+    """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
     DescribeTopic: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeTopicRequest, _client_pb2.DescribeTopicResponse]
     Status: _grpc.UnaryUnaryMultiCallable[_client_pb2.StatusRequest, _client_pb2.StatusResponse]
     """This node's view of the cluster, with health findings. Call it on every node."""
@@ -297,6 +303,12 @@ class AdminAsyncStub(AdminStub):
     CreateTopic: _aio.UnaryUnaryMultiCallable[_client_pb2.CreateTopicRequest, _client_pb2.CreateTopicResponse]  # type: ignore[assignment]
     AlterTopic: _aio.UnaryUnaryMultiCallable[_client_pb2.AlterTopicRequest, _client_pb2.AlterTopicResponse]  # type: ignore[assignment]
     DeleteTopic: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteTopicRequest, _client_pb2.DeleteTopicResponse]  # type: ignore[assignment]
+    AddPartitions: _aio.UnaryUnaryMultiCallable[_client_pb2.AddPartitionsRequest, _client_pb2.AddPartitionsResponse]  # type: ignore[assignment]
+    """Raises a topic's partition count. Asking for the current count changes nothing. Needs feature level 2."""
+    DeleteRecords: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteRecordsRequest, _client_pb2.DeleteRecordsResponse]  # type: ignore[assignment]
+    """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2."""
+    UpgradeCluster: _aio.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]  # type: ignore[assignment]
+    """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
     DescribeTopic: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeTopicRequest, _client_pb2.DescribeTopicResponse]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_client_pb2.StatusRequest, _client_pb2.StatusResponse]  # type: ignore[assignment]
     """This node's view of the cluster, with health findings. Call it on every node."""
@@ -347,6 +359,30 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _client_pb2.DeleteTopicRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.DeleteTopicResponse, _abc.Awaitable[_client_pb2.DeleteTopicResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def AddPartitions(
+        self,
+        request: _client_pb2.AddPartitionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.AddPartitionsResponse, _abc.Awaitable[_client_pb2.AddPartitionsResponse]]:
+        """Raises a topic's partition count. Asking for the current count changes nothing. Needs feature level 2."""
+
+    @_abc_1.abstractmethod
+    def DeleteRecords(
+        self,
+        request: _client_pb2.DeleteRecordsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.DeleteRecordsResponse, _abc.Awaitable[_client_pb2.DeleteRecordsResponse]]:
+        """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2."""
+
+    @_abc_1.abstractmethod
+    def UpgradeCluster(
+        self,
+        request: _client_pb2.UpgradeClusterRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.UpgradeClusterResponse, _abc.Awaitable[_client_pb2.UpgradeClusterResponse]]:
+        """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
 
     @_abc_1.abstractmethod
     def DescribeTopic(

@@ -503,22 +503,76 @@ class Forwarded(_message.Message):
 
     CORRELATION_ID_FIELD_NUMBER: _builtins.int
     COMMAND_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     command: _builtins.bytes
     """internal.ClusterCommand; empty: only ask for `index`"""
+    @_builtins.property
+    def request(self) -> Global___AdminRequest:
+        """instead of a command; from feature level 2"""
+
     def __init__(
         self,
         *,
         correlation_id: _builtins.int = ...,
         command: _builtins.bytes = ...,
+        request: Global___AdminRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "request", b"request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Forwarded: _TypeAlias = Forwarded  # noqa: Y015
+
+@_typing.final
+class AdminRequest(_message.Message):
+    """A client's request that the leader of __cluster must decide."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[AdminRequest._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNSPECIFIED: AdminRequest._Kind.ValueType  # 0
+        CREATE_TOPIC: AdminRequest._Kind.ValueType  # 1
+        ALTER_TOPIC: AdminRequest._Kind.ValueType  # 2
+        DELETE_TOPIC: AdminRequest._Kind.ValueType  # 3
+        ADD_PARTITIONS: AdminRequest._Kind.ValueType  # 4
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    UNSPECIFIED: AdminRequest.Kind.ValueType  # 0
+    CREATE_TOPIC: AdminRequest.Kind.ValueType  # 1
+    ALTER_TOPIC: AdminRequest.Kind.ValueType  # 2
+    DELETE_TOPIC: AdminRequest.Kind.ValueType  # 3
+    ADD_PARTITIONS: AdminRequest.Kind.ValueType  # 4
+
+    KIND_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    kind: Global___AdminRequest.Kind.ValueType
+    request: _builtins.bytes
+    """the message of client.proto for that kind"""
+    topic_id: _builtins.bytes
+    """CREATE_TOPIC: chosen by the sender, so that a repeated request is recognized"""
+    def __init__(
+        self,
+        *,
+        kind: Global___AdminRequest.Kind.ValueType = ...,
+        request: _builtins.bytes = ...,
+        topic_id: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "request", b"request", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdminRequest: _TypeAlias = AdminRequest  # noqa: Y015
 
 @_typing.final
 class ForwardedResult(_message.Message):
@@ -529,6 +583,7 @@ class ForwardedResult(_message.Message):
     FIRST_PRODUCER_ID_FIELD_NUMBER: _builtins.int
     PRODUCER_IDS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    RESPONSE_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     error: _builtins.bytes
     """client Error; empty: applied"""
@@ -537,6 +592,8 @@ class ForwardedResult(_message.Message):
     producer_ids: _builtins.int
     index: _builtins.int
     """after a read-index of __cluster: who has applied it knows all that was done before"""
+    response: _builtins.bytes
+    """to an AdminRequest; its effect is visible once `index` is applied"""
     def __init__(
         self,
         *,
@@ -545,10 +602,11 @@ class ForwardedResult(_message.Message):
         first_producer_id: _builtins.int = ...,
         producer_ids: _builtins.int = ...,
         index: _builtins.int = ...,
+        response: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["correlation_id", b"correlation_id", "error", b"error", "first_producer_id", b"first_producer_id", "index", b"index", "producer_ids", b"producer_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["correlation_id", b"correlation_id", "error", b"error", "first_producer_id", b"first_producer_id", "index", b"index", "producer_ids", b"producer_ids", "response", b"response"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

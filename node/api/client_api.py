@@ -28,6 +28,7 @@ class ClientApi:
     """Each method runs on the event loop and never blocks; `reply` may run before it returns.
 
     A method raises RequestRejected, and does not reply, if the node is not ready or the caller not authorized.
+    Topic changes work on any node; with `forward=False` a node that does not lead `__cluster` answers NOT_LEADER.
     """
 
     def __init__(
@@ -155,25 +156,71 @@ class ClientApi:
             broker.admin.init_producer(reply)
 
     def create_topic(
-        self, context: RequestContext, request: pb.CreateTopicRequest, reply: Reply[pb.CreateTopicResponse]
+        self,
+        context: RequestContext,
+        request: pb.CreateTopicRequest,
+        reply: Reply[pb.CreateTopicResponse],
+        *,
+        forward: bool = True,
     ) -> None:
         """Create a topic."""
         with self.serving(context, "create_topic") as broker:
-            broker.admin.create_topic(request, reply)
+            (broker.forwarder if forward else broker.admin).create_topic(request, reply)
 
     def alter_topic(
-        self, context: RequestContext, request: pb.AlterTopicRequest, reply: Reply[pb.AlterTopicResponse]
+        self,
+        context: RequestContext,
+        request: pb.AlterTopicRequest,
+        reply: Reply[pb.AlterTopicResponse],
+        *,
+        forward: bool = True,
     ) -> None:
         """Change a topic's configs."""
         with self.serving(context, "alter_topic") as broker:
-            broker.admin.alter_topic(request, reply)
+            (broker.forwarder if forward else broker.admin).alter_topic(request, reply)
 
     def delete_topic(
-        self, context: RequestContext, request: pb.DeleteTopicRequest, reply: Reply[pb.DeleteTopicResponse]
+        self,
+        context: RequestContext,
+        request: pb.DeleteTopicRequest,
+        reply: Reply[pb.DeleteTopicResponse],
+        *,
+        forward: bool = True,
     ) -> None:
         """Delete a topic."""
         with self.serving(context, "delete_topic") as broker:
-            broker.admin.delete_topic(request, reply)
+            (broker.forwarder if forward else broker.admin).delete_topic(request, reply)
+
+    def add_partitions(
+        self,
+        context: RequestContext,
+        request: pb.AddPartitionsRequest,
+        reply: Reply[pb.AddPartitionsResponse],
+        *,
+        forward: bool = True,
+    ) -> None:
+        """Raise a topic's partition count."""
+        with self.serving(context, "add_partitions") as broker:
+            (broker.forwarder if forward else broker.admin).add_partitions(request, reply)
+
+    def delete_records(
+        self, context: RequestContext, request: pb.DeleteRecordsRequest, reply: Reply[pb.DeleteRecordsResponse]
+    ) -> None:
+        """Delete a partition's records below an offset."""
+        with self.serving(context, "delete_records") as broker:
+            broker.record_deletion.delete(request, reply)
+
+    def upgrade_cluster(
+        self, context: RequestContext, request: pb.UpgradeClusterRequest, reply: Reply[pb.UpgradeClusterResponse]
+    ) -> None:
+        """Raise the cluster's feature level."""
+        with self.serving(context, "upgrade_cluster") as broker:
+            broker.upgrades.upgrade(request, reply)
+
+    def sync_metadata(self, context: RequestContext, done: Reply[bool]) -> None:
+        """Wait until this node's metadata has every committed change. `done` gets False if that cannot be confirmed."""
+        with self.serving(context, "metadata") as broker:
+            broker.cluster.catch_up(done)
 
     def describe_topic(
         self, context: RequestContext, request: pb.DescribeTopicRequest, reply: Reply[pb.DescribeTopicResponse]

@@ -13,7 +13,7 @@ from quorumlog.node.bootstrap.discovery import founders_in, look_around
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.metadata import decisions
-from quorumlog.node.metadata.features import NEWEST, supported_level
+from quorumlog.node.metadata.features import NEWEST, data_format, supported_level
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.bootstrap_calls import descriptor_of, identify_all, init_at, refuse_astray
 from quorumlog.node.storage.datadir.identity import Founder, Founding, FoundingRefused, save_identity
@@ -108,6 +108,16 @@ class ClusterBootstrap:
             return False
         self._begin_as(internal_pb2.Founding.FromString(founding.record))
         return True
+
+    def record_feature_level(self, level: int) -> None:
+        """Keep versions below `level` from opening the data folder. Raises StorageFailed.
+
+        Blocks for one sync per upgrade, so that this node cannot act on the new level before that is durable.
+        """
+        identity = self._opened.identity.requiring(data_format(level))
+        if identity != self._opened.identity:
+            save_identity(self._opened.files, identity)
+            self._opened = replace(self._opened, identity=identity)
 
     def _begin_as(self, record: internal_pb2.Founding) -> None:
         assert self.record is None
@@ -224,6 +234,7 @@ class ClusterBootstrap:
         except FoundingRefused as error:
             return peer_pb2.FoundResponse(message=self._note_refusal(founding, admitted) or str(error))
         if self.record is None:
+            identity = identity.requiring(data_format(record.feature_level))
             await asyncio.to_thread(save_identity, self._opened.files, identity)
             if self._stopping():
                 return stopping

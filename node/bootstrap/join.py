@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.metadata.features import refuse_old_node
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.bootstrap_calls import CALL_SECONDS, descriptor_of, hand_over, identify, identify_through
@@ -62,6 +63,8 @@ class NodeJoin:
                 hint="start it with an empty data folder",
             )
             return client_pb2.AddNodeResponse(error=error)
+        if old := refuse_old_node(answer.node_id, answer.features, broker.catalogue.feature_level):
+            return client_pb2.AddNodeResponse(error=old)
         found = descriptor_of(answer)
         here = found.node_id, found.incarnation
         known = next((peer for peer in broker.peers() if (peer.node_id, peer.incarnation) == here), None)
@@ -91,13 +94,17 @@ class NodeJoin:
 
     async def on_waiting_peer(self, link: PeerLink) -> None:
         """A peer waits: hand it the founding record, or have it admitted."""
-        node_admission = self._broker.node_admission
+        node_admission, refusal = self._broker.node_admission, None
         if node_admission.may_hand_over(link.node_id):
             refusal = await hand_over(link.channel(), self._broker.founding, node_admission.admission_of(link.node_id))
             if refusal is None:
                 return
-            link.on_record_refused(refusal)
         answer = await identify_through(link.channel())
         if answer is not None and answer.node_id == link.node_id and not answer.cluster_id:
-            node_admission.on_still_waiting(descriptor_of(answer))
-            self._wake()
+            if old := refuse_old_node(answer.node_id, answer.features, self._broker.catalogue.feature_level):
+                refusal = f"{old.message}: {old.hint}"
+            else:
+                node_admission.on_still_waiting(descriptor_of(answer))
+                self._wake()
+        if refusal is not None:
+            link.on_record_refused(refusal)

@@ -15,6 +15,7 @@ from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
 from quorumlog.node.broker.controller.reassignment import Reassigner
 from quorumlog.node.broker.controller.scheduler import ReassignmentScheduler
+from quorumlog.node.broker.controller.upgrade import ClusterUpgrade
 from quorumlog.node.broker.core.cold_reads import ColdReader, TimedReads
 from quorumlog.node.broker.core.gate import ProduceGate
 from quorumlog.node.broker.core.liveness import Liveness
@@ -26,7 +27,9 @@ from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.broker.core.ticker import Ticker
 from quorumlog.node.broker.handlers.admin import AdminHandler
 from quorumlog.node.broker.handlers.batch_limits import produce_limits
+from quorumlog.node.broker.handlers.delete_records import DeleteRecordsHandler
 from quorumlog.node.broker.handlers.fetch import FetchHandler
+from quorumlog.node.broker.handlers.forwarding import TopicForwarder
 from quorumlog.node.broker.handlers.groups import GroupsHandler
 from quorumlog.node.broker.handlers.list_offsets import ListOffsetsHandler
 from quorumlog.node.broker.handlers.nodes import NodesHandler
@@ -101,7 +104,7 @@ class Broker(ReplicaHooks):
         send: hands a packet to the transport; it may be dropped.
         reclaim: gives the space of deleted keys back, off the loop.
         on_synced: hears of every finished sync and what it covers, see `MultiRaft`.
-        on_nodes_changed: hears that addresses of nodes may have changed.
+        on_nodes_changed: hears that addresses of nodes, or the feature level, may have changed.
     """
 
     def __init__(
@@ -293,6 +296,8 @@ class Broker(ReplicaHooks):
             rng=self._rng,
             incarnation=opened.identity.incarnation,
         )
+        self.forwarder = TopicForwarder(self.catalogue, self.cluster, self.admin, self._rng)
+        self.record_deletion = DeleteRecordsHandler(self.router, self.clock, self.cluster.catch_up)
         self.members = NodesHandler(
             node_id=self.node_id,
             catalogue=self.catalogue,
@@ -326,6 +331,7 @@ class Broker(ReplicaHooks):
         )
 
     def _build_controller(self, opened: Opened) -> None:
+        self.upgrades = ClusterUpgrade(self.node_id, self.catalogue, self.cluster, self.liveness)
         self.node_admission = NodeAdmission(
             catalogue=self.catalogue,
             cluster=self.cluster,
@@ -414,7 +420,7 @@ class Broker(ReplicaHooks):
 
     def on_packet(self, sender: int, session_id: int, packet: Packet) -> None:
         """Take a packet of a peer, of its process `session_id`."""
-        if not self.liveness.on_heard(
+        if self.upgrades.is_too_old(sender) or not self.liveness.on_heard(
             sender,
             session_id,
             self.clock.now(),
@@ -490,7 +496,7 @@ class Broker(ReplicaHooks):
         return self.multi.stalled_ticks > self.config.election_ticks
 
     def _send_packet(self, peer: int, lane: Lane, packet: Packet) -> None:
-        if not self._mute:
+        if not self._mute and not self.upgrades.is_too_old(peer):
             packet.sequence, packet.promised = self._statement.sequence, self._statement.promised
             packet.wall_ms = self.clock.machine_wall_ms()
             packet.disk_full, packet.stopping = self.gate.disk_full is not None, self.gate.stopping
@@ -585,7 +591,7 @@ class Broker(ReplicaHooks):
             self.groups.on_catalogue_changed()
         if change.node is not None:
             self.liveness.on_member(change.node.node_id, self.clock.now())
-        if change.node is not None or change.born or change.recovered:
+        if change.node is not None or change.born or change.recovered or change.upgraded:
             self._on_nodes_changed()
 
     def _on_born(self, replicas: Iterable[Replica]) -> None:

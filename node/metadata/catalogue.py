@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from quorumlog.node.metadata import membership
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent
-from quorumlog.node.metadata.features import loaded_level, stored_level
+from quorumlog.node.metadata.features import NEWEST, loaded_level, stored_level
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.stored import loaded_topic, sorted_configs, stored_topic
 from quorumlog.node.metadata.topics import (
@@ -61,6 +61,8 @@ class Catalogue(CatalogueState):
             ),
             "inherit_replica": lambda index, command: membership.inherit_replica(self, index, command.inherit_replica),
             "change_voters": lambda _, command: membership.change_voters(self, command.change_voters),
+            "add_partitions": lambda index, command: self._add_partitions(index, command.add_partitions),
+            "raise_feature_level": lambda _, command: self._raise_feature_level(command.raise_feature_level),
             "skip_ids": lambda _, command: self._skip_ids(command.skip_ids),
         }
 
@@ -71,6 +73,7 @@ class Catalogue(CatalogueState):
         command = parse_whole(internal_pb2.ClusterCommand(), payload, "a command of __cluster")
         if command.WhichOneof("command") is None:
             raise UnknownCommand("a command of __cluster has no known operation; a later version may have written it")
+        _check_level(max(command.raise_feature_level.level, command.found_cluster.founding.feature_level))
         return command
 
     def apply(self, index: int, command: internal_pb2.ClusterCommand) -> Result:
@@ -148,6 +151,24 @@ class Catalogue(CatalogueState):
         self.catalogue_version += 1
         return CatalogueChange(topic=topic)
 
+    def _add_partitions(self, index: int, command: internal_pb2.AddPartitions) -> Result:
+        topic = self._find(command.name, command.topic_id)
+        if isinstance(topic, pb.Error):
+            return topic
+        if (conflict := self.outdated(command.catalogue_version, "partitions were added")) is not None:
+            return conflict
+        if (wrong := _misplaced(command.placements, self.nodes)) is not None:
+            return inconsistent(wrong)
+        grown = self._allot(index, topic, command.placements)
+        return CatalogueChange(born=hosted_groups(grown)[len(topic.partitions) :], topic=grown)
+
+    def _raise_feature_level(self, command: internal_pb2.RaiseFeatureLevel) -> Result:
+        if (conflict := self.outdated(command.catalogue_version, "the nodes were checked")) is not None:
+            return conflict
+        self.feature_level = max(self.feature_level, command.level)
+        self.catalogue_version += 1
+        return CatalogueChange(upgraded=True)
+
     def _delete_topic(self, command: internal_pb2.DeleteTopic) -> Result:
         topic = self._find(command.name, command.topic_id)
         if isinstance(topic, pb.Error):
@@ -193,7 +214,7 @@ class Catalogue(CatalogueState):
     def _allot(self, index: int, topic: Topic, placements: Sequence[internal_pb2.Placement]) -> Topic:
         partitions = tuple(
             Partition(
-                partition=number,
+                partition=len(topic.partitions) + number,
                 group_id=self.next_group_id + number,
                 placed=tuple(
                     PlacedReplica(node_id, self.nodes[node_id].incarnation, index) for node_id in placement.replicas
@@ -202,7 +223,7 @@ class Catalogue(CatalogueState):
             )
             for number, placement in enumerate(placements)
         )
-        topic = replace(topic, partitions=partitions)
+        topic = replace(topic, partitions=topic.partitions + partitions)
         self.next_group_id += len(partitions)
         self.catalogue_version += 1
         self.set_topic(topic)
@@ -230,6 +251,7 @@ class Catalogue(CatalogueState):
     def restore(self, data: bytes) -> None:
         """Replace the state; see `StateMachine.restore`."""
         state = parse_whole(internal_pb2.ClusterSnapshot(), data, "a snapshot of __cluster")
+        _check_level(state.feature_level)
         self.founding = state.founding if state.HasField("founding") else None
         self.nodes = {descriptor.node_id: Node.of(descriptor) for descriptor in state.nodes}
         self.next_group_id = state.next_group_id
@@ -254,6 +276,11 @@ class Catalogue(CatalogueState):
 def topic_exists(name: str) -> pb.Error:
     """Return the error for creating a topic whose name is taken."""
     return make_error(pb.TOPIC_EXISTS, f"topic {name!r} exists")
+
+
+def _check_level(level: int) -> None:
+    if level > NEWEST:
+        raise UnknownCommand(f"the cluster is at feature level {level}, and this version supports only {NEWEST}")
 
 
 def _misplaced(placements: Iterable[internal_pb2.Placement], nodes: dict[int, Node]) -> str | None:

@@ -32,6 +32,8 @@ class CatalogueChange:
     first_producer_id: int = 0
     producer_id_count: int = 0
     recovered: bool = False
+    upgraded: bool = False
+    """The feature level was raised."""
 
 
 Result = CatalogueChange | pb.Error

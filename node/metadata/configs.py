@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -42,6 +43,8 @@ class _Config:
     minimum: int = 1
     maximum: int = 2**63 - 1
     limitless: bool = False
+    ratio: bool = False
+    """A number from 0 to 1 instead."""
 
     def problem(self, value: str) -> tuple[str, str] | None:
         """Return what is wrong with `value` and the fix, or None."""
@@ -49,6 +52,10 @@ class _Config:
             if value in self.choices:
                 return None
             return f"{self.name}={value} is not a valid value for {self.name}", f"use one of: {', '.join(self.choices)}"
+        if self.ratio:
+            if re.fullmatch(r"[0-9]?\.?[0-9]{1,20}([eE]-[0-9]{1,2})?", value) and float(value) <= 1:
+                return None
+            return f"{self.name}={value[:40]} is not a ratio", "use a number from 0 to 1"
         if re.fullmatch(r"-?[0-9]{1,19}", value) is None:
             return f"{self.name}={value[:40]} is not a whole number", self._range()
         number = int(value)
@@ -58,7 +65,7 @@ class _Config:
 
     def canonical(self, value: str) -> str:
         """Return a valid value in its one written form."""
-        return value if self.choices else str(int(value))
+        return value if self.choices or self.ratio else str(int(value))
 
     def _range(self) -> str:
         limitless = f", or {NO_LIMIT} for no limit" if self.limitless else ""
@@ -99,13 +106,49 @@ _ROWS: Final = (
         "retention.ms",
         str(7 * 24 * 3600 * 1000),
         "Minimum time that records are kept, in milliseconds; -1: forever.",
+        minimum=0,
         limitless=True,
     ),
 )
-CONFIGS: Final = {row.name: row for row in _ROWS}
+
+_NEVER: Final = str(2**63 - 1)
+_NO_SEGMENTS: Final = "No effect: logs are stored in RocksDB, not in segment files."
+_ALWAYS_SYNCED: Final = "No effect: every write is synced before it is acknowledged."
+_NO_COMPACTION: Final = "No effect: logs are not compacted."
+_KAFKA_ROWS: Final = (
+    _Config("cleanup.policy", "delete", "Old records are deleted by age or size.", choices=("delete",)),
+    _Config(
+        "compression.type",
+        "producer",
+        "No effect: batches are stored as the producer compressed them.",
+        choices=("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"),
+    ),
+    _Config("delete.retention.ms", "86400000", _NO_COMPACTION, minimum=0),
+    _Config("file.delete.delay.ms", "60000", _NO_SEGMENTS, minimum=0),
+    _Config("flush.messages", "1", _ALWAYS_SYNCED),
+    _Config("flush.ms", "0", _ALWAYS_SYNCED, minimum=0),
+    _Config("index.interval.bytes", "4096", _NO_SEGMENTS, minimum=0),
+    _Config("max.compaction.lag.ms", _NEVER, _NO_COMPACTION),
+    _Config("min.cleanable.dirty.ratio", "0.5", _NO_COMPACTION, ratio=True),
+    _Config("min.compaction.lag.ms", "0", _NO_COMPACTION, minimum=0),
+    _Config("min.insync.replicas", "1", "No effect: every write waits for a majority. A higher value is refused."),
+    _Config("preallocate", "false", _NO_SEGMENTS, choices=("true", "false")),
+    _Config("segment.bytes", "1073741824", _NO_SEGMENTS),
+    _Config("segment.index.bytes", "10485760", _NO_SEGMENTS),
+    _Config("segment.jitter.ms", "0", _NO_SEGMENTS, minimum=0),
+    _Config("segment.ms", "604800000", _NO_SEGMENTS),
+    _Config(
+        "unclean.leader.election.enable",
+        "false",
+        "A replica that lacks acknowledged records never becomes leader by itself.",
+        choices=("false",),
+    ),
+)
+"""Accepted so that Kafka applications can create their topics unchanged."""
+CONFIGS: Final = {row.name: row for row in (*_ROWS, *_KAFKA_ROWS)}
 
 _NO_CONFIGS: Final = {
-    "partitions": "a topic keeps the partitions that it was created with; for more, create another topic",
+    "partitions": "add partitions with: quorumlog topic alter NAME --partitions TOTAL",
     "replicas": "replicas are chosen when a topic is created; later, quorumlog cluster reassign changes them",
 }
 """What is looked for among the configs, and where it is."""
@@ -114,7 +157,8 @@ _NO_CONFIGS: Final = {
 def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:
     """Return `configs` in canonical form, or INVALID_CONFIG that names the first thing wrong and its fix."""
     valid = {}
-    for name, value in sorted(configs.items()):
+    for name, text in sorted(configs.items()):
+        value = text.lower() if text.lower() in ("true", "false") else text  # Python writes False
         row = CONFIGS.get(name)
         if row is None:
             return unknown_config(name)
@@ -124,6 +168,9 @@ def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:
                 f"durability={REPLICATED} is not supported",
                 hint=f"leave durability at {DURABLE}; {REPLICATED} is reserved for a later version",
             )
+        if name == "cleanup.policy" and "compact" in value:
+            hint = "use cleanup.policy=delete, with retention.ms=-1 to keep every record"
+            return make_error(pb.INVALID_CONFIG, "cleanup.policy=compact is not supported", hint=hint)
         if (problem := row.problem(value)) is not None:
             message, hint = problem
             return make_error(pb.INVALID_CONFIG, message, hint=hint)
@@ -131,10 +178,23 @@ def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:
     return _contradiction(valid) or valid
 
 
+def check_for_cluster(configs: Mapping[str, str], feature_level: int, replicas: int) -> pb.Error | None:
+    """Return why valid configs cannot be set at this feature level, or on a topic with this many replicas."""
+    for name, value in configs.items():
+        new = CONFIGS[name] in _KAFKA_ROWS or (name, value) == ("retention.ms", "0")
+        if new and (error := require_level(feature_level, FeatureLevel.KAFKA, f"{name}={value}")):
+            return error
+    wanted, majority = int(configs.get("min.insync.replicas", 1)), replicas // 2 + 1
+    if wanted > majority:
+        message = f"min.insync.replicas={wanted} cannot be met: writes wait for {majority} of {replicas} replicas"
+        return make_error(pb.INVALID_CONFIG, message, hint=f"use at most {majority}, or more replicas")
+    return None
+
+
 def unknown_config(name: str) -> pb.Error:
     """Return the error for a config that is not in the table, with the name that was probably meant."""
     near = difflib.get_close_matches(name, [*CONFIGS, *_NO_CONFIGS], n=1, cutoff=0.5)
-    hint = f"the configs are: {', '.join(CONFIGS)}"
+    hint = f"the configs are: {', '.join(row.name for row in _ROWS)}"
     if near:
         hint = _NO_CONFIGS.get(near[0], f"did you mean {near[0]}?")
     return make_error(pb.INVALID_CONFIG, f"config {name!r} does not exist", hint=hint)
@@ -171,8 +231,8 @@ def effective(configs: Mapping[str, str]) -> TopicConfig:
     )
 
 
-def describe_configs(configs: Mapping[str, str]) -> list[pb.ConfigEntry]:
-    """Return every config there is, with the value in force for a topic with these configs set."""
+def describe_configs(configs: Mapping[str, str], *, for_kafka: bool = False) -> list[pb.ConfigEntry]:
+    """Return the configs with their current values. Those that exist only for Kafka are listed if set or asked for."""
     return [
         pb.ConfigEntry(
             name=row.name,
@@ -180,7 +240,8 @@ def describe_configs(configs: Mapping[str, str]) -> list[pb.ConfigEntry]:
             is_default=row.name not in configs,
             help=row.help,
         )
-        for row in _ROWS
+        for row in (*_ROWS, *_KAFKA_ROWS)
+        if for_kafka or row in _ROWS or row.name in configs
     ]
 
 

@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
-from quorumlog.node.metadata.configs import altered, validate_configs
-from quorumlog.node.metadata.features import NEWEST, stored_level
+from quorumlog.node.metadata.configs import altered, check_for_cluster, validate_configs
+from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, ID_BYTES, Node, Topic
 from quorumlog.proto import client_pb2 as pb
@@ -63,25 +63,86 @@ def create_topic(
     configs = validate_configs(request.configs)
     if isinstance(configs, pb.Error):
         return configs
-    partitions = request.partitions or defaults.partitions
+    if request.assignments and (request.partitions or request.replicas):
+        message = "replica assignments cannot be combined with a partition count or a replication factor"
+        return make_error(pb.INVALID_REQUEST, message, hint="give one or the other")
+    partitions = len(request.assignments) or request.partitions or defaults.partitions
     if partitions > PARTITIONS_MAX:
-        return make_error(
-            pb.INVALID_REQUEST,
-            f"topic {request.name!r} asks for {partitions} partitions; the maximum is {PARTITIONS_MAX}",
-            hint=f"ask for 1 to {PARTITIONS_MAX} partitions",
-        )
+        return _too_many_partitions(request.name, partitions)
     open_nodes = catalogue.nodes.keys() - catalogue.draining
     replicas = request.replicas or min(defaults.replicas, max(1, len(open_nodes)))
-    if (refusal := _refuse_replicas(catalogue, request.name, replicas)) is not None:
+    if request.assignments:
+        replicas = len(request.assignments[0].replicas)
+    if refusal := (
+        _refuse_assignments(catalogue, request.assignments, partitions, replicas)
+        or _refuse_replicas(catalogue, request.name, replicas)
+        or check_for_cluster(configs, catalogue.feature_level, replicas)
+    ):
         return refusal
     return internal_pb2.CreateTopic(
         name=request.name,
         topic_id=draw_id(rng),
         configs=configs,
-        placements=_placements(placement_nodes(catalogue, unfit), partitions, replicas, rng),
+        placements=_assigned(request.assignments)
+        or _placements(placement_nodes(catalogue, unfit), partitions, replicas, rng),
         catalogue_version=catalogue.catalogue_version,
         created_at_ms=now_ms,
     )
+
+
+def add_partitions(
+    catalogue: Catalogue, request: pb.AddPartitionsRequest, *, rng: random.Random, unfit: Collection[int] = ()
+) -> internal_pb2.AddPartitions | pb.Error:
+    """Decide where new partitions go. They get as many replicas as partition 0; none are placed if none are missing."""
+    topic = catalogue.require(FeatureLevel.KAFKA, "adding partitions") or _user_topic(
+        catalogue, request.name, request.topic_id
+    )
+    if isinstance(topic, pb.Error):
+        return topic
+    added, replicas = request.total - len(topic.partitions), topic.partitions[0].replicas_wanted
+    if added < 0:
+        message = f"topic {topic.name!r} has {len(topic.partitions)} partitions, and partitions cannot be removed"
+        return make_error(pb.INVALID_REQUEST, message, hint="give the new total, not the number to add")
+    if request.total > PARTITIONS_MAX:
+        return _too_many_partitions(topic.name, request.total)
+    command = internal_pb2.AddPartitions(
+        name=topic.name, topic_id=topic.topic_id, catalogue_version=catalogue.catalogue_version
+    )
+    if added:
+        refusal = _refuse_assignments(catalogue, request.assignments, added, replicas)
+        if refusal := refusal or _refuse_replicas(catalogue, topic.name, replicas):
+            return refusal
+        command.placements.extend(
+            _assigned(request.assignments) or _placements(placement_nodes(catalogue, unfit), added, replicas, rng)
+        )
+    return command
+
+
+def _too_many_partitions(name: str, partitions: int) -> pb.Error:
+    return make_error(
+        pb.INVALID_REQUEST,
+        f"topic {name!r} asks for {partitions} partitions; the maximum is {PARTITIONS_MAX}",
+        hint=f"ask for 1 to {PARTITIONS_MAX} partitions",
+    )
+
+
+def _assigned(assignments: Iterable[pb.ReplicaAssignment]) -> list[internal_pb2.Placement]:
+    return [internal_pb2.Placement(replicas=assignment.replicas) for assignment in assignments]
+
+
+def _refuse_assignments(
+    catalogue: Catalogue, assignments: Sequence[pb.ReplicaAssignment], partitions: int, replicas: int
+) -> pb.Error | None:
+    nodes = catalogue.nodes.keys() - catalogue.draining
+    hint = f"give every partition the same number of different nodes out of {sorted(nodes)}"
+    if assignments and len(assignments) != partitions:
+        message = f"{len(assignments)} replica assignments were given for {partitions} new partitions"
+        return make_error(pb.INVALID_REPLICATION, message, hint=hint)
+    for one in assignments:
+        if not 0 < replicas == len(one.replicas) == len(nodes.intersection(one.replicas)):
+            message = f"replica assignment {one.replicas[: REPLICAS_MAX + 1]} is not valid"
+            return make_error(pb.INVALID_REPLICATION, message, hint=hint)
+    return None
 
 
 def _refuse_replicas(catalogue: Catalogue, name: str, replicas: int) -> pb.Error | None:
@@ -113,6 +174,9 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
     configs = altered(topic.configs, request.set, request.reset)
     if isinstance(configs, pb.Error):
         return configs
+    changed = {name: configs[name] for name in request.set}
+    if refusal := check_for_cluster(changed, catalogue.feature_level, topic.partitions[0].replicas_wanted):
+        return refusal
     return internal_pb2.AlterTopic(
         name=topic.name,
         topic_id=topic.topic_id,

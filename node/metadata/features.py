@@ -48,6 +48,23 @@ def loaded_level(field: int) -> int:
     return field or FeatureLevel.BASE.value
 
 
+def refuse_old_node(node_id: int, features: Iterable[str], level: int) -> pb.Error | None:
+    """Return why a node with these `features` cannot be in a cluster at `level`, or None if it can."""
+    supported = supported_level(features)
+    if supported >= level:
+        return None
+    return make_error(
+        pb.UNSUPPORTED_VERSION,
+        f"node {node_id} supports only feature level {supported}, but the cluster is at level {level}",
+        hint=f"install the version that the other nodes run on node {node_id}",
+    )
+
+
+def data_format(level: int) -> int:
+    """Return the oldest data format version that may open a node's folder at `level`. Release 0.1 reads 1 to 3."""
+    return level + 2 if level > FeatureLevel.BASE else 1
+
+
 def require_level(level: int, needed: FeatureLevel, feature: str) -> pb.Error | None:
     """Return the error for using `feature` (such as "adding partitions") at `level`, or None if it is available."""
     if level >= needed:

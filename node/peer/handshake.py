@@ -7,7 +7,7 @@ from typing import Final
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.outbox import Lane
-from quorumlog.node.metadata.features import ADVERTISED
+from quorumlog.node.metadata.features import ADVERTISED, refuse_old_node
 from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import internal_pb2, peer_pb2
 
@@ -93,6 +93,9 @@ class Handshake:
         known = next((node for node in broker.peers() if node.node_id == hello.node_id), None)
         is_known = known is not None and known.incarnation == hello.incarnation
         if is_known or hello.member_at_version > broker.catalogue.catalogue_version:
+            broker.upgrades.on_hello(hello)
+            if old := refuse_old_node(hello.node_id, hello.features, broker.catalogue.feature_level):
+                return peer_pb2.Refusal(message=f"{old.message}: {old.hint}", final=True)
             return broker.rollback_detector.refuse(hello)
         if known is None:
             message = (

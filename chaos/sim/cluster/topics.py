@@ -24,7 +24,7 @@ def create_topic(
             return
         for node in world.nodes.values():
             if node.broker is not None and node.broker.cluster.decides:
-                node.api.create_topic(CALLER, request, answers.append)
+                node.api.create_topic(CALLER, request, answers.append, forward=False)
                 node.pump()
         assert not answers or not answers[0].HasField("error") or answers[0].error.retriable, answers
         world.after(0.5, ask)

@@ -169,7 +169,7 @@ class Rescue:
 
     def _delete(self, name: str) -> None:
         request, what = pb.DeleteTopicRequest(name=name), f"{name} is lost, and deleted"
-        decide(self.field, what, lambda api, reply: api.delete_topic(CALLER, request, reply))
+        decide(self.field, what, lambda api, reply: api.delete_topic(CALLER, request, reply, forward=False))
 
 
 def _is_ahead(node: SimNode, decider: Broker) -> bool:

@@ -128,9 +128,13 @@ class Retention:
         if topic is None:
             return False
         upto = min(self._expired_upto(replica, effective(topic.configs)), replica.applied)
-        start = replica.partition.log_start_offset
+        start, retained = replica.partition.log_start_offset, replica.log.first_offset
         if upto >= replica.log.first_index():
-            start = max(start, replica.log.next_offset_before(LogIndex(upto + 1)))
+            retained = replica.log.next_offset_before(LogIndex(upto + 1))
+            start = max(start, retained)
+        if start > retained:  # records were deleted before they expired
+            first_readable = replica.log.locate(start)
+            upto = replica.applied if first_readable is None else min(first_readable - 1, replica.applied)
         self._note_held(replica, slowest, match_index, upto)
         droppable = min(match_index, upto)
         expired = start > replica.partition.log_start_offset

@@ -36,12 +36,12 @@ Reply = Callable[[Outcome], None]
 class _Forward:
     """A command on its way to the leader, sent again until it is answered or its time is up."""
 
-    __slots__ = ("command", "deadline", "on_result", "timer")
+    __slots__ = ("deadline", "message", "on_result", "timer")
 
     def __init__(
-        self, command: bytes, deadline: float, on_result: Callable[[peer_pb2.ForwardedResult | None], None]
+        self, message: peer_pb2.Forwarded, deadline: float, on_result: Callable[[peer_pb2.ForwardedResult | None], None]
     ) -> None:
-        self.command = command
+        self.message = message
         self.deadline = deadline
         self.on_result = on_result
         self.timer: Timer | None = None
@@ -85,6 +85,10 @@ class MetadataGroup:
         self._forwards: dict[int, _Forward] = {}
         self._next_correlation_id = first_correlation_id
         self._barriers: list[_Barrier] = []
+        self.serve_request: Callable[[peer_pb2.AdminRequest, Callable[[bytes | None], None]], None]
+        """Handles a forwarded request, and calls back with the response, or None to have it sent again."""
+        self._served: dict[tuple[int, int], peer_pb2.ForwardedResult | None] = {}
+        """Recent requests by sender and correlation id, so that a resent one runs once. None: still running."""
         self._standings: dict[int, ReplicaProgress] = {}
         self._awaited: dict[Callable[[object], None], None] = {}
         """Who waits for this node's replica, in the order of their asking."""
@@ -212,6 +216,9 @@ class MetadataGroup:
         replica = self.replica
         if replica is None or not replica.ready_to_decide:
             return
+        if forwarded.HasField("request"):
+            self._on_request(sender, forwarded)
+            return
         if not forwarded.command:
             self._answer_index(sender, forwarded.correlation_id, replica)
             return
@@ -237,6 +244,25 @@ class MetadataGroup:
             self._send_result(sender, result)
 
         self.propose(command, on_outcome)
+
+    def _on_request(self, sender: int, forwarded: peer_pb2.Forwarded) -> None:
+        key = sender, forwarded.correlation_id
+
+        def done(response: bytes | None) -> None:
+            if response is None:
+                self._served.pop(key, None)
+                return
+            result = peer_pb2.ForwardedResult(correlation_id=key[1], response=response, index=self.applied)
+            self._served[key] = result
+            self._send_result(sender, result)
+
+        if key not in self._served:
+            while len(self._served) >= FORWARDS_MAX:
+                del self._served[next(iter(self._served))]
+            self._served[key] = None
+            self.serve_request(forwarded.request, done)
+        elif (earlier := self._served[key]) is not None:
+            self._send_result(sender, earlier)
 
     def _answer_index(self, sender: int, correlation_id: int, replica: Replica) -> None:
         def on_confirmed(leads: bool) -> None:
@@ -268,11 +294,30 @@ class MetadataGroup:
                     CatalogueChange(first_producer_id=result.first_producer_id, producer_id_count=result.producer_ids)
                 )
 
-        self._forward(command.SerializeToString(), timeout_seconds, on_result)
+        self._forward(peer_pb2.Forwarded(command=command.SerializeToString()), timeout_seconds, on_result)
 
-    def catch_up(self, done: Callable[[bool], None]) -> None:
+    def request(
+        self, request: peer_pb2.AdminRequest, timeout_seconds: float, done: Callable[[bytes | None], None]
+    ) -> None:
+        """Have the leader handle a request. `done` gets its response, or None after the timeout.
+
+        It waits up to `CATCH_UP_SECONDS` more for the change to be applied on this node.
+        """
+
+        def on_result(result: peer_pb2.ForwardedResult | None) -> None:
+            if result is None:
+                done(None)
+            elif self.applied >= result.index:
+                done(result.response)
+            else:
+                deadline = self._clock.now() + CATCH_UP_SECONDS
+                self._barriers.append(_Barrier(result.index, deadline, lambda _: done(result.response)))
+
+        self._forward(peer_pb2.Forwarded(request=request), timeout_seconds, on_result)
+
+    def catch_up(self, done: Callable[[bool], None], timeout_seconds: float = CATCH_UP_SECONDS) -> None:
         """Call `done(True)` once this node's catalogue holds all that was committed before this call; `done(False)`
-        when the leader does not say how far that is, or it does not come that far, within `CATCH_UP_SECONDS`.
+        when the leader does not say how far that is, or it does not come that far, within the timeout.
         """
 
         def on_result(result: peer_pb2.ForwardedResult | None) -> None:
@@ -284,21 +329,21 @@ class MetadataGroup:
             else:
                 self._barriers.append(_Barrier(result.index, deadline, done))
 
-        deadline = self._clock.now() + CATCH_UP_SECONDS
-        self._forward(b"", CATCH_UP_SECONDS, on_result)
+        deadline = self._clock.now() + timeout_seconds
+        self._forward(peer_pb2.Forwarded(), timeout_seconds, on_result)
 
     def _forward(
         self,
-        command: bytes,
+        message: peer_pb2.Forwarded,
         timeout_seconds: float,
         on_result: Callable[[peer_pb2.ForwardedResult | None], None],
     ) -> None:
         if len(self._forwards) + len(self._barriers) >= FORWARDS_MAX:
             on_result(None)
             return
-        correlation_id = self._next_correlation_id
+        correlation_id = message.correlation_id = self._next_correlation_id
         self._next_correlation_id += 1
-        self._forwards[correlation_id] = _Forward(command, self._clock.now() + timeout_seconds, on_result)
+        self._forwards[correlation_id] = _Forward(message, self._clock.now() + timeout_seconds, on_result)
         self._try(correlation_id)
 
     def _try(self, correlation_id: int) -> None:
@@ -313,9 +358,7 @@ class MetadataGroup:
         forward.timer = self._timers.at(min(now + RETRY_SECONDS, forward.deadline), lambda: self._try(correlation_id))
         leader = self._leader_of(CLUSTER_GROUP_ID)
         if leader is not None:
-            self._send_forward(
-                leader.node_id, peer_pb2.Forwarded(correlation_id=correlation_id, command=forward.command)
-            )
+            self._send_forward(leader.node_id, forward.message)
 
     def on_forwarded_result(self, result: peer_pb2.ForwardedResult) -> None:
         """The leader has answered."""

@@ -54,8 +54,9 @@ class Router:
 
         A topic that was created a moment ago through another node is found, and one that is not there is certainly not.
         """
+        topic = self._topic(topic_id, topic_name)
         once_certain(
-            self._topic(topic_id, topic_name) is not None,
+            topic is not None and partition < len(topic.partitions),
             self._catch_up,
             lambda up_to_date: done(self.find(topic_id, topic_name, partition, up_to_date=up_to_date)),
         )
@@ -88,6 +89,9 @@ class Router:
         if topic is None:
             return self.no_topic(topic_id, topic_name, up_to_date=up_to_date)
         if partition >= len(topic.partitions):
+            if not up_to_date:  # it may have been added
+                message = f"node {self.node_id} does not know partition {partition} of topic {topic.name!r} yet"
+                return make_error(client_pb2.NOT_YET_AVAILABLE, message)
             return make_error(
                 client_pb2.UNKNOWN_PARTITION,
                 f"topic {topic.name!r} has partitions 0 to {len(topic.partitions) - 1}, not {partition}",

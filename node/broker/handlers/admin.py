@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from quorumlog.node.broker.core.gate import ProduceGate
 from quorumlog.node.broker.core.liveness import Liveness
@@ -24,6 +24,8 @@ from quorumlog.raft import NodeId
 
 PRODUCER_IDS_SECONDS: Final = 4.0
 """Shorter than the five seconds after which a client that asked for a producer id takes this node for silent."""
+
+_Placed = TypeVar("_Placed", bound=internal_pb2.CreateTopic | internal_pb2.AddPartitions)
 
 
 class AdminHandler:
@@ -113,33 +115,75 @@ class AdminHandler:
     # -------------------------------------------------------------------------------------------------------- topics
 
     def create_topic(
-        self, request: client_pb2.CreateTopicRequest, reply: Callable[[client_pb2.CreateTopicResponse], None]
+        self,
+        request: client_pb2.CreateTopicRequest,
+        reply: Callable[[client_pb2.CreateTopicResponse], None],
+        topic_id: bytes = b"",
     ) -> None:
-        """Decide where the topic goes and write it down."""
-        self._turns.take(self._create_topic, request, reply)
+        """Create a topic. A request that comes with its own `topic_id` is safe to repeat."""
+        self._turns.take(partial(self._create_topic, topic_id=topic_id), request, reply)
 
     def _create_topic(
-        self, request: client_pb2.CreateTopicRequest, reply: Callable[[client_pb2.CreateTopicResponse], None]
+        self,
+        request: client_pb2.CreateTopicRequest,
+        reply: Callable[[client_pb2.CreateTopicResponse], None],
+        topic_id: bytes = b"",
     ) -> None:
         if not self._cluster.takes_requests:
             reply(client_pb2.CreateTopicResponse(error=self._cluster.not_leader()))
             return
+        if (created := self._catalogue.topic_by_id(topic_id)) is not None:
+            reply(client_pb2.CreateTopicResponse(topic=self.topic_metadata(created)))
+            return
         decide = partial(decisions.create_topic, self._catalogue, request, rng=self._rng, now_ms=self._clock.wall_ms())
-        decision = decide(unfit=self.unfit())
-        if not isinstance(decision, client_pb2.Error) and not self._can_elect(decision):
-            # A node that may only be restarting gets its share, but not where the topic would depend on its return.
-            decision = decide(unfit=self.unfit() | self._silent())
+        decision = self._place(decide)
         if isinstance(decision, client_pb2.Error):
             self._cluster.refuse(decision, lambda error: reply(client_pb2.CreateTopicResponse(error=error)))
             return
         if request.validate_only:
             reply(client_pb2.CreateTopicResponse(topic=_preview(decision)))
             return
+        decision.topic_id = topic_id or decision.topic_id
         self._propose_topic(
             internal_pb2.ClusterCommand(create_topic=decision),
-            decide_anew=lambda: self._create_topic(request, reply),
+            decide_anew=lambda: self._create_topic(request, reply, topic_id),
             reply=lambda topic, error: reply(client_pb2.CreateTopicResponse(topic=topic, error=error)),
         )
+
+    def add_partitions(
+        self, request: client_pb2.AddPartitionsRequest, reply: Callable[[client_pb2.AddPartitionsResponse], None]
+    ) -> None:
+        """Raise a topic's partition count."""
+        self._turns.take(self._add_partitions, request, reply)
+
+    def _add_partitions(
+        self, request: client_pb2.AddPartitionsRequest, reply: Callable[[client_pb2.AddPartitionsResponse], None]
+    ) -> None:
+        if not self._cluster.takes_requests:
+            reply(client_pb2.AddPartitionsResponse(error=self._cluster.not_leader()))
+            return
+        decision = self._place(partial(decisions.add_partitions, self._catalogue, request, rng=self._rng))
+        if isinstance(decision, client_pb2.Error):
+            self._cluster.refuse(decision, lambda error: reply(client_pb2.AddPartitionsResponse(error=error)))
+            return
+        if request.validate_only or not decision.placements:
+            preview = self.topic_metadata(self._catalogue.topics[decision.name])
+            for placement in decision.placements:
+                preview.partitions.add(partition=len(preview.partitions), replicas=placement.replicas)
+            reply(client_pb2.AddPartitionsResponse(topic=preview))
+            return
+        self._propose_topic(
+            internal_pb2.ClusterCommand(add_partitions=decision),
+            decide_anew=lambda: self._add_partitions(request, reply),
+            reply=lambda topic, error: reply(client_pb2.AddPartitionsResponse(topic=topic, error=error)),
+        )
+
+    def _place(self, decide: Callable[..., _Placed | client_pb2.Error]) -> _Placed | client_pb2.Error:
+        decision = decide(unfit=self.unfit())
+        if not isinstance(decision, client_pb2.Error) and not self._can_elect(decision):
+            # A node that may only be restarting gets its share, but not where the topic would depend on its return.
+            decision = decide(unfit=self.unfit() | self._silent())
+        return decision
 
     def _propose_topic(
         self,
@@ -159,7 +203,7 @@ class AdminHandler:
 
         self._cluster.propose(command, on_outcome)
 
-    def _can_elect(self, topic: internal_pb2.CreateTopic) -> bool:
+    def _can_elect(self, topic: internal_pb2.CreateTopic | internal_pb2.AddPartitions) -> bool:
         """Whether of each partition a majority is on nodes that are heard of."""
         silent = self._silent()
         return all(2 * len(silent.intersection(one.replicas)) < len(one.replicas) for one in topic.placements)

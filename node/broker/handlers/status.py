@@ -67,6 +67,7 @@ class StatusHandler:
             state=self.state(),
             cluster_leader=self._router.leader_of(CLUSTER_GROUP_ID),
             produced=self._produced.status(),
+            feature_level=catalogue.feature_level if catalogue.cluster_id else 0,
         )
         response.nodes.extend(self._admin.node_info(node) for _, node in sorted(catalogue.nodes.items()))
         response.replicas.extend(self._replica(replica) for _, replica in sorted(self._multi.replicas.items()))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Protocol
 
 from quorumlog.node.api.client_api import ClientApi
@@ -44,19 +45,37 @@ class AdminService(ClientService, AdminServicer):
         self, request: client_pb2.CreateTopicRequest, context: Context
     ) -> client_pb2.CreateTopicResponse:
         """A new topic."""
-        return await self.unary(request, context, self.api.create_topic)
+        return await self.unary(request, context, partial(self.api.create_topic, forward=False))
 
     async def AlterTopic(  # noqa: N802 # the name in the contract
         self, request: client_pb2.AlterTopicRequest, context: Context
     ) -> client_pb2.AlterTopicResponse:
         """New configs."""
-        return await self.unary(request, context, self.api.alter_topic)
+        return await self.unary(request, context, partial(self.api.alter_topic, forward=False))
 
     async def DeleteTopic(  # noqa: N802 # the name in the contract
         self, request: client_pb2.DeleteTopicRequest, context: Context
     ) -> client_pb2.DeleteTopicResponse:
         """The end of a topic."""
-        return await self.unary(request, context, self.api.delete_topic)
+        return await self.unary(request, context, partial(self.api.delete_topic, forward=False))
+
+    async def AddPartitions(  # noqa: N802 # the name in the contract
+        self, request: client_pb2.AddPartitionsRequest, context: Context
+    ) -> client_pb2.AddPartitionsResponse:
+        """Raise a topic's partition count."""
+        return await self.unary(request, context, partial(self.api.add_partitions, forward=False))
+
+    async def DeleteRecords(  # noqa: N802 # the name in the contract
+        self, request: client_pb2.DeleteRecordsRequest, context: Context
+    ) -> client_pb2.DeleteRecordsResponse:
+        """Delete a partition's records below an offset."""
+        return await self.unary(request, context, self.api.delete_records)
+
+    async def UpgradeCluster(  # noqa: N802 # the name in the contract
+        self, request: client_pb2.UpgradeClusterRequest, context: Context
+    ) -> client_pb2.UpgradeClusterResponse:
+        """Raise the cluster's feature level."""
+        return await self.unary(request, context, self.api.upgrade_cluster)
 
     async def DescribeTopic(  # noqa: N802 # the name in the contract
         self, request: client_pb2.DescribeTopicRequest, context: Context

@@ -35,6 +35,8 @@ from quorumlog.raft.types import NodeId
 
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 3
+READABLE_VERSION = 5
+"""The newest format that this version opens. Each cluster feature level above 1 is one format above 3."""
 OLDEST_VERSION = 1
 OLDEST_VERSION_ADMITTED = 3
 ID_BYTES = 16
@@ -111,6 +113,10 @@ class Identity:
     def state(self) -> IdentityState:
         """WAITING until a cluster has taken the node in."""
         return IdentityState.WAITING if self.cluster_id is None else IdentityState.MEMBER
+
+    def requiring(self, version: int) -> Identity:
+        """Return this identity for a folder that only format `version` or a newer one may open."""
+        return replace(self, oldest_version=max(self.oldest_version, version))
 
     def founded(self, founding: Founding) -> Identity:
         """Return the identity of this node as one of the founders; unchanged when it holds this record already.
@@ -216,9 +222,11 @@ def encode_identity(identity: Identity) -> bytes:
         ],
         "record": identity.founding.record.hex(),
     }
+    oldest = OLDEST_VERSION_ADMITTED if identity.admitted_at_version else OLDEST_VERSION
+    oldest = max(oldest, identity.oldest_version)
     fields = {
-        "format_version": FORMAT_VERSION,
-        "oldest_version": OLDEST_VERSION_ADMITTED if identity.admitted_at_version else OLDEST_VERSION,
+        "format_version": max(FORMAT_VERSION, oldest),
+        "oldest_version": oldest,
         "node_id": identity.node_id,
         "incarnation": identity.incarnation.hex(),
         "cluster_id": identity.cluster_id and identity.cluster_id.hex(),
@@ -239,10 +247,10 @@ def decode_identity(data: bytes, where: str) -> Identity:
         raise StorageCorrupt(f"identity file {where} is damaged: CRC-32C mismatch")
     fields = cast("Mapping[str, object]", json.loads(text))
     oldest = fields["oldest_version"]
-    if not isinstance(oldest, int) or oldest > FORMAT_VERSION:
+    if not isinstance(oldest, int) or oldest > READABLE_VERSION:
         raise FormatTooNew(
             f"{where} has format version {fields['format_version']} and may be opened by version {oldest} or newer; "
-            f"this program reads version {FORMAT_VERSION}: start the newer program again"
+            f"this program reads version {READABLE_VERSION}: start the newer program again"
         )
     return Identity(
         node_id=NodeId(cast("int", fields["node_id"])),

@@ -44,11 +44,11 @@ def test_values_are_stored_in_one_form() -> None:
     [
         ({"retention.msec": "5"}, "'retention.msec'", "did you mean retention.ms?"),
         ({"zzz": "5"}, "'zzz'", "retention.bytes"),
-        ({"partitions": "12"}, "'partitions'", "create another topic"),
+        ({"partitions": "12"}, "'partitions'", "--partitions TOTAL"),
         ({"replication.factor": "3"}, "'replication.factor'", "quorumlog cluster reassign"),
         ({"durability": "replicated"}, "durability=replicated", "later version"),
         ({"durability": "none"}, "durability=none", "durable"),
-        ({"retention.ms": "0"}, "retention.ms=0", "-1 for no limit"),
+        ({"retention.bytes": "0"}, "retention.bytes=0", "-1 for no limit"),
         ({"retention.ms": "-5"}, "retention.ms=-5", "-1 for no limit"),
         ({"retention.ms": "7 days"}, "retention.ms=7 days", "whole number"),
         ({"retention.ms": "9" * 5000}, "retention.ms=999", "whole number"),
@@ -85,7 +85,7 @@ def test_altering_what_cannot_be_altered(set_: dict[str, str], reset: list[str],
 
 def test_describing_shows_every_config_with_its_help() -> None:
     entries = {entry.name: entry for entry in describe_configs({"retention.ms": "5"})}
-    assert entries.keys() == CONFIGS.keys()
+    assert entries.keys() < CONFIGS.keys() == {entry.name for entry in describe_configs({}, for_kafka=True)}
     assert (entries["retention.ms"].value, entries["retention.ms"].is_default) == ("5", False)
     assert (entries["durability"].value, entries["durability"].is_default) == ("durable", True)
     assert all(entry.help for entry in entries.values())

@@ -151,9 +151,9 @@ def test_every_cut_is_noticed() -> None:
 
 
 def test_a_folder_that_only_a_newer_version_may_open_is_refused() -> None:
-    newer = sealed(b'{"format_version": 9, "oldest_version": 4, "what": "nobody knows"}\n')
+    newer = sealed(b'{"format_version": 9, "oldest_version": 8, "what": "nobody knows"}\n')
     with pytest.raises(
-        FormatTooNew, match=r"/data has format version 9 .* version 4 or newer; this program reads version 3"
+        FormatTooNew, match=r"/data has format version 9 .* version 8 or newer; this program reads version 5"
     ):
         decode_identity(newer, "/data")
 

@@ -1,0 +1,81 @@
+"""`cluster upgrade`: raises the cluster's feature level once every node supports it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.metadata_group import MetadataGroup, Outcome
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.features import NEWEST, supported_level
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2, peer_pb2
+from quorumlog.proto.errors import make_error
+
+log = logging.getLogger(__name__)
+
+
+class ClusterUpgrade:
+    """Tracks the level that each peer supports, and decides on upgrades while this node leads `__cluster`."""
+
+    def __init__(self, node_id: int, catalogue: Catalogue, cluster: MetadataGroup, liveness: Liveness) -> None:
+        self._node_id = node_id
+        self._catalogue = catalogue
+        self._cluster = cluster
+        self._liveness = liveness
+        self._supported: dict[int, int] = {node_id: NEWEST}
+
+    def on_hello(self, hello: peer_pb2.Hello) -> None:
+        """Note the level that a member's current process supports."""
+        self._supported[hello.node_id] = supported_level(hello.features)
+
+    def is_too_old(self, node_id: int) -> bool:
+        """Whether a peer is known to run a version below the cluster's level."""
+        return self._supported.get(node_id, NEWEST) < self._catalogue.feature_level
+
+    def upgrade(self, request: pb.UpgradeClusterRequest, reply: Callable[[pb.UpgradeClusterResponse], None]) -> None:
+        """Raise the level. Asking for the current level succeeds and changes nothing."""
+
+        def fail(error: pb.Error) -> None:
+            reply(pb.UpgradeClusterResponse(error=error))
+
+        def on_outcome(outcome: Outcome) -> None:
+            if isinstance(outcome, pb.Error):
+                fail(outcome)
+            else:
+                log.info("cluster feature level raised from %d to %d", current, level)
+                reply(response)
+
+        current, level = self._catalogue.feature_level, request.feature_level or NEWEST
+        response = pb.UpgradeClusterResponse(previous_feature_level=current, feature_level=level)
+        if not self._cluster.takes_requests:
+            fail(self._cluster.not_leader())
+        elif level != current and (error := self._check(level)) is not None:
+            self._cluster.refuse(error, fail)
+        elif level == current or request.validate_only:
+            reply(response)
+        else:
+            command = internal_pb2.RaiseFeatureLevel(level=level, catalogue_version=self._catalogue.catalogue_version)
+            self._cluster.propose(internal_pb2.ClusterCommand(raise_feature_level=command), on_outcome)
+
+    def _check(self, level: int) -> pb.Error | None:
+        current = self._catalogue.feature_level
+        if level < current:
+            message = f"the feature level cannot be lowered from {current} to {level}"
+            return make_error(pb.INVALID_REQUEST, message, hint="leave the level out to get the newest")
+        problems = []
+        for node_id in sorted(self._catalogue.nodes):
+            supported = self._supported.get(node_id)
+            # A node that is down may come back with an older version.
+            if supported is None or not (node_id == self._node_id or self._liveness.is_alive(node_id)):
+                problems.append(f"node {node_id} is down")
+            elif supported < level:
+                problems.append(f"node {node_id} supports only level {supported}")
+        if not problems:
+            return None
+        return make_error(
+            pb.UNSUPPORTED_VERSION,
+            f"cannot upgrade to feature level {level}: {', '.join(problems)}",
+            hint="run the new version on every node, or drain and remove nodes that are gone; then try again",
+        )

@@ -1,0 +1,179 @@
+"""Forwarded topic requests, adding partitions, deleting records and the feature level, on a simulated cluster."""
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.features import NEWEST, data_format
+from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.storage.datadir.identity import READABLE_VERSION
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from tests.simulation.scenes import (
+    acked,
+    answer,
+    batch,
+    fetch,
+    fetched,
+    isolate,
+    leader,
+    others,
+    produce,
+    replica_of,
+    restart,
+    values_on,
+    with_topic,
+)
+from tests.simulation.test_topics import decider
+
+
+def send(node, operation, request):
+    responses = []
+    getattr(node.api, operation)(CALLER, request, responses.append)
+    node.pump()
+    return responses
+
+
+def ask(world, node, operation, request):
+    return answer(world, send(node, operation, request), 30.0)
+
+
+def controller(world):
+    world.run_until(lambda: decider(world.nodes.values()) is not None, 20.0, "__cluster has no leader")
+    return decider(world.nodes.values())
+
+
+def at_level_1(*args, **options):
+    world = World(*args, **options)
+    world.founding.ClearField("feature_level")
+    return world
+
+
+CHANGES = {
+    "create_topic": (pb.CreateTopicRequest(name="u"), lambda topics: "u" in topics),
+    "alter_topic": (pb.AlterTopicRequest(name="t", set={"segment.ms": "5"}), lambda topics: topics["t"].configs),
+    "add_partitions": (pb.AddPartitionsRequest(name="t", total=3), lambda topics: len(topics["t"].partitions) == 3),
+    "delete_topic": (pb.DeleteTopicRequest(name="t"), lambda topics: "t" not in topics),
+}
+
+
+@pytest.mark.parametrize("operation", CHANGES)
+@pytest.mark.parametrize("leader_dies", [False, True])
+def test_a_forwarded_request_succeeds_although_its_first_response_is_lost(operation, leader_dies):
+    world, _ = with_topic()
+    request, is_done = CHANGES[operation]
+    first = controller(world)
+    asker = others(world, first)[0]
+    deliver, lost = world.send, []
+
+    def lose_first_response(sender, peer, lane, packet):
+        if not lost and packet.forwarded_results and is_done(sender.broker.catalogue.topics):
+            lost.append(packet)
+        else:
+            deliver(sender, peer, lane, packet)
+
+    world.send = lose_first_response
+    responses = send(asker, operation, type(request).FromString(request.SerializeToString()))
+    world.run_until(lambda: bool(lost), 5.0, "no response")
+    assert not responses
+    if leader_dies:
+        first.crash()
+    assert not answer(world, responses).HasField("error")
+    assert is_done(asker.broker.catalogue.topics)
+
+
+def test_a_forwarded_request_reports_refusals_and_unknown_outcomes():
+    world, _ = with_topic()
+    asker = others(world, controller(world))[0]
+    assert ask(world, asker, "create_topic", pb.CreateTopicRequest(name="t")).error.code == pb.TOPIC_EXISTS
+    assert ask(world, asker, "delete_topic", pb.DeleteTopicRequest(name="u")).error.code == pb.UNKNOWN_TOPIC
+    isolate(world, asker)
+    assert ask(world, asker, "create_topic", pb.CreateTopicRequest(name="u")).error.outcome == pb.OUTCOME_UNKNOWN
+
+
+def test_added_partitions_are_not_denied_by_a_stale_node_and_survive_a_restart():
+    world, _ = with_topic()
+    acked(world, produce(leader(world), batch([b"old"])))
+    first = controller(world)
+    stale = others(world, first)[0]
+    isolate(world, stale)
+    assert len(ask(world, first, "add_partitions", pb.AddPartitionsRequest(name="t", total=2)).topic.partitions) == 2
+    assert answer(world, produce(stale, batch([b"x"]), partition=1)).error.code == pb.NOT_YET_AVAILABLE
+    world.cut.clear()
+    world.run(3.0)
+    acked(world, produce(leader(world, 1), batch([b"new"]), partition=1))
+    for node in world.nodes.values():
+        restart(world, node)
+    world.run(3.0)
+    assert [values_on(world, stale, partition) for partition in (0, 1)] == [[b"old"], [b"new"]]
+    assert answer(world, produce(stale, batch([b"x"]), partition=2)).error.code == pb.UNKNOWN_PARTITION
+
+
+@pytest.mark.parametrize(("before", "start"), [(21, 21), (-1, 24)])
+def test_deleted_records_stay_deleted_on_every_replica_and_free_their_space(before, start):
+    world, _ = with_topic(configs={"retention.ms": "-1"})
+    down = others(world, leader(world))[0]
+    down.crash()
+    values = [bytes([number]) * 250_000 for number in range(24)]
+    for at in range(0, 24, 2):
+        acked(world, produce(leader(world), batch(values[at : at + 2])))
+
+    def delete(offset):
+        return ask(world, leader(world), "delete_records", pb.DeleteRecordsRequest(topic="t", before_offset=offset))
+
+    assert delete(25).error.code == delete(-2).error.code == pb.OUT_OF_RANGE
+    assert delete(before).log_start_offset == delete(3).log_start_offset == start
+    restart(world, leader(world))
+    world.run(3.0)
+    down.start()
+    world.run(5.0)
+    assert fetched(world, fetch(leader(world), start - 1)).error.code == pb.OUT_OF_RANGE
+    for node in world.nodes.values():
+        assert replica_of(node).log_start_offset == start
+        assert replica_of(node).log.size_bytes < 2_000_000
+        assert values_on(world, node, start=start) == values[start:]
+
+
+def test_new_features_wait_for_an_upgrade_that_every_node_supports():
+    world, _ = with_topic(make=at_level_1)
+    first = controller(world)
+    peer = others(world, first)[0]
+
+    def use_features():
+        return [
+            ask(world, controller(world), "add_partitions", pb.AddPartitionsRequest(name="t", total=2)),
+            ask(world, controller(world), "alter_topic", pb.AlterTopicRequest(name="t", set={"segment.ms": "1"})),
+            ask(world, leader(world), "delete_records", pb.DeleteRecordsRequest(topic="t")),
+        ]
+
+    def upgrade(**fields):
+        return ask(world, controller(world), "upgrade_cluster", pb.UpgradeClusterRequest(**fields))
+
+    assert all("quorumlog cluster upgrade" in response.error.hint for response in use_features())
+    old_hello = peer.hello(first)
+    old_hello.ClearField("features")
+    first.broker.upgrades.on_hello(old_hello)
+    assert f"node {peer.node_id} supports only level 1" in upgrade().error.message
+    peer.crash()
+    world.run(3.0)
+    assert f"node {peer.node_id} is down" in upgrade().error.message
+    peer.start()
+    world.run(3.0)
+    assert upgrade(feature_level=NEWEST + 1).error.code == pb.UNSUPPORTED_VERSION
+    assert upgrade(validate_only=True).feature_level == NEWEST
+    assert [upgrade().previous_feature_level for _ in range(2)] == [1, NEWEST]
+    assert not any(response.HasField("error") for response in use_features())
+    assert upgrade(feature_level=1).error.code == pb.INVALID_REQUEST
+    assert "supports only feature level 1" in first.refuse(old_hello).message
+    restored = Catalogue()
+    restored.restore(first.broker.catalogue.snapshot())
+    assert restored.feature_level == NEWEST
+
+
+def test_this_version_reads_exactly_the_levels_that_it_supports():
+    assert data_format(NEWEST) == READABLE_VERSION
+    with pytest.raises(UnknownCommand):
+        Catalogue().decode(internal_pb2.ClusterCommand(raise_feature_level={"level": NEWEST + 1}).SerializeToString())
+    with pytest.raises(UnknownCommand):
+        Catalogue().restore(internal_pb2.ClusterSnapshot(feature_level=NEWEST + 1).SerializeToString())
