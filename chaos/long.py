@@ -1,8 +1,7 @@
 """`python -m quorumlog.chaos.long`: many runs of two minutes, each fault alone and then in pairs; may be broken off.
 
-What a run came to is a line of JSON in a file that stays in the repository. As long as the code that counts is what it
-was, a run that stands there is not done again. One that did not pass keeps its folder, and is made again: if it was
-invalid, which says nothing, and on any later commit, which may have mended what it found.
+Each result is a line of JSON in the record. A run that passed is not repeated while the code hash is unchanged. Any
+other keeps its folder, and is repeated: next time if it was invalid, otherwise on a later commit.
 """
 
 from __future__ import annotations
@@ -24,12 +23,13 @@ from typing import Any, Final
 from quorumlog.chaos.checkers.verdict import Finding
 from quorumlog.chaos.cli import EXIT_CODES, interruptible
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
-from quorumlog.chaos.record import RECORD_OF_RUNS, code_hash, commit_of
+from quorumlog.chaos.record import code_hash, commit_of
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.cli.arguments import positive_32
 from quorumlog.cli.errors import INTERRUPTED
 
 ROOT: Final = Path(__file__).resolve().parents[1]
+OUTPUT: Final = ROOT / "chaos-runs"
 SECONDS: Final = 120
 
 
@@ -117,6 +117,7 @@ class Record:
         if code_hash(self._root) != self._code:
             return False
         line = {"code": self._code, "commit": self._commit, **asdict(job), **asdict(outcome)}
+        self._path.parent.mkdir(parents=True, exist_ok=True)
         with self._path.open("a") as file:
             file.write(json.dumps(line) + "\n")
         return True
@@ -192,8 +193,8 @@ def main(words: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--runs", type=positive_32, default=100, metavar="N", help="in all (default: %(default)s)")
     parser.add_argument("--at-once", type=positive_32, default=1, metavar="K", help="two processors each (default: 1)")
-    parser.add_argument("--record", type=Path, default=ROOT / RECORD_OF_RUNS, metavar="FILE", help="what was done")
-    parser.add_argument("--keep", type=Path, default=ROOT / "chaos-runs", metavar="DIR", help="for runs that fail")
+    parser.add_argument("--record", type=Path, default=OUTPUT / "long-run.jsonl", metavar="FILE", help="what was done")
+    parser.add_argument("--keep", type=Path, default=OUTPUT, metavar="DIR", help="for runs that fail")
     given = parser.parse_args(words)
     record = Record(given.record, ROOT)
     settled = record.settled()

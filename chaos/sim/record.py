@@ -111,6 +111,7 @@ class Record:
                 new = new.joined(line)
             elif str(line) != str(new):
                 kept.append(line)
+        self._path.parent.mkdir(parents=True, exist_ok=True)
         written = self._path.with_suffix(".new")
         written.write_text("".join(f"{line}\n" for line in (*kept, new)))
         os.replace(written, self._path)

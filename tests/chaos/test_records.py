@@ -9,20 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.chaos.record import COUNTED, RECORD_OF_RUNS, RECORD_OF_SEEDS, code_hash, commit_of
+from quorumlog.chaos.record import COUNTED, code_hash, commit_of
 from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.record import Record
 from quorumlog.chaos.sim.tally import Outcome, Tally
+
+RECORD_OF_SEEDS = "chaos-runs/long-run.txt"
 
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     """A repository with one commit."""
-    for folder in (*COUNTED, "chaos"):
+    for folder in COUNTED:
         (tmp_path / folder).mkdir(parents=True)
     (tmp_path / "raft" / "core.py").write_text("term = 1\n")
-    for name in (RECORD_OF_SEEDS, RECORD_OF_RUNS, "README.md"):
-        (tmp_path / name).write_text("")
+    (tmp_path / "README.md").write_text("")
     git(tmp_path, "init", "--quiet")
     git(tmp_path, "add", ".")
     git(tmp_path, "-c", "user.name=a", "-c", "user.email=a@a.example", "commit", "--quiet", "--message", "one")
@@ -40,8 +41,7 @@ def outcome(seed: int, verdict: Verdict = Verdict.GREEN) -> Outcome:
 def test_a_record_that_grows_is_no_change_of_the_code(root: Path) -> None:
     commit = commit_of(root)
     assert len(commit) == 12
-    (root / RECORD_OF_SEEDS).write_text("more\n")
-    (root / RECORD_OF_RUNS).write_text("more\n")
+    Record(root / RECORD_OF_SEEDS, root).add(outcome(7))
     assert commit_of(root) == commit
     (root / "README.md").write_text("more\n")
     assert commit_of(root) == f"{commit}-dirty"

@@ -30,7 +30,7 @@ def main() -> int:
     failed = pytest.main([*options.split(), *checks, *sys.argv[1:]], [listener]) != pytest.ExitCode.OK
 
     files = run("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=DEPLOY).splitlines()
-    may_skip = listed_skips((DEPLOY / "README.md").read_text())
+    may_skip = listed_skips(Path(__file__).with_name("README.md").read_text())
     for file in sorted(files):
         verdict = judge(file, listener.outcomes, may_skip)
         print(f"{verdict.word:8} {file:{max(map(len, files))}}  {verdict.reason}")

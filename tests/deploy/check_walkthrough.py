@@ -11,7 +11,7 @@ import pytest
 from tests.deploy.tools import DEPLOY, ROOT, run, tool
 from tests.integration.collector import Collector
 
-TRANSCRIPT = DEPLOY / "transcript.txt"
+TRANSCRIPT = Path(__file__).with_name("transcript.txt")
 
 
 def commands() -> list[str]:
@@ -25,7 +25,6 @@ def prompted(command: str) -> str:
 
 
 @pytest.mark.checks("run: its walk-through, in three network namespaces with TLS", "README.md")
-@pytest.mark.checks("linted: it has the commands of the walk-through", "transcript.txt")
 @pytest.mark.usefixtures("own_network")
 def test_a_new_user_gets_a_cluster_that_keeps_its_records_and_sends_telemetry(
     tmp_path: Path, pytestconfig: pytest.Config

@@ -18,7 +18,7 @@ def test_a_skip_fails_unless_the_readme_lists_it_under_its_heading() -> None:
     may_skip = listed_skips("| `before` | |\n### Skipped\n| `helm/a` | why |\n## Next\n| `after` | |\n")
     assert may_skip == ["helm/a"]
     assert judge("helm/a", [LINTED, SKIPPED], may_skip) == ("SKIPPED", "no etcd (only: linted)", True)
-    unlisted = "SKIPPED", "no etcd (deploy/README.md does not list this skip)", False
+    unlisted = "SKIPPED", "no etcd (tests/deploy/README.md does not list this skip)", False
     assert judge("helm/a", [LINTED, SKIPPED], []) == unlisted
 
 

@@ -37,7 +37,7 @@ def judge(file: str, outcomes: Sequence[Outcome], may_skip: Sequence[str]) -> Ve
     if failed or not own:
         return Verdict("FAILED", failed or "no check has run for it: add one to tests/deploy", False)
     if skipped and file not in may_skip:
-        return Verdict("SKIPPED", f"{skipped} (deploy/README.md does not list this skip)", False)
+        return Verdict("SKIPPED", f"{skipped} (tests/deploy/README.md does not list this skip)", False)
     if skipped:
         return Verdict("SKIPPED", f"{skipped} (only: {passed})" if passed else skipped, True)
     return Verdict("CHECKED", passed, True)

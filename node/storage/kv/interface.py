@@ -131,7 +131,7 @@ class Storage(Protocol):
 
     def write(self, batch: WriteBatch) -> None:
         """Apply the batch, visible to reads at once, not yet durable. Never waits for compaction, and for the disk in
-        one case alone: see `atomic_flush` in ARCHITECTURE.md.
+        one case alone: see `atomic_flush` in docs/design/storage.md.
 
         Raises StorageBusy (nothing was written, try again later) or StorageFailed (outcome unknown: give up
         leadership, exit).
