@@ -18,7 +18,7 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 PROCESSES := tests/integration tests/packaging
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check proto bench lock
+.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench lock
 
 # Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
@@ -72,7 +72,7 @@ sim-quick: setup ## the same for three minutes, with seeds drawn now
 	$(SIM) --seeds 100000 --for-seconds 170
 
 sim-long: setup ## 10,000 seeds; what was green on the same code is not run again, so it may be broken off
-	$(SIM) --seeds 10000 --first 1 --record chaos/long-run.txt --keep-going
+	$(SIM) --seeds 10000 --first 1 --record chaos-runs/long-run.txt --keep-going
 
 # The first run does not get beyond elections; each other one fails unless it reaches what it names.
 search: setup ## every order in which two or three replicas can come to grief, to a depth; a few minutes
@@ -120,6 +120,9 @@ mutants: setup ## each known bug, put into a copy, is caught; what is known for 
 
 deploy-check: setup ## run or lint each file of deploy/, and say which; needs root, and fetches its tools into .tools/
 	$(BIN)/python -m tests.deploy
+
+docs: setup ## generate docs/reference from the code
+	$(BIN)/python -m tests.docs
 
 proto: setup ## generate the Python code of proto/*.proto
 	PYTHON=$(CURDIR)/$(BIN)/python proto/generate
