@@ -12,6 +12,7 @@ from typing import Any
 
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TimedOut
 from quorumlog.records import AppendedRange, RecordMetadata
+from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.locks import Latch, check_uninterrupted
 from quorumlog.util.process import PROCESS, check_process
 
@@ -68,7 +69,7 @@ class Completion:
             while True:
                 _call(callbacks.pop())
 
-    def wait(self, timeout: float | None, what: str) -> None:
+    def wait(self, timeout: Timeout, what: str) -> None:
         """Block this thread until it is done. A signal handler that raises (Ctrl-C) ends the wait.
 
         Raises:
@@ -84,6 +85,8 @@ class Completion:
         check_uninterrupted()
         latch = Latch()
         self.on_done(latch.open)
+        if not isinstance(timeout, int | float):
+            timeout = limit("timeout", timeout)
         if not latch.wait(timeout):
             raise TimedOut(
                 f"{what} was not done within {timeout} s",
@@ -167,7 +170,7 @@ class SendFuture:
         """Return whether the record is acknowledged or given up."""
         return self._batch._done
 
-    def result(self, timeout: float | None = None) -> RecordMetadata:
+    def result(self, timeout: Timeout = None) -> RecordMetadata:
         """Wait up to `timeout` seconds (None: no limit) and return where the record was appended.
 
         Raises:
@@ -184,7 +187,7 @@ class SendFuture:
             raise batch.error.with_traceback(None)
         return batch.metadata(index)
 
-    def exception(self, timeout: float | None = None) -> QuorumlogError | None:
+    def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does and return the error, or None if the record was appended."""
         self._batch.wait(timeout, "the delivery of a record")
         ((batch, _, _),) = self._batch.pieces(self._index, 1)
@@ -216,7 +219,7 @@ class BulkFuture:
         """Return whether every record is acknowledged or given up."""
         return all(batch._done for batch, _, _ in self._parts)
 
-    def result(self, timeout: float | None = None) -> list[AppendedRange]:
+    def result(self, timeout: Timeout = None) -> list[AppendedRange]:
         """Wait up to `timeout` seconds (None: no limit) per batch and return where the records were appended.
 
         Raises:
@@ -227,7 +230,7 @@ class BulkFuture:
             batch.wait(timeout, "the delivery of records")
         return self._ranges()
 
-    def exception(self, timeout: float | None = None) -> QuorumlogError | None:
+    def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does and return the first error, or None if every record was appended."""
         for batch, _, _ in self._parts:
             batch.wait(timeout, "the delivery of records")

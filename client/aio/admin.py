@@ -1,6 +1,7 @@
 """What operators do with topics."""
 
 import asyncio
+import contextlib
 from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.channels import Connection
@@ -11,6 +12,7 @@ from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TopicExists, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_topic_name
+from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.durations import Timeout, limit
 
@@ -44,7 +46,7 @@ class Topics:
             name: 1 to 249 of the characters a-z A-Z 0-9 . _ -
             partitions: how many, fixed from then on; None: 1.
             replicas: copies of each; None: 3, or as many as there are nodes.
-            configs: see `describe` for every name there is.
+            configs: such as `{"retention.ms": "7d", "retention.bytes": "10GiB"}`; `describe` lists every name.
             if_not_exists: a topic of this name is fine, whatever it looks like.
             validate_only: check everything, create nothing.
             timeout: for all of it.
@@ -79,7 +81,7 @@ class Topics:
             alike = (
                 (partitions or 1) == len(found.partitions)
                 and replicas in (None, len(found.partitions[0].replicas))
-                and dict(request.configs) == found.configs
+                and _without_units(request.configs) == found.configs
             )
             if not if_not_exists and not alike:
                 raise
@@ -194,6 +196,15 @@ class Topics:
 
 def _written(configs: Mapping[str, str | int] | None) -> dict[str, str]:
     return {name: str(value) for name, value in (configs or {}).items()}
+
+
+def _without_units(configs: Mapping[str, str]) -> dict[str, str]:
+    """Return configs as the cluster stores them."""
+    stored = dict(configs)
+    for name, value in configs.items():
+        with contextlib.suppress(UnitInvalid):
+            stored[name] = str(parse_milliseconds(value) if name.endswith(".ms") else parse_size(value))
+    return stored
 
 
 def _check_name(name: str) -> None:

@@ -25,7 +25,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import CodecUnavailable, require_codec
 from quorumlog.proto.names import NameInvalid, check_group_name
 from quorumlog.records import TopicPartition
-from quorumlog.util.durations import Duration, Timeout, limit, milliseconds_32, seconds
+from quorumlog.util.addresses import parse_addresses
+from quorumlog.util.durations import Duration, Size, Timeout, limit, milliseconds_32, seconds, size_bytes
 from quorumlog.util.process import PROCESS, check_process
 from quorumlog.waiting import OnWaiting
 
@@ -75,10 +76,10 @@ class Client:
         self,
         *,
         linger: Duration = 0.005,
-        batch_size: int = 65536,
+        batch_size: Size = 65536,
         compression: CompressionName | None = None,
         delivery_timeout: Timeout = 120.0,
-        buffer_memory: int = 64 << 20,
+        buffer_memory: Size = 64 << 20,
     ) -> Producer:
         """Return a producer; retries of it never duplicate.
 
@@ -93,6 +94,7 @@ class Client:
         """
         self._check_usable()
         until = limit("delivery_timeout", delivery_timeout)
+        batch_size, buffer_memory = size_bytes("batch_size", batch_size), size_bytes("buffer_memory", buffer_memory)
         if batch_size < 1 or buffer_memory < batch_size:
             raise InvalidRequest(
                 f"batch_size={batch_size} and buffer_memory={buffer_memory} contradict each other",
@@ -120,7 +122,7 @@ class Client:
         commit: Commit = "after",
         reset: Reset = "raise",
         on_diverged: OnDiverged = "raise",
-        prefetch_bytes: int = 32 << 20,
+        prefetch_bytes: Size = 32 << 20,
         max_wait: Duration = 0.5,
         any_replica: bool = False,
         session_timeout: Timeout = None,
@@ -180,7 +182,7 @@ class Client:
                 stop_offset=stop_offset,
                 reset=one_of("reset", reset, ("raise", "earliest", "latest")),
                 on_diverged=one_of("on_diverged", on_diverged, ("raise", "reset")),
-                prefetch_bytes=max(1, whole_number("prefetch_bytes", prefetch_bytes)),
+                prefetch_bytes=max(1, whole_number("prefetch_bytes", size_bytes("prefetch_bytes", prefetch_bytes))),
                 max_wait=milliseconds_32("max_wait", max_wait),
                 any_replica=any_replica,
             ),
@@ -345,12 +347,7 @@ def bootstrap_addresses(bootstrap: str | Sequence[str] | None) -> list[str]:
     given: object = bootstrap.split(",") if isinstance(bootstrap, str) else bootstrap
     addresses = []
     for one in given if isinstance(given, Iterable) else [given]:
-        address = text("bootstrap", one, 'write "host:port"').strip().removeprefix("quorumlog://").rstrip("/")
-        scheme, separator, _ = address.rpartition("://")
-        if separator:
-            raise InvalidRequest(f"bootstrap={one!r} is no host:port", hint=f"leave out {scheme}://")
-        if address:
-            addresses.append(address if ":" in address else f"{address}:7070")
+        addresses += parse_addresses(text("bootstrap", one, 'write "host:port"'))
     if not addresses:
         raise InvalidRequest("no bootstrap address", hint='give "host:port", or set QUORUMLOG_BOOTSTRAP')
     return addresses

@@ -2,6 +2,7 @@
 
 import asyncio
 import builtins
+import logging
 from collections.abc import Mapping
 from typing import TypeVar
 
@@ -21,6 +22,8 @@ from quorumlog.util.durations import Timeout, limit
 from quorumlog.waiting import Causes
 
 _A = TypeVar("_A")
+
+_log = logging.getLogger("quorumlog")
 
 
 class Groups:
@@ -158,6 +161,13 @@ class Groups:
         known = await self._cluster.topic(topic, deadline.left())
         if isinstance(to, Mapping):
             ends = await list_offsets(self._cluster, known, to, "latest", deadline)
+            if beyond := [partition for partition, offset in to.items() if offset > ends[partition].offset]:
+                _log.warning(
+                    "group %r is reset beyond the end of %s%s: its consumers will get OffsetOutOfRange",
+                    group,
+                    topic,
+                    beyond,
+                )
             offsets = {
                 partition: Offset(offset, ends[partition].leader_epoch if offset <= ends[partition].offset else None)
                 for partition, offset in to.items()

@@ -33,7 +33,7 @@ from quorumlog.futures import BulkFuture, SendFuture
 from quorumlog.records import Record, TopicPartition
 from quorumlog.sync.admin import ClusterFace, GroupsFace, TopicsFace
 from quorumlog.sync.portal import Portal
-from quorumlog.util.durations import Duration, Timeout, When, limit
+from quorumlog.util.durations import Duration, Size, Timeout, When, limit
 from quorumlog.util.process import PROCESS
 from quorumlog.waiting import OnWaiting
 
@@ -244,10 +244,10 @@ class Client:
         self,
         *,
         linger: Duration = 0.005,
-        batch_size: int = 65536,
+        batch_size: Size = 65536,
         compression: CompressionName | None = None,
         delivery_timeout: Timeout = 120.0,
-        buffer_memory: int = 64 << 20,
+        buffer_memory: Size = 64 << 20,
     ) -> Producer:
         """Return a producer; for the options see `quorumlog.aio.Client.producer`."""
         producer = self._client.producer(
@@ -269,7 +269,7 @@ class Client:
         commit: Commit = "after",
         reset: Reset = "raise",
         on_diverged: OnDiverged = "raise",
-        prefetch_bytes: int = 32 << 20,
+        prefetch_bytes: Size = 32 << 20,
         max_wait: Duration = 0.5,
         any_replica: bool = False,
         session_timeout: Timeout = None,

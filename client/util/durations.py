@@ -1,12 +1,16 @@
-"""Durations and points in time as users write them."""
+"""Durations, sizes and points in time as users write them."""
 
 import math
 from datetime import UTC, datetime, timedelta
 
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size
 
-Duration = float | int | timedelta
-"""Seconds, or a timedelta."""
+Duration = float | int | timedelta | str
+"""Seconds, a timedelta, or text with units such as "250ms" or "1h30m"."""
+
+Size = int | str
+"""Bytes, or text with a unit such as "512MiB"."""
 
 Timeout = Duration | None
 """A duration; None means no limit."""
@@ -21,10 +25,24 @@ def seconds(name: str, value: Duration) -> float:
     Raises:
         InvalidRequest: it is negative or not a number.
     """
-    result = value.total_seconds() if isinstance(value, timedelta) else float(value)
+    try:
+        result = value.total_seconds() if isinstance(value, timedelta) else float(value)
+    except ValueError:
+        try:
+            result = parse_duration(str(value))
+        except UnitInvalid as error:
+            raise InvalidRequest(f"{name}={error.message}", hint=error.hint) from None
     if math.isnan(result) or result < 0:
         raise InvalidRequest(f"{name}={value!r} is not a duration", hint="give seconds of at least 0, or a timedelta")
     return result
+
+
+def size_bytes(name: str, value: Size) -> int:
+    """Return `value` in bytes; `name` is the option it was given for. Raises InvalidRequest for malformed text."""
+    try:
+        return parse_size(value) if isinstance(value, str) else value
+    except UnitInvalid as error:
+        raise InvalidRequest(f"{name}={error.message}", hint=error.hint) from None
 
 
 def milliseconds_32(name: str, value: Duration) -> float:

@@ -15,6 +15,7 @@ from typing import Final
 from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
 
 NO_LIMIT: Final = -1
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -56,16 +57,27 @@ class _Config:
             if re.fullmatch(r"[0-9]?\.?[0-9]{1,20}([eE]-[0-9]{1,2})?", value) and float(value) <= 1:
                 return None
             return f"{self.name}={value[:40]} is not a ratio", "use a number from 0 to 1"
-        if re.fullmatch(r"-?[0-9]{1,19}", value) is None:
+        try:
+            number = self._number(value)
+        except UnitInvalid as error:
+            return f"{self.name}={error.message}", error.hint
+        if number is None:
             return f"{self.name}={value[:40]} is not a whole number", self._range()
-        number = int(value)
         if self.minimum <= number <= self.maximum or (self.limitless and number == NO_LIMIT):
             return None
         return f"{self.name}={value} is out of range", self._range()
 
     def canonical(self, value: str) -> str:
         """Return a valid value in its one written form."""
-        return value if self.choices or self.ratio else str(int(value))
+        return value if self.choices or self.ratio else str(self._number(value))
+
+    def _number(self, value: str) -> int | None:
+        """Configs named *.ms and *.bytes also take units. Raises UnitInvalid."""
+        if re.fullmatch(r"-?[0-9]{1,19}", value):
+            return int(value)
+        if self.name.endswith(".ms"):
+            return parse_milliseconds(value)
+        return parse_size(value) if self.name.endswith(".bytes") else None
 
     def _range(self) -> str:
         limitless = f", or {NO_LIMIT} for no limit" if self.limitless else ""

@@ -37,6 +37,8 @@ def test_set_configs_are_in_force() -> None:
 
 def test_values_are_stored_in_one_form() -> None:
     assert good(validate_configs({"retention.ms": "0060"})) == {"retention.ms": "60"}
+    with_units = {"retention.ms": "1h30m", "retention.bytes": "2GB"}
+    assert good(validate_configs(with_units)) == {"retention.ms": "5400000", "retention.bytes": "2000000000"}
 
 
 @pytest.mark.parametrize(
@@ -50,8 +52,8 @@ def test_values_are_stored_in_one_form() -> None:
         ({"durability": "none"}, "durability=none", "durable"),
         ({"retention.bytes": "0"}, "retention.bytes=0", "-1 for no limit"),
         ({"retention.ms": "-5"}, "retention.ms=-5", "-1 for no limit"),
-        ({"retention.ms": "7 days"}, "retention.ms=7 days", "whole number"),
-        ({"retention.ms": "9" * 5000}, "retention.ms=999", "whole number"),
+        ({"retention.ms": "7 moons"}, "retention.ms='7 moons'", "1h30m"),
+        ({"retention.ms": "9" * 5000}, "retention.ms='999", "milliseconds"),
         ({"max.message.bytes": "-1"}, "max.message.bytes=-1", "whole number from 1"),
         ({"max.message.bytes": "99999999999"}, "max.message.bytes=99999999999", "16777216"),
         ({"message.timestamp.type": "createtime"}, "message.timestamp.type=createtime", "CreateTime"),
