@@ -1,4 +1,4 @@
-"""A cluster of one's own: `quorumlog dev` as a child process, for the benchmark and the demo."""
+"""Runs `quorumlog dev` as a child process, for tests, the benchmark and the demo."""
 
 import contextlib
 import os
@@ -55,6 +55,7 @@ class DevCluster:
         self._port = free_ports(nodes, rng)
         self._errors = self.folder / "dev.err"
         self._process: subprocess.Popen[str] | None = None
+        self._watchdog: subprocess.Popen[bytes] | None = None
         self._listener: threading.Thread | None = None
         self._ready = threading.Event()
         self._exited = {node_id: threading.Event() for node_id in range(1, nodes + 1)}  # as `dev` has said
@@ -79,15 +80,19 @@ class DevCluster:
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, text=True, process_group=0
             )
+        # Stops the cluster if this process dies without cleaning up, which closes the pipe.
+        self._watchdog = subprocess.Popen(
+            ["/bin/sh", "-c", f"read line; kill {self._process.pid}"], stdin=subprocess.PIPE, process_group=0
+        )
         self._listener = threading.Thread(target=self._listen, args=(self._process,), daemon=True)
         self._listener.start()
         in_time = self._ready.wait(START_SECONDS)
         if not self.bootstrap:
-            said = self._errors.read_text(errors="replace").strip().splitlines() or self._said or ["it said nothing"]
+            said = self._errors.read_text(errors="replace").strip().splitlines() or self._said or ["no output"]
             cause = f"ended: {said[-1]}" if in_time else f"is not ready after {START_SECONDS:g} s: {said[-1]}"
             raise DevClusterFailed(
                 f"quorumlog dev {cause}",
-                hint="it needs: pip install '.[node]' in a clone of quorumlog; or name a cluster with -b",
+                hint="local nodes need: pip install '.[node]' in a clone of quorumlog",
             )
 
     def _listen(self, process: subprocess.Popen[str]) -> None:
@@ -125,8 +130,8 @@ class DevCluster:
             self._started_again[node_id].wait()
         elif not self._exited[node_id].wait(STOP_SECONDS):
             raise DevClusterFailed(
-                f"quorumlog dev has not told within {STOP_SECONDS:g} s that node {node_id} has ended",
-                hint=f"see whether process {self.nodes[node_id].pid} hangs in a disk, and whether dev still runs",
+                f"quorumlog dev did not report within {STOP_SECONDS:g} s that node {node_id} exited",
+                hint=f"see whether process {self.nodes[node_id].pid} is blocked on disk IO, and whether dev still runs",
             )
 
     def start_again(self, node_id: int) -> None:
@@ -152,6 +157,9 @@ class DevCluster:
 
     def stop(self) -> None:
         """Stop the nodes in order and remove the folder, unless `keep_folder`."""
+        if self._watchdog is not None:
+            with self._watchdog:
+                self._watchdog.kill()
         process = self._process
         if process is not None:
             if process.poll() is None:

@@ -54,7 +54,7 @@ def test_a_kill_of_which_dev_does_not_tell_is_an_error(monkeypatch: pytest.Monke
     with DevCluster(1, random.Random()) as cluster, monkeypatch.context() as deaf:
         deaf.setattr(cluster, "_hear", lambda line: None)
         deaf.setattr("quorumlog.testing.cluster.STOP_SECONDS", 0.0)
-        with pytest.raises(DevClusterFailed, match=r"quorumlog dev has not told .* that node 1 has ended"):
+        with pytest.raises(DevClusterFailed, match=r"quorumlog dev did not report .* that node 1 exited"):
             cluster.kill(1)
 
 

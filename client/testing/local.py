@@ -1,0 +1,156 @@
+"""A local cluster whose nodes a test can kill, pause and restart."""
+
+import random
+import signal
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Self
+
+import grpc
+
+from quorumlog.errors import InvalidRequest, TimedOut, UnknownPartition
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.client_pb2_grpc import AdminStub
+from quorumlog.sync import Client, connect
+from quorumlog.testing.cluster import DevCluster, DevClusterFailed
+from quorumlog.util.clock import monotonic, sleep
+from quorumlog.util.durations import Duration, seconds
+
+_NODES_MAX = 9
+_POLL_SECONDS = 0.05
+_STATUS_SECONDS = 2.0
+
+
+class LocalCluster:
+    """Real node processes on free loopback ports, with their data in a temporary folder. Use it in a `with` block.
+
+    Args:
+        nodes: the number of nodes. Their ids start at 1.
+    """
+
+    _dev: DevCluster
+
+    def __init__(self, nodes: int = 3) -> None:
+        if not 1 <= nodes <= _NODES_MAX:
+            raise InvalidRequest(f"nodes={nodes} is out of range", hint=f"use 1 to {_NODES_MAX}; failover needs 3")
+        self.nodes = tuple(range(1, nodes + 1))
+        self._states = dict.fromkeys(self.nodes, "running")
+
+    def __enter__(self) -> Self:
+        self._dev = DevCluster(len(self.nodes), random.Random(), "quorumlog-test-").__enter__()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        # The data is deleted anyway, so a controlled shutdown would only cost time.
+        for node in self.nodes:
+            if self._states[node] != "killed":
+                with suppress(ProcessLookupError):
+                    self._dev.signal(node, signal.SIGKILL)
+        self._dev.stop()
+
+    @property
+    def bootstrap(self) -> str:
+        """The addresses of all nodes, for `quorumlog.connect`."""
+        return self._dev.bootstrap
+
+    def connect(self) -> Client:
+        """Return a new blocking client. The caller closes it."""
+        return connect(self.bootstrap)
+
+    def log(self, node: int) -> str:
+        """Return what a node has logged so far."""
+        self._state(node)
+        return self._dev.nodes[node].config.with_name("node.log").read_text(errors="replace")
+
+    def leader(self, topic: str | None = None, partition: int = 0, *, timeout: Duration = 30) -> int:
+        """Wait until a running node leads a partition, and return its id.
+
+        `topic` may be left out if there is only one. With no topics, this is the leader of the cluster metadata.
+
+        Raises:
+            UnknownPartition: no running node has a replica of the partition.
+            TimedOut: there is no leader within `timeout`.
+        """
+        for _ in _attempts(timeout):
+            statuses = {node: self._status(node) for node in self.nodes if self._states[node] == "running"}
+            replicas = [(node, replica) for node, status in statuses.items() for replica in status.replicas]
+            name = topic or _only_topic({replica.topic for _, replica in replicas})
+            replicas = [(node, one) for node, one in replicas if (one.topic, one.partition) == (name, partition)]
+            if leaders := [(one.leader_epoch, node) for node, one in replicas if one.role == "leader"]:
+                return max(leaders)[1]
+            if not replicas and all(status.replicas for status in statuses.values()):
+                raise UnknownPartition(
+                    f"no running node has a replica of {name}[{partition}]",
+                    hint="create the topic, or restart its nodes",
+                )
+        raise TimedOut(f"{name}[{partition}] has no leader", hint="a majority of its replicas must be running")
+
+    def kill_leader(self, topic: str | None = None, partition: int = 0, *, timeout: Duration = 30) -> int:
+        """Kill the node that `leader` names, and return its id without waiting for the election."""
+        node = self.leader(topic, partition, timeout=timeout)
+        self.kill(node)
+        return node
+
+    def kill(self, node: int) -> None:
+        """Crash a node with SIGKILL and wait until its process is gone. Its data stays."""
+        if self._state(node) != "killed":
+            self._dev.kill(node)
+            self._states[node] = "killed"
+
+    def pause(self, node: int) -> None:
+        """Freeze a node with SIGSTOP: its connections stay open, but it does not answer."""
+        self._signal(node, signal.SIGSTOP, "paused")
+
+    def resume(self, node: int) -> None:
+        """Let a paused node continue."""
+        self._signal(node, signal.SIGCONT, "running")
+
+    def restart(self, node: int, *, timeout: Duration = 60) -> None:
+        """Start a node again with its data and address, and wait until it answers. A live node is killed first."""
+        self.kill(node)
+        self._dev.start_again(node)
+        self._states[node] = "running"
+        for _ in _attempts(timeout):
+            if self._status(node).state in ("member", "repair"):
+                return
+            if self._dev.has_ended_again(node):
+                self._states[node] = "killed"
+                break
+        raise DevClusterFailed(f"node {node} did not start; its log ends with: {self.log(node)[-500:]}")
+
+    def _signal(self, node: int, number: signal.Signals, state: str) -> None:
+        if self._state(node) == "killed":
+            raise InvalidRequest(f"node {node} was killed", hint=f"call restart({node}) first")
+        self._dev.signal(node, number)
+        self._states[node] = state
+
+    def _state(self, node: int) -> str:
+        if node not in self._states:
+            raise InvalidRequest(f"there is no node {node!r}", hint=f"node ids are 1 to {len(self.nodes)}")
+        return self._states[node]
+
+    def _status(self, node: int) -> pb.StatusResponse:
+        """Ask one node directly, because a client would wait for the paused ones. Empty if it does not answer."""
+        options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+        with grpc.insecure_channel(self._dev.nodes[node].address, options) as channel:
+            try:
+                return AdminStub(channel).Status(pb.StatusRequest(), timeout=_STATUS_SECONDS)
+            except grpc.RpcError:
+                return pb.StatusResponse()
+
+
+def _only_topic(topics: set[str]) -> str:
+    names = sorted(name for name in topics if not name.startswith("__"))
+    if len(names) > 1:
+        raise InvalidRequest(
+            f"there are several topics: {', '.join(names)}", hint=f"pass one, as in topic={names[0]!r}"
+        )
+    return names[0] if names else "__cluster"
+
+
+def _attempts(timeout: Duration) -> Iterator[None]:
+    deadline = monotonic() + seconds("timeout", timeout)
+    yield
+    while monotonic() < deadline:
+        sleep(_POLL_SECONDS)
+        yield
