@@ -85,6 +85,7 @@ def test_seeds_of_two_places_that_were_merged_count_once(root: Path) -> None:
     path = root / RECORD_OF_SEEDS
     code = code_hash(root)
     lines = 'one 1-10 GREEN 1000.0 10 {"exits":7}', "two 1-30 GREEN 3000.0 30", 'two 31 GREEN 100.0 1 {"exits":2}'
+    path.parent.mkdir()
     path.write_text("".join(f"{code} {line}\n" for line in lines))
     assert len(Record(path, root).green_seeds()) == 31
     assert Record(path, root).tally() == Tally(1, 100.0, acked=1, counts=Counter(exits=2)), "the others have no counts"

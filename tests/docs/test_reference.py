@@ -1,0 +1,29 @@
+"""The generated references match the code."""
+
+import pytest
+
+import quorumlog
+from tests.docs import reference
+from tests.docs.markdown import REFERENCE
+
+
+@pytest.fixture(scope="module")
+def pages():
+    return reference.pages()
+
+
+def test_the_references_are_up_to_date(pages):
+    assert [name for name, text in pages.items() if (REFERENCE / name).read_text() != text] == [], "run `make docs`"
+
+
+def test_every_exported_name_is_documented(pages):
+    text = pages["api.md"] + pages["errors.md"]
+    assert [name for name in quorumlog.__all__ if f"`quorumlog.{name}" not in text and f"`{name}`" not in text] == []
+
+
+def test_nested_methods_and_commands_are_found_with_their_arguments(pages):
+    def section(page, title):
+        return pages[page].partition(f"# `{title}`\n")[2].partition("\n#")[0]
+
+    assert "| `if_not_exists` |" in section("api.md", "Client.topics.create")
+    assert "--faults" in section("cli.md", "quorumlog chaos run")
