@@ -5,7 +5,6 @@ out of range is `Malformed` and changes nothing.
 
     ANNOUNCE (1)   node u32 | session u64 | sequence u64 | ttl_ms u32 | disk_free u64 | load f64 | part u16 | parts u16
                    | incarnation length u8, bytes | (group u64, term u64) ...
-    CLAIM (2)      node u32 | session u64 | ttl_ms u32 | expected_version u64 | name length u8, UTF-8
 
 An announcement that is longer than `MAX_ANNOUNCE_BYTES` is split into parts which carry the same sequence number. Each
 repeats the figures; only all of them together replace what the node said before.
@@ -26,15 +25,12 @@ MAX_COMMAND_BYTES = 32 * 1024
 MAX_ANNOUNCE_BYTES = 16 * 1024
 MAX_ANNOUNCE_PARTS = 256
 MAX_INCARNATION_BYTES = 64
-MAX_LOCK_NAME_BYTES = 64
 MAX_TTL_MS = 10 * 60 * 1000
 
-_ANNOUNCE = 1
-_CLAIM = 2
+_ANNOUNCE = 1  # do not reuse 2: release 0.1 decodes it, though it never sends it
 
 _ANNOUNCE_HEAD = struct.Struct(">BIQQIQdHHB")
 _GROUP_AND_TERM = struct.Struct(">QQ")
-_CLAIM_HEAD = struct.Struct(">BIQIQB")
 _GROUPS_PER_PART = (MAX_ANNOUNCE_BYTES - _ANNOUNCE_HEAD.size - MAX_INCARNATION_BYTES) // _GROUP_AND_TERM.size
 
 MAX_GROUPS_PER_NODE = MAX_ANNOUNCE_PARTS * _GROUPS_PER_PART
@@ -54,17 +50,6 @@ class AnnouncementPart:
     sequence: int
     part: int
     parts: int
-
-
-@dataclass(frozen=True, slots=True)
-class LockClaim:
-    """A wish for a lock. It is granted only if the lock still has the version that the claimer saw."""
-
-    name: str
-    node_id: NodeId
-    session_id: int
-    ttl_seconds: float
-    expected_version: int
 
 
 def encode_announcement(announcement: Announcement, sequence: int) -> list[bytes]:
@@ -95,20 +80,7 @@ def encode_announcement(announcement: Announcement, sequence: int) -> list[bytes
     return commands
 
 
-def encode_claim(claim: LockClaim) -> bytes:
-    """Return the command for `claim`.
-
-    Raises:
-        ValueError: the name is empty or longer than `MAX_LOCK_NAME_BYTES` in UTF-8.
-    """
-    name = claim.name.encode()
-    if not 0 < len(name) <= MAX_LOCK_NAME_BYTES:
-        raise ValueError(f"lock name {claim.name!r}: it needs 1 to {MAX_LOCK_NAME_BYTES} bytes of UTF-8")
-    ttl_ms = _ttl_ms(claim.ttl_seconds)
-    return _CLAIM_HEAD.pack(_CLAIM, claim.node_id, claim.session_id, ttl_ms, claim.expected_version, len(name)) + name
-
-
-def decode_command(command: bytes) -> AnnouncementPart | LockClaim:
+def decode_command(command: bytes) -> AnnouncementPart:
     """Return what `command` says.
 
     Raises:
@@ -119,9 +91,7 @@ def decode_command(command: bytes) -> AnnouncementPart | LockClaim:
     try:
         if command[0] == _ANNOUNCE:
             return _decode_announcement(command)
-        if command[0] == _CLAIM:
-            return _decode_claim(command)
-    except (struct.error, IndexError, UnicodeDecodeError) as error:
+    except (struct.error, IndexError) as error:
         raise Malformed(f"command of {len(command)} bytes: {error}") from error
     raise Malformed(f"command of unknown kind {command[0]}")
 
@@ -153,14 +123,6 @@ def _decode_announcement(command: bytes) -> AnnouncementPart:
         ttl_seconds=ttl_ms / 1000,
     )
     return AnnouncementPart(announcement, sequence, part, parts)
-
-
-def _decode_claim(command: bytes) -> LockClaim:
-    _, node_id, session_id, ttl_ms, expected_version, name_bytes = _CLAIM_HEAD.unpack_from(command)
-    name = command[_CLAIM_HEAD.size :]
-    if len(name) != name_bytes or not 0 < name_bytes <= MAX_LOCK_NAME_BYTES or not 0 < ttl_ms <= MAX_TTL_MS:
-        raise Malformed("lock claim with a value out of range")
-    return LockClaim(name.decode(), NodeId(node_id), session_id, ttl_ms / 1000, expected_version)
 
 
 def _ttl_ms(ttl_seconds: float) -> int:

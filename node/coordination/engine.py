@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
 from importlib.util import find_spec, module_from_spec
 from types import ModuleType
 
@@ -68,22 +67,13 @@ class LogContradiction(Exception):
     """The leader's log contradicts entries that were applied here: only a fresh start helps."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReplicatedState:
-    """The state machine behind the engine, as three functions that never raise on what the engine gives them."""
-
-    apply: Callable[[bytes], None]
-    take_locks: Callable[[], bytes]
-    restore_locks: Callable[[bytes], None]
-
-
 class CoordinationEngine(_SyncObj):  # type: ignore[misc,valid-type] # PySyncObj has no types
     """One life of the engine: log, term and votes in memory, empty at the start.
 
     Args:
         voter: this node if it is a voter, else None: a follower that takes what is agreed and proposes to the leader.
         transport: its peers; taken over from the engine before it, if there was one.
-        state: what committed commands are applied to.
+        apply: what committed commands are applied to.
         rng: draws election timeouts.
         settings: its times and bounds.
     """
@@ -92,12 +82,12 @@ class CoordinationEngine(_SyncObj):  # type: ignore[misc,valid-type] # PySyncObj
         self,
         voter: NodeId | None,
         transport: PeerTransport,
-        state: ReplicatedState,
+        apply: Callable[[bytes], None],
         rng: random.Random,
         settings: PlaneSettings,
     ) -> None:
         self._rng = rng
-        self._state = state
+        self._apply = apply
         self._settings = settings
         self._drops_nothing = False
         self._leader_heard_at = ENGINE_TIME.now
@@ -117,7 +107,7 @@ class CoordinationEngine(_SyncObj):  # type: ignore[misc,valid-type] # PySyncObj
         )
         self_node = None if voter is None else PeerNode(voter)
         super().__init__(self_node, transport.voters, conf, nodeClass=PeerNode, transport=transport)
-        self._SyncObj__serializer = SnapshotStore(state.take_locks, state.restore_locks)
+        self._SyncObj__serializer = SnapshotStore()
         transport.setOnMessageReceivedCallback(self._receive)
         transport.current_term = self._getTerm
         transport.forget_progress = self._forget_progress
@@ -212,7 +202,7 @@ class CoordinationEngine(_SyncObj):  # type: ignore[misc,valid-type] # PySyncObj
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
         if command[:1] == _REGULAR:  # the only other kind is a new leader's no-op
-            self._state.apply(command[1:])
+            self._apply(command[1:])
 
     def _SyncObj__deleteEntriesFrom(self, index: int) -> None:  # noqa: N802
         if self._drops_nothing:

@@ -7,16 +7,12 @@ import random
 from collections.abc import Callable, Collection, Mapping
 
 from quorumlog.node.coordination.commands import (
-    MAX_LOCK_NAME_BYTES,
-    AnnouncementPart,
     Malformed,
     decode_command,
     encode_announcement,
-    encode_claim,
 )
 from quorumlog.node.coordination.directory import Directory
-from quorumlog.node.coordination.engine import ENGINE_TIME, CoordinationEngine, ReplicatedState
-from quorumlog.node.coordination.locks import LockTable
+from quorumlog.node.coordination.engine import ENGINE_TIME, CoordinationEngine
 from quorumlog.node.coordination.settings import PlaneSettings
 from quorumlog.node.coordination.transport import PeerTransport, Send, TransportCounters
 from quorumlog.node.coordination.view import Announcement, LeaderHint, NodeFigures
@@ -81,8 +77,6 @@ class CoordinationPlane:
         followers = sorted(set(member_ids) - set(self.voter_ids))
         self._transport = PeerTransport(node_id, session_id, self.voter_ids, followers, send, generation)
         self._directory = Directory(member_ids)
-        self._locks = LockTable(node_id, session_id)
-        self._state = ReplicatedState(self._apply, self._locks.encode, self._restore_locks)
         self._engine: CoordinationEngine | None = None
         self._start_engine_at = float("-inf")
         self._stopped = False
@@ -134,7 +128,6 @@ class CoordinationPlane:
         self._transport.detach()
         self._announcement = None
         self._directory = Directory(())
-        self._locks.clear()
 
     # The view.
 
@@ -149,20 +142,6 @@ class CoordinationPlane:
     def figures(self) -> Mapping[NodeId, NodeFigures]:
         """Return what each node that is up last said about itself; read only."""
         return self._directory.figures()
-
-    def try_lock(self, name: str, ttl_seconds: float, now: float) -> bool:
-        """Ask for the lock `name` or keep it; True while this process holds it. See `CoordinationView.try_lock`."""
-        assert 0 < len(name.encode()) <= MAX_LOCK_NAME_BYTES, f"lock name {name!r} is empty or too long"
-        if self._engine is None or self._engine.leader_and_term is None:
-            return self._locks.held(name, now)
-        claim = self._locks.next_claim(name, ttl_seconds, now, self.settings.claim_retry_seconds)
-        if claim is not None:
-            self._guarded(now, lambda engine: engine.propose(encode_claim(claim)))
-        return self._locks.held(name, now)
-
-    def lock_owner(self, name: str, now: float) -> NodeId | None:
-        """Return who holds the lock `name` at `now`, or None."""
-        return self._locks.owner(name, now)
 
     # For telemetry.
 
@@ -200,7 +179,7 @@ class CoordinationPlane:
         try:
             if self._engine is None:
                 voter = self.node_id if self.node_id in self.voter_ids else None
-                self._engine = CoordinationEngine(voter, self._transport, self._state, self._rng, self.settings)
+                self._engine = CoordinationEngine(voter, self._transport, self._apply, self._rng, self.settings)
             engine = self._engine
             step(engine)
             if engine.log_entries > self.settings.max_log_entries:
@@ -216,7 +195,6 @@ class CoordinationPlane:
         self._engine = None
         self._start_engine_at = restart_at
         self._transport.detach()
-        self._locks.clear()  # the log that granted them is gone; announcements simply expire
 
     def _deliver(self, engine: CoordinationEngine, peer: NodeId, session_id: int, payload: bytes) -> None:
         if self._transport.deliver(peer, session_id, payload):
@@ -252,10 +230,4 @@ class CoordinationPlane:
         except Malformed:
             self.commands_ignored += 1
             return
-        if isinstance(said, AnnouncementPart):
-            self._directory.apply(said, now)
-        else:
-            self._locks.apply(said, now)
-
-    def _restore_locks(self, table: bytes) -> None:
-        self._locks.restore(table, ENGINE_TIME.now)
+        self._directory.apply(said, now)

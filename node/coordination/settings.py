@@ -18,7 +18,6 @@ class PlaneSettings:
     leader_fallback_seconds: float = 1.0  # without answers of a majority for so long, a leader stops being one
     announce_every_seconds: float = 3.0
     announce_gap_seconds: float = 0.25  # changes within it travel in one announcement
-    claim_retry_seconds: float = 1.0
     restart_seconds: float = 0.5  # from the failure of an engine to the next engine
     queue_commands: int = 2 * MAX_ANNOUNCE_PARTS
     compact_entries: int = 256  # a log longer than this is cut to what is not yet applied

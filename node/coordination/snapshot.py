@@ -1,9 +1,9 @@
 """What a peer gets that needs entries the leader has already dropped.
 
-It holds the last two entries that were applied, by which the receiver's log continues, and the locks. It holds no
+It holds the last two entries that were applied, by which the receiver's log continues. It holds no
 announcements: every node says its own again within seconds, so sending them would cost much and save little.
 
-    index u64 | previous_term u64 | term u64 | length of previous u32 | length of last u32 | previous | last | locks
+    index u64 | previous_term u64 | term u64 | length of previous u32 | length of last u32 | previous | last
 
 The receiver takes it whole in one message. PySyncObj also knows snapshots in parts and empty ones; while such a one is
 under way a follower would commit entries that no majority has, so they are neither sent nor let in.
@@ -12,11 +12,9 @@ under way a follower would commit entries that no majority has, so they are neit
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from quorumlog.node.coordination.commands import MAX_COMMAND_BYTES, Malformed
-from quorumlog.node.coordination.locks import decode_locks
 
 LogRow = tuple[bytes, int, int]
 """An entry as PySyncObj holds it: command with its type byte, index, term."""
@@ -30,16 +28,15 @@ class Snapshot:
 
     previous: LogRow
     last: LogRow
-    locks: bytes
 
     def encode(self) -> bytes:
         """Return the bytes that `decode_snapshot` reads."""
         head = _HEAD.pack(self.last[1], self.previous[2], self.last[2], len(self.previous[0]), len(self.last[0]))
-        return head + self.previous[0] + self.last[0] + self.locks
+        return head + self.previous[0] + self.last[0]
 
 
 def decode_snapshot(data: bytes) -> Snapshot:
-    """Return the snapshot in `data`, with its locks known to be well formed.
+    """Return the snapshot in `data`.
 
     Raises:
         Malformed: `data` is not a snapshot of this version.
@@ -49,28 +46,17 @@ def decode_snapshot(data: bytes) -> Snapshot:
     except struct.error as error:
         raise Malformed(f"snapshot of {len(data)} bytes: {error}") from error
     last_at = _HEAD.size + previous_bytes
-    locks_at = last_at + last_bytes
+    end = last_at + last_bytes
     lengths_hold = 0 < previous_bytes <= MAX_COMMAND_BYTES + 1 and 0 < last_bytes <= MAX_COMMAND_BYTES + 1
-    if index < 2 or previous_term > term or not lengths_hold or locks_at > len(data):
+    if index < 2 or previous_term > term or not lengths_hold or end != len(data):
         raise Malformed("snapshot with a value out of range")
-    locks = data[locks_at:]
-    decode_locks(locks)
-    return Snapshot(
-        (data[_HEAD.size : last_at], index - 1, previous_term), (data[last_at:locks_at], index, term), locks
-    )
+    return Snapshot((data[_HEAD.size : last_at], index - 1, previous_term), (data[last_at:end], index, term))
 
 
 class SnapshotStore:
-    """Stands in for PySyncObj's serializer, method by method, without its pickles, files and forks.
+    """Stands in for PySyncObj's serializer, method by method, without its pickles, files and forks."""
 
-    Args:
-        take: returns the locks as bytes.
-        restore: replaces the locks by such bytes.
-    """
-
-    def __init__(self, take: Callable[[], bytes], restore: Callable[[bytes], None]) -> None:
-        self._take = take
-        self._restore = restore
+    def __init__(self) -> None:
         self._current: Snapshot | None = None  # the one by which the log was cut
         self._next: Snapshot | None = None  # taken, the log is not yet cut by it
 
@@ -80,7 +66,7 @@ class SnapshotStore:
         assert previous[1] == upto == last[1] - 1, (
             f"a snapshot of the entries {previous[1]}, {last[1]} cannot cut at {upto}"
         )
-        self._next = Snapshot(previous, last, self._take())
+        self._next = Snapshot(previous, last)
 
     def checkSerializing(self) -> tuple[int, int | None]:  # noqa: N802 - PySyncObj calls it so
         """Return (SUCCESS, index to cut at) once after `serialize`, else (NOT_SERIALIZING, None)."""
@@ -100,9 +86,8 @@ class SnapshotStore:
         return True
 
     def deserialize(self) -> tuple[None, LogRow, LogRow, None]:
-        """Load the snapshot taken by `setTransmissionData`: restores the locks, returns the two entries."""
+        """Load the snapshot taken by `setTransmissionData`: returns the two entries."""
         assert self._current is not None, "loaded only after it was taken"
-        self._restore(self._current.locks)
         return None, self._current.last, self._current.previous, None
 
     def cancelTransmisstion(self, node: object) -> None:  # noqa: N802 - PySyncObj calls it so, and spells it so

@@ -65,25 +65,12 @@ class CoordinationView(Protocol):
         """What each node that is up last said about itself; read only."""
         ...
 
-    def try_lock(self, name: str, ttl_seconds: float, now: float) -> bool:
-        """Ask for the lock `name`, or keep it; True while this node holds it.
-
-        It does not wait: a first call starts the claim and answers False, and a later one finds it granted. Ask again
-        at least twice per `ttl_seconds`, or the lock runs out. Advisory: a duty behind it must be harmless when two
-        nodes do it at once.
-        """
-        ...
-
-    def lock_owner(self, name: str, now: float) -> NodeId | None:
-        """Who holds the lock `name`, or None when it is free, has run out or is unknown here."""
-        ...
-
 
 _NO_FIGURES: Mapping[NodeId, NodeFigures] = MappingProxyType({})
 
 
 class NoCoordination:
-    """The coordination plane of a node that runs without one: knows nobody, hints nothing, grants no lock."""
+    """The coordination plane of a node that runs without one: it knows no nodes and gives no hints."""
 
     __slots__ = ()
 
@@ -98,11 +85,3 @@ class NoCoordination:
     def figures(self) -> Mapping[NodeId, NodeFigures]:
         """Return nothing."""
         return _NO_FIGURES
-
-    def try_lock(self, name: str, ttl_seconds: float, now: float) -> bool:
-        """Return False: what is not agreed on is not held."""
-        return False
-
-    def lock_owner(self, name: str, now: float) -> NodeId | None:
-        """Return None: no owner is known."""
-        return None

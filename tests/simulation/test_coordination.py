@@ -17,7 +17,7 @@ from tests.simulation.scenes import founded, leader, values_on
 
 
 class LyingCoordination:
-    """Answers at random: any node may be up, lead or hold a lock; some nodes do not exist and some terms are absurd."""
+    """Answers at random: any node may be up or lead; some nodes do not exist and some terms are absurd."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -39,14 +39,6 @@ class LyingCoordination:
             for node_id in range(1, 5)
             if self._rng.random() < 0.5
         }
-
-    def try_lock(self, name: str, ttl_seconds: float, now: float) -> bool:
-        """Return either."""
-        return self._rng.random() < 0.5
-
-    def lock_owner(self, name: str, now: float) -> NodeId | None:
-        """Return any node or None."""
-        return self._rng.choice([None, NodeId(1), NodeId(4)])
 
 
 class LyingWorld(World):

@@ -10,7 +10,7 @@ from quorumlog.raft import NodeId, Term
 
 
 class LyingPlane:
-    """Answers at random: any node may be up, lead or hold a lock; some nodes do not exist and some terms are absurd."""
+    """Answers at random: any node may be up or lead; some nodes do not exist and some terms are absurd."""
 
     def __init__(self, rng: random.Random, nodes: Sequence[int]) -> None:
         self._rng = rng
@@ -33,11 +33,3 @@ class LyingPlane:
             for node_id in self._nodes
             if self._rng.random() < 0.5
         }
-
-    def try_lock(self, name: str, ttl_seconds: float, now: float) -> bool:
-        """Return either."""
-        return self._rng.random() < 0.5
-
-    def lock_owner(self, name: str, now: float) -> NodeId | None:
-        """Return any node or None."""
-        return self._rng.choice([None, NodeId(1), NodeId(self._nodes[-1])])

@@ -10,7 +10,7 @@ from quorumlog.raft.types import NodeId, Term
 
 
 class LyingCoordination:
-    """A `CoordinationView` whose answers are drawn from `rng`: any member may be up, lead, be idle or hold any lock.
+    """A `CoordinationView` whose answers are drawn from `rng`: any member may be up, lead or be idle.
 
     It also names nodes that do not exist (`member_ids` plus one more), absurd terms and negative figures.
     """
@@ -43,11 +43,3 @@ class LyingCoordination:
             )
             for node_id in chosen
         }
-
-    def try_lock(self, name: str, ttl_seconds: float, now: float) -> bool:
-        """Return either, also to two nodes at once."""
-        return self._rng.random() < 0.5
-
-    def lock_owner(self, name: str, now: float) -> NodeId | None:
-        """Return any node or None."""
-        return self._rng.choice([None, *self._node_ids])

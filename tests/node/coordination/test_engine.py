@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from quorumlog.node.coordination.engine import ENGINE_TIME, CoordinationEngine, LogContradiction, ReplicatedState
+from quorumlog.node.coordination.engine import ENGINE_TIME, CoordinationEngine, LogContradiction
 from quorumlog.node.coordination.settings import PlaneSettings
 from quorumlog.node.coordination.snapshot import Snapshot, SnapshotStore
 from quorumlog.node.coordination.transport import PeerTransport
@@ -19,20 +19,17 @@ class Voter:
 
     def __init__(self) -> None:
         self.applied: list[bytes] = []
-        self.locks = b""
         self.sent: list[tuple[NodeId, Message]] = []
         self._sequence = 0
         members = [NodeId(number) for number in range(1, 6)]
         self.transport = PeerTransport(NodeId(1), 1, members, [], self._send)
         for peer in members[1:]:
             self.transport.peer_up(peer, 7)
-        state = ReplicatedState(self.applied.append, lambda: self.locks, self._restore)
         ENGINE_TIME.now = 0.0
         self.settings = PlaneSettings(compact_entries=8)
-        self.engine = CoordinationEngine(NodeId(1), self.transport, state, random.Random(1), self.settings)
-
-    def _restore(self, locks: bytes) -> None:
-        self.locks = locks
+        self.engine = CoordinationEngine(
+            NodeId(1), self.transport, self.applied.append, random.Random(1), self.settings
+        )
 
     def _send(self, peer: NodeId, payload: bytes) -> None:
         self.sent.append((peer, decode(payload)[1]))
@@ -73,7 +70,7 @@ class Voter:
 def test_the_stand_in_for_the_serializer_speaks_pysyncobjs_states() -> None:
     from pysyncobj.config import SERIALIZER_STATE
 
-    store = SnapshotStore(lambda: b"", lambda locks: None)
+    store = SnapshotStore()
     assert store.checkSerializing() == (SERIALIZER_STATE.NOT_SERIALIZING, None)
     store.serialize((None, (ROW, 9, 2), (ROW, 8, 2), None), 8)
     assert store.checkSerializing() == (SERIALIZER_STATE.SUCCESS, 8)
@@ -163,7 +160,7 @@ def test_a_leader_that_contradicts_what_was_applied_is_told_apart(contradiction:
 def test_a_snapshot_replaces_a_tail_of_which_nothing_is_committed() -> None:
     voter = Voter()
     voter.append(5, (1, 0), [5, 5, 5])
-    snapshot = Snapshot((ROW, 40, 6), (ROW, 41, 6), locks=b"")
+    snapshot = Snapshot((ROW, 40, 6), (ROW, 41, 6))
     message: Message = {"type": "append_entries", "commit_index": 50, "serialized": (snapshot.encode(), True, True)}
     voter.give(2, message, 6)
     assert voter.sent[-1][1] == {"type": "next_node_idx", "next_node_idx": 42, "success": True, "reset": False}

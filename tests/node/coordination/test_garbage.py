@@ -5,8 +5,7 @@ import tracemalloc
 
 import pytest
 
-from quorumlog.node.coordination.commands import LockClaim, encode_announcement, encode_claim
-from quorumlog.node.coordination.locks import MAX_LOCKS, LockTable
+from quorumlog.node.coordination.commands import encode_announcement
 from quorumlog.node.coordination.settings import PlaneSettings
 from quorumlog.node.coordination.snapshot import Snapshot
 from quorumlog.node.coordination.view import Announcement
@@ -49,7 +48,6 @@ class Liar:
             [
                 rng.randbytes(rng.randint(0, 99)),
                 rng.choice(encode_announcement(announcement, rng.randint(0, 99))),
-                encode_claim(LockClaim(f"lock {rng.randint(0, 999)}", node_id, session_id, rng.uniform(0, 9), 0)),
             ]
         )
         return b"\x00" + body
@@ -61,9 +59,7 @@ class Liar:
             return self._append(term)
         if kind == "snapshot":
             index = 1 + self._index(MAX_INDEX - 100)
-            locks = LockTable(NodeId(1), 1)
-            locks.apply(LockClaim("cleaner", NodeId(rng.randint(1, 5)), 1, 5.0, 0), 0.0)
-            snapshot = Snapshot((self._command(), index - 1, 0), (self._command(), index, term), locks.encode())
+            snapshot = Snapshot((self._command(), index - 1, 0), (self._command(), index, term))
             whole = (snapshot.encode(), True, True)
             return {"type": "append_entries", "commit_index": index + rng.randint(0, 3), "serialized": whole}
         if kind == "next":
@@ -109,7 +105,6 @@ def test_well_formed_nonsense_is_survived_within_bounds(seed: int, huge: bool) -
             plane.on_message(peer, network.sessions[peer], payload, network.now)
         assert plane.log_entries <= settings.max_log_entries
         assert len(plane.figures()) <= 3
-        plane.try_lock("cleaner", 1.0, network.now)
     assert plane.counters.received > 500, "the nonsense was not just refused at the door"
     assert plane.counters.malformed == 0
     assert plane.failures > 0, "some of it reached the log, and was found out there"
@@ -204,16 +199,3 @@ def test_every_payload_replayed_in_any_order_changes_nothing() -> None:
         network.planes[receiver].on_message(sender, session_id, payload, network.now)
     assert {node_id: plane.counters.received for node_id, plane in network.planes.items()} == received
     assert not network.queue
-
-
-def test_the_table_of_locks_stays_bounded_when_a_peer_claims_without_end() -> None:
-    network = Network(3)
-    network.announce(1)
-    network.run_until(lambda: network.everyone_sees(1))
-    names = [f"lock {number}" for number in range(3 * MAX_LOCKS)]
-    for start in range(0, len(names), 20):
-        for name in names[start : start + 20]:
-            network.planes[NodeId(2)].try_lock(name, 60.0, network.now)
-        network.run(1)
-    for plane in network.planes.values():
-        assert len([name for name in names if plane.lock_owner(name, network.now) is not None]) == MAX_LOCKS

@@ -273,7 +273,6 @@ def test_a_stopped_plane_answers_nothing_and_says_nothing() -> None:
     assert not plane.figures()
     assert plane.leader_hint(20) is None
     assert not plane.node_is_up(NodeId(2), network.now)
-    assert plane.try_lock("cleaner", 5.0, network.now) is False
 
 
 def test_the_same_seed_gives_the_same_messages() -> None:
@@ -287,40 +286,3 @@ def test_the_same_seed_gives_the_same_messages() -> None:
 
     assert history(7) == history(7)
     assert history(7) != history(8)
-
-
-def test_one_node_at_a_time_holds_a_lock_and_a_dead_ones_lock_passes_on() -> None:
-    network = settled(3)
-    held_by: set[NodeId] = set()
-    while not held_by:
-        network.step()
-        held_by = {i for i, plane in network.planes.items() if plane.try_lock("cleaner", 5.0, network.now)}
-    (owner,) = held_by
-    for _ in range(1000):
-        network.step()
-        held_by = {i for i, plane in network.planes.items() if plane.try_lock("cleaner", 5.0, network.now)}
-        assert held_by == {owner}
-    assert {plane.lock_owner("cleaner", network.now) for plane in network.planes.values()} == {owner}
-    network.kill(owner)
-    lost = network.now
-    held_by = set()
-    while not held_by:
-        network.step()
-        held_by = {i for i, plane in network.planes.items() if plane.try_lock("cleaner", 5.0, network.now)}
-        assert network.now - lost < 15
-    assert len(held_by) == 1
-
-
-def test_a_lock_survives_a_snapshot_and_the_restart_of_all_but_its_owner_in_turn() -> None:
-    network = settled(3)
-    owner = network.planes[NodeId(1)]
-    network.run_until(lambda: owner.try_lock("cleaner", 4.0, network.now))
-    for victim in (2, 3):
-        network.kill(victim)
-        for _ in range(6000):
-            network.step()
-            owner.try_lock("cleaner", 4.0, network.now)
-        restarted = network.start(victim)
-        network.announce(victim)
-        network.run_until(lambda: restarted.lock_owner("cleaner", network.now) == 1)  # noqa: B023 - used at once
-        assert not restarted.try_lock("cleaner", 4.0, network.now)

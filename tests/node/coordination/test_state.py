@@ -1,8 +1,7 @@
-"""The replicated state alone: commands, directory and locks."""
+"""The replicated state alone: commands and directory."""
 
 import math
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,14 +9,11 @@ from quorumlog.node.coordination.commands import (
     MAX_ANNOUNCE_BYTES,
     MAX_GROUPS_PER_NODE,
     AnnouncementPart,
-    LockClaim,
     Malformed,
     decode_command,
     encode_announcement,
-    encode_claim,
 )
 from quorumlog.node.coordination.directory import Directory
-from quorumlog.node.coordination.locks import MAX_LOCKS, LockTable
 from quorumlog.node.coordination.view import Announcement, LeaderHint
 from quorumlog.raft.types import NodeId, Term
 
@@ -70,12 +66,6 @@ def test_arbitrary_bytes_are_no_command_or_one_in_range(command: bytes) -> None:
         assert decoded.part < decoded.parts
     else:
         assert decoded.name
-
-
-@pytest.mark.parametrize("name", ["", "x" * 65])
-def test_a_lock_name_is_short_and_not_empty(name: str) -> None:
-    with pytest.raises(ValueError, match="lock name"):
-        encode_claim(LockClaim(name, NodeId(1), 1, 5.0, 0))
 
 
 def test_only_all_parts_together_replace_what_a_node_said() -> None:
@@ -146,75 +136,3 @@ def test_hints_are_the_highest_term_of_what_all_nodes_said_last(steps: list[tupl
         assert (hint.term if hint is not None else None) == max(terms, default=None)
         if hint is not None:
             assert last[hint.node_id][0][group_id] == hint.term
-
-
-def granted(table: LockTable, *others: LockTable, name: str = "cleaner", ttl_seconds: float = 10.0, now: float) -> bool:
-    """Let `table` claim the lock, if a claim is due, and apply the claim everywhere half a second later."""
-    claim = table.next_claim(name, ttl_seconds, now, retry_seconds=1.0)
-    return claim is not None and {each.apply(claim, now + 0.5) for each in (table, *others)} == {True}
-
-
-def test_the_owner_stops_before_anyone_else_starts() -> None:
-    ours, theirs = LockTable(NodeId(1), 1), LockTable(NodeId(2), 2)
-    assert granted(ours, theirs, now=100.0)
-    assert ours.held("cleaner", 109.9)
-    assert not ours.held("cleaner", 110.0), "counted from the claim"
-    assert theirs.owner("cleaner", 110.4) == 1, "counted from the arrival"
-    assert theirs.next_claim("cleaner", 10.0, 110.4, 1.0) is None
-    assert theirs.next_claim("cleaner", 10.0, 110.5, 1.0) is not None
-
-
-def test_of_two_claims_on_one_version_the_first_in_the_log_wins_everywhere() -> None:
-    ours, theirs = LockTable(NodeId(1), 1), LockTable(NodeId(2), 2)
-    first, second = theirs.next_claim("cleaner", 10.0, 0.0, 1.0), ours.next_claim("cleaner", 10.0, 0.0, 1.0)
-    assert first is not None
-    assert second is not None
-    for table, late in ((ours, 3.0), (theirs, 0.1)):
-        assert table.apply(first, late)
-        assert not table.apply(second, late + 60.0), "whatever the time: the version has moved"
-        assert table.owner("cleaner", late) == 2
-
-
-def test_a_lock_of_an_earlier_process_of_this_node_is_not_ours() -> None:
-    before, after = LockTable(NodeId(1), 1), LockTable(NodeId(1), 2)
-    assert granted(before, after, now=0.0)
-    assert before.held("cleaner", 1.0)
-    assert not after.held("cleaner", 1.0)
-
-
-def test_a_renewal_is_due_from_half_of_the_time_on() -> None:
-    table = LockTable(NodeId(1), 1)
-    assert granted(table, now=0.0)
-    assert not granted(table, now=4.9)
-    assert granted(table, now=5.0)
-    assert table.held("cleaner", 14.9)
-
-
-def test_a_repeated_claim_counts_from_its_first_copy() -> None:
-    table = LockTable(NodeId(1), 1)
-    lost = table.next_claim("cleaner", 10.0, 0.0, 1.0)
-    assert lost is not None
-    assert table.next_claim("cleaner", 10.0, 0.9, 1.0) is None, "not again so soon"
-    assert granted(table, now=4.0)
-    assert table.held("cleaner", 9.9)
-    assert not table.held("cleaner", 10.0)
-
-
-def test_a_restored_table_knows_the_owners_and_lets_none_of_ours_be_held() -> None:
-    ours, theirs, fresh = LockTable(NodeId(1), 1), LockTable(NodeId(2), 2), LockTable(NodeId(3), 3)
-    assert granted(ours, theirs, now=0.0)
-    fresh.restore(ours.encode(), now=3.0)
-    assert fresh.owner("cleaner", 12.9) == 1
-    forgot = LockTable(NodeId(1), 1)
-    forgot.restore(ours.encode(), now=3.0)
-    assert not forgot.held("cleaner", 3.0), "how old it is cannot be known"
-    assert granted(forgot, now=3.0)
-
-
-def test_the_table_is_bounded() -> None:
-    table = LockTable(NodeId(1), 1)
-    for number in range(MAX_LOCKS):
-        assert table.apply(LockClaim(f"lock {number}", NodeId(2), 2, 5.0, 0), 0.0)
-    assert not table.apply(LockClaim("one more", NodeId(2), 2, 5.0, 0), 0.0)
-    assert table.next_claim("one more", 5.0, 0.0, 1.0) is None
-    assert len(table) == MAX_LOCKS

@@ -13,8 +13,6 @@ def test_without_a_plane_nothing_is_known() -> None:
     assert not view.node_is_up(NodeId(1), 0.0)
     assert view.leader_hint(1) is None
     assert not view.figures()
-    assert not view.try_lock("cleaner", 5.0, 0.0)
-    assert view.lock_owner("cleaner", 0.0) is None
 
 
 def test_the_plane_is_a_view() -> None:
@@ -29,4 +27,3 @@ def test_the_liar_is_a_view_that_contradicts_itself_and_repeats_itself_by_seed()
     assert hints == [again.leader_hint(7) for _ in range(200)]
     assert {hint.node_id for hint in hints if hint is not None} == {1, 2, 3, 4}
     assert None in hints
-    assert {view.try_lock("cleaner", 5.0, 0.0) for _ in range(50)} == {True, False}

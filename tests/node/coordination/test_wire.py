@@ -6,10 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.node.coordination.commands import MAX_COMMAND_BYTES, Malformed
-from quorumlog.node.coordination.locks import LockTable
 from quorumlog.node.coordination.snapshot import Snapshot
 from quorumlog.node.coordination.wire import MAX_INDEX, MAX_PAYLOAD_BYTES, MAX_TERM, Envelope, Message, decode, encode
-from quorumlog.raft.types import NodeId
 
 terms = st.integers(1, MAX_TERM)
 indexes = st.integers(2, MAX_INDEX)
@@ -31,7 +29,7 @@ def messages(draw: st.DrawFn) -> tuple[int, Message]:
         }  # fmt: skip
     if kind == "snapshot":
         index = draw(st.integers(2, 1000))
-        snapshot = Snapshot((draw(commands), index - 1, 0), (draw(commands), index, term), b"")
+        snapshot = Snapshot((draw(commands), index - 1, 0), (draw(commands), index, term))
         data = (snapshot.encode(), True, True)
         return term, {"type": "append_entries", "term": term, "commit_index": index, "serialized": data}
     if kind == "next":
@@ -139,12 +137,12 @@ def test_a_payload_above_the_limit_is_malformed_unread() -> None:
         decode(bytes(MAX_PAYLOAD_BYTES + 1))
 
 
-def test_the_lock_table_of_a_snapshot_is_checked_on_arrival() -> None:
-    snapshot = Snapshot((b"\x01", 1, 0), (b"\x01", 2, 5), LockTable(NodeId(1), 1).encode() + b"\x00")
+def test_a_snapshot_with_trailing_bytes_is_rejected() -> None:
+    snapshot = Snapshot((b"\x01", 1, 0), (b"\x01", 2, 5))
     with pytest.raises(Malformed):
         decode(
             encode(
                 Envelope(1, 1, 1, 5),
-                {"type": "append_entries", "commit_index": 2, "serialized": (snapshot.encode(), True, True)},
+                {"type": "append_entries", "commit_index": 2, "serialized": (snapshot.encode() + b"\x00", True, True)},
             )
         )
