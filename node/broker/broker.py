@@ -40,6 +40,7 @@ from quorumlog.node.broker.handlers.subscribe import SubscribeHandler
 from quorumlog.node.broker.health.findings import Findings
 from quorumlog.node.broker.leadership.balancer import LeaderBalancer
 from quorumlog.node.broker.leadership.catch_up import CatchUpTracker
+from quorumlog.node.broker.leadership.change_log import LeaderChangeLog
 from quorumlog.node.broker.leadership.controlled_shutdown import ControlledShutdown
 from quorumlog.node.broker.leadership.failover import Failover
 from quorumlog.node.broker.leadership.startup_election import StartupElection
@@ -138,6 +139,7 @@ class Broker(ReplicaHooks):
         self.outbox = Outbox(self._send_packet)
         self.gate = ProduceGate()
         self.elections_won = 0
+        self.leader_changes = LeaderChangeLog(config.node_id)
         self._descriptor = descriptor
         self._send = send
         self._reclaim = reclaim
@@ -515,6 +517,7 @@ class Broker(ReplicaHooks):
     def _tick_after(self, now: float) -> None:
         self._tick_at = now + self.config.tick_seconds
         self.timers.at(self._tick_at, self._tick)
+        self.leader_changes.flush()
 
     def _tick(self) -> None:
         now = self.clock.now()
@@ -654,11 +657,13 @@ class Broker(ReplicaHooks):
     def on_role(self, replica: Replica) -> None:
         """Tell whoever waits at a leader that is none any more."""
         self.elections_won += replica.leads
+        self.leader_changes.note(replica, leads=replica.leads)
         if replica.partition is not None:
             self._progressed[replica.group_id] = replica
         self.groups.on_role(replica)
 
     def _on_removed(self, replica: Replica) -> None:
+        self.leader_changes.note(replica, leads=False)
         self._progressed[replica.group_id] = replica
         if replica.group_id == CLUSTER_GROUP_ID:
             self.groups.on_catalogue_lost()

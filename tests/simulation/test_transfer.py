@@ -7,6 +7,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.proto import client_pb2 as pb
+from tests.node.broker.lone_broker import LoneBroker
 from tests.simulation.scenes import FAST, acked, answer, batch, isolate, leader, others, produce, replica_of, with_topic
 from tests.simulation.test_moving import group_of, reassign, settled, world_of
 
@@ -175,3 +176,23 @@ def test_a_node_that_could_not_catch_up_does_not_stop_the_partition_again_until_
     target.release_syncs()
     world.run(ELECTION_SECONDS)
     assert not answer(world, transfer(node, target.node_id)).HasField("error")
+
+
+def test_leader_changes_are_logged_and_many_at_once_are_summarized(caplog):
+    caplog.set_level("INFO", "quorumlog.node.broker.leadership.change_log")
+    world, _ = with_topic(0)
+    world.run(5.0)
+    old = leader(world)
+    new, term = others(world, old)[0], replica_of(old).raft.term
+    transfer(old, new.node_id)
+    world.run(ELECTION_SECONDS)
+    assert f"node {old.node_id} stepped down as leader of t partition 0 (term {term})" in caplog.messages
+    assert f"node {new.node_id} became leader of t partition 0 (term {term + 1})" in caplog.messages
+
+    node = LoneBroker()
+    node.pass_time(5)
+    caplog.clear()
+    node.create("wide", partitions=20)
+    node.pass_time(1)
+    (line,) = caplog.messages
+    assert line.startswith("node 1 became leader of 20 partitions and stepped down from 0: became leader of wide")
