@@ -117,7 +117,9 @@ def attacks() -> dict[str, Attack]:
     def fetch(topic: str, offset: int = 0, count: int = 1, rows: bool = False) -> bytes:
         wanted = [pb.FetchPartition(topic=topic, offset=offset)] * count
         form = pb.ROWS if rows else pb.BATCHES
-        return wire(pb.FetchRequest(partitions=wanted, max_wait_ms=60_000, min_bytes=1 << 30, format=form))
+        return wire(
+            pb.FetchRequest(partitions=wanted, max_wait_ms=60_000, min_bytes=1 << 30, max_bytes=1 << 30, format=form)
+        )
 
     def subscribe(*wanted: pb.FetchPartition) -> bytes:
         return wire(pb.SubscribeRequest(open=pb.SubscribeOpen(partitions=wanted, credit_bytes=1 << 31)))

@@ -216,7 +216,7 @@ def test_connections_that_stall_are_closed_and_a_quiet_call_is_not(make_cluster:
 
 def test_one_that_fills_the_memory_for_clients_and_never_reads_is_hung_up_on(node: NodeProcess) -> None:
     first, *_ = [node.log.ProduceOnce(produce("t", encode_columns([NOISE]))).results[0] for _ in range(3)]
-    fetch = pb.FetchRequest(partitions=[pb.FetchPartition(topic="t", offset=first.base_offset)])
+    fetch = pb.FetchRequest(partitions=[pb.FetchPartition(topic="t", offset=first.base_offset)], max_bytes=8 << 20)
 
     async def scene() -> None:
         async with connected(node.client_address) as connection:

@@ -13,7 +13,10 @@ from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import make_error
 
 FETCH_SIZE_BYTES_MAX: Final = 8 << 20
-"""Of one answer, whatever the client asks for, and one batch more: together they fit into one message."""
+"""Caps `max_bytes`. Only the first batch or row of a response may exceed that limit."""
+
+FETCH_SIZE_BYTES_DEFAULT: Final = 3 << 20
+"""gRPC clients accept 4 MiB by default; the rest is left for batch and partition headers."""
 
 FETCH_WAIT_MS_MAX: Final = 60_000
 PARTITIONS_MAX: Final = 4096
@@ -88,7 +91,7 @@ class FetchHandler:
         poll.reservation.release(poll.held_bytes)
         poll.held_bytes = 0
         poll.order = [(self._first + place) % count for place in range(count)]
-        poll.left_bytes = min(poll.request.max_bytes or FETCH_SIZE_BYTES_MAX, FETCH_SIZE_BYTES_MAX)
+        poll.left_bytes = min(poll.request.max_bytes or FETCH_SIZE_BYTES_DEFAULT, FETCH_SIZE_BYTES_MAX)
         poll.share = 0.0
         self._go_on(poll)
 
@@ -117,6 +120,11 @@ class FetchHandler:
         poll.reading = None
         size_bytes = _payload_bytes(result)
         poll.left_bytes -= size_bytes
+        if size_bytes and poll.left_bytes < 0 and poll.held_bytes:
+            # The reader always returns one batch or row, but this response has some already.
+            result.ClearField("batches")
+            result.ClearField("rows")
+            size_bytes = 0
         held_bytes = size_bytes + parsed_bytes(result)
         poll.held_bytes += held_bytes
         poll.reservation.hold(held_bytes)
@@ -133,6 +141,7 @@ class FetchHandler:
         enough = (
             size_bytes >= max(poll.request.min_bytes, 1)
             or poll.share >= 1
+            or poll.left_bytes <= 0
             or any(_is_cut_short(result) for result in results)  # no wait would bring more into this answer
             or any(result.HasField("error") for result in results)
         )

@@ -31,8 +31,10 @@ ITEMS_MAX: Final = 4096
 """Batches, or rows, that are enough for one turn of the loop: each takes 10 to 35 µs to make, however small it is."""
 
 ROWS_SIZE_BYTES_MAX: Final = 16 << 20
-"""Of one batch as rows, which may be a thousand times its size as stored; with what may stand before it in an answer it
-fits into one message."""
+"""Limit for a single row, which may be a thousand times larger than its compressed batch."""
+
+_ROW_FRAMING_BYTES: Final = 5
+"""Upper bound of the protobuf tag and length before a row."""
 
 Done = Callable[[client_pb2.FetchedPartition], None]
 
@@ -378,16 +380,18 @@ def _add_rows(answer: client_pb2.FetchedPartition, entries: Sequence[Entry], off
             error = make_error(invalid.code, where + f"cannot be unpacked: {invalid.message}", hint=invalid.hint)
         except CodecUnavailable as unavailable:
             error = make_error(client_pb2.UNSUPPORTED_VERSION, where + f"cannot be unpacked: {unavailable}")
-        batch_bytes = sum(row.ByteSize() for row in rows)
-        if batch_bytes > ROWS_SIZE_BYTES_MAX:
-            message = where + f"has {batch_bytes} bytes as rows; the limit for a response is {ROWS_SIZE_BYTES_MAX}"
+        if rows and (row_bytes := rows[0].ByteSize()) > ROWS_SIZE_BYTES_MAX:
+            message = where + f"has a record of {row_bytes} bytes; the limit for a row is {ROWS_SIZE_BYTES_MAX}"
             error = make_error(client_pb2.RECORD_TOO_LARGE, message, hint="fetch it in the format BATCHES")
         if error is not None:
             if not size_bytes:
                 answer.error.CopyFrom(error)
             return
-        answer.rows.records.extend(rows)
-        size_bytes += batch_bytes
+        for row in rows:
+            size_bytes += row.ByteSize() + _ROW_FRAMING_BYTES
+            if size_bytes > size_bytes_max and answer.rows.records:
+                return
+            answer.rows.records.append(row)
         if size_bytes >= size_bytes_max or len(answer.rows.records) >= ITEMS_MAX:
             return
 

@@ -37,7 +37,7 @@ def test_one_answer_stays_below_the_limit_of_a_message_whatever_is_asked_for(nod
         node.produce("t", batch([b"x" * 900_000]))
     greedy = [pb.FetchPartition(topic="t")] * 40
     (answer,) = fetch(node, *greedy, max_bytes=(1 << 32) - 1)
-    assert 8 << 20 < answer.ByteSize() < 24 << 20
+    assert 7 << 20 < answer.ByteSize() < 8 << 20
 
 
 def test_rows_of_batches_that_compress_well_come_a_few_at_a_time(node: LoneBroker) -> None:
@@ -45,7 +45,7 @@ def test_rows_of_batches_that_compress_well_come_a_few_at_a_time(node: LoneBroke
     for _ in range(8):
         node.produce("t", batch([compressible(6 << 20)], compression=pb.GZIP))
     (answer,) = fetch(node, pb.FetchPartition(topic="t"), format=pb.ROWS)
-    assert len(answer.partitions[0].rows.records) == 2, "as many as pass 8 MiB"
+    assert len(answer.partitions[0].rows.records) == 1
 
 
 def test_a_batch_whose_rows_do_not_fit_into_an_answer_is_to_be_fetched_as_a_batch(node: LoneBroker) -> None:
@@ -119,7 +119,7 @@ def test_a_fetch_misses_nothing_that_comes_while_it_reads_another_partition(node
         node.produce("t", batch([b"x" * 900_000]), partition=1)
     node.cold_reads.held = True
     wanted = [pb.FetchPartition(topic="t", partition=number) for number in range(2)]
-    answers = fetch(node, *wanted, max_wait_ms=60_000, min_bytes=4_000_000)
+    answers = fetch(node, *wanted, max_wait_ms=60_000, min_bytes=4_000_000, max_bytes=8 << 20)
     node.produce("t", batch([b"x" * 900_000]))
     node.cold_reads.release()
     node.settle()
@@ -239,3 +239,24 @@ def test_small_batches_and_rows_come_a_bounded_number_at_a_time(
         assert 0 < sum(counts) < 20
         for one, count in zip(wanted, counts, strict=True):
             one.offset += count
+
+
+@pytest.mark.parametrize("form", [pb.BATCHES, pb.ROWS])
+def test_a_default_fetch_fits_the_default_limit_of_grpc_clients(node, form):
+    node.create("t", partitions=3, max_message_bytes="3000000")
+    for number in range(3):
+        node.produce("t", batch([b"x" * 2_500_000]), partition=number)
+    wanted = [pb.FetchPartition(topic="t", partition=number) for number in range(3)]
+    (answer,) = fetch(node, *wanted, format=form, min_bytes=3_000_000, max_wait_ms=1000)
+    assert 2_500_000 < answer.ByteSize() < 4 << 20
+
+
+def test_rows_stop_at_max_bytes_within_a_batch_and_none_is_skipped(node):
+    node.create("t")
+    values, read = [b"%0100d" % number for number in range(50)], []
+    node.produce("t", batch(values[:30]), batch(values[30:]))
+    while len(read) < len(values):
+        (answer,) = fetch(node, pb.FetchPartition(topic="t", offset=len(read)), format=pb.ROWS, max_bytes=1000)
+        assert 0 < answer.partitions[0].rows.ByteSize() <= 1000
+        read += [row.value for row in answer.partitions[0].rows.records]
+    assert read == values
