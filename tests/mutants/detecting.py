@@ -11,8 +11,6 @@ import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from quorumlog.chaos.record import RECORD_OF_SEEDS
-
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDERS: Final = ("chaos", "client", "node", "proto", "raft", "tests")
 FILES: Final = ("pyproject.toml",)
@@ -44,7 +42,7 @@ def tree_hash() -> str:
     paths = [ROOT / name for name in FILES]
     for folder in FOLDERS:
         paths += [path for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix in {".py", ".txt"}]
-    for path in sorted(set(paths) - {ROOT / RECORD_OF_SEEDS}):
+    for path in sorted(paths):
         digest.update(path.relative_to(ROOT).as_posix().encode() + b"\0" + path.read_bytes() + b"\0")
     return digest.hexdigest()[:16]
 
