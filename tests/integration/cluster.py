@@ -106,7 +106,7 @@ class NodeProcess:
         self.client_address = f"127.0.0.1:{ports[0]}"
         self.peer_address = f"127.0.0.1:{ports[1]}"
         self.process: subprocess.Popen[bytes] | None = None
-        self._program = program
+        self.program = program
         self._channel: grpc.Channel | None = None
         folder.mkdir(parents=True, exist_ok=True)
         self.configure(**settings)
@@ -134,7 +134,7 @@ class NodeProcess:
         assert self.process is None, f"node {self.node_id} runs"
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, *self._program, "--config", str(self.config)],
+                [sys.executable, *self.program, "--config", str(self.config)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
