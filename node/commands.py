@@ -10,7 +10,6 @@ import os
 import signal
 import sys
 from dataclasses import replace
-from pathlib import Path
 
 import uvloop
 
@@ -23,6 +22,7 @@ from quorumlog.node.dev import DevCluster
 from quorumlog.node.errors import NodeError
 from quorumlog.node.runtime.pidfile import pid_file
 from quorumlog.node.runtime.systemd import Notifier
+from quorumlog.proto.paths import user_path
 
 GC_THRESHOLD = 50_000
 """Allocations between collections of the youngest generation: batches come and go by reference counts, and a collection
@@ -52,7 +52,7 @@ def config(parser: argparse.ArgumentParser) -> None:
 def _add_settings(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--config",
-        type=Path,
+        type=user_path,
         metavar="node.toml",
         help="the node's settings file; QUORUMLOG_* environment variables override it",
     )
@@ -67,7 +67,9 @@ def dev(parser: argparse.ArgumentParser) -> None:
         type=int,
         help="client port of the first node, 0 for free ports (default 7070, or the port saved in DATA)",
     )
-    parser.add_argument("--data", type=Path, help="data folder to keep (default: a temporary folder, deleted on exit)")
+    parser.add_argument(
+        "--data", type=user_path, help="data folder to keep (default: a temporary folder, deleted on exit)"
+    )
     parser.set_defaults(run=run_dev)
 
 

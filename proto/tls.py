@@ -1,5 +1,7 @@
-"""The folder from which nodes and clients take what TLS needs. Its names are those of a Kubernetes secret."""
+"""Reads the TLS folder of a node or client. The file names are those of a Kubernetes TLS secret."""
 
+import errno
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -8,13 +10,17 @@ AUTHORITIES_NAME: Final = "ca.crt"
 CERTIFICATE_NAME: Final = "tls.crt"
 KEY_NAME: Final = "tls.key"
 
+_FILE_BYTES_MAX: Final = 4 << 20
+_NOT_TEXT: Final = bytes([0, *range(128, 256)])
+_BLOCK: Final = re.compile(rb"(-----BEGIN [A-Z0-9 ]+-----)([A-Za-z0-9+/=\s]*)(-----END [A-Z0-9 ]+-----)")
+
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
     """What such a folder has held at one time, all of it PEM.
 
     Args:
-        authorities: the certificates of all whose signature is believed.
+        authorities: the trusted CA certificates.
         certificate: one's own, and behind it those that lead to an authority. Empty, as the key, for a client that
             shows none.
         key: its private key.
@@ -27,8 +33,31 @@ class TlsFiles:
 
 def read_tls(folder: Path) -> TlsFiles:
     """Read a folder, in which certificate and key may be missing together. Raises OSError."""
-    authorities = (folder / AUTHORITIES_NAME).read_bytes()
+    authorities = read_pem(folder / AUTHORITIES_NAME)
     certificate, key = folder / CERTIFICATE_NAME, folder / KEY_NAME
     if not certificate.exists() and not key.exists():
         return TlsFiles(authorities)
-    return TlsFiles(authorities, certificate.read_bytes(), key.read_bytes())
+    return TlsFiles(authorities, read_pem(certificate), read_pem(key))
+
+
+def read_pem(path: Path) -> bytes:
+    """Read a PEM file into the strict form that gRPC needs, however it was saved, pasted or concatenated.
+
+    A malformed file is returned for the parser to reject. Raises OSError.
+    """
+    with path.open("rb") as file:
+        data = file.read(_FILE_BYTES_MAX + 1)
+    if len(data) > _FILE_BYTES_MAX:
+        raise OSError(errno.EFBIG, f"a PEM file may have at most {_FILE_BYTES_MAX >> 20} MiB", str(path))
+    # PEM is ASCII, so this undoes byte order marks and UTF-16, even where files of several encodings were joined.
+    text = data.translate(None, _NOT_TEXT)
+    blocks = _BLOCK.findall(text)
+    if not blocks:
+        return data
+    if len(blocks) != text.count(b"-----BEGIN "):
+        raise OSError(errno.EINVAL, "one of its PEM blocks is truncated or damaged", str(path))
+    return b"".join(
+        line + b"\n"
+        for begin, body, end in blocks
+        for line in (begin, *re.findall(rb".{1,64}", b"".join(body.split())), end)
+    )

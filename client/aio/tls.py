@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import os
 import ssl
+import tempfile
 from pathlib import Path
 from typing import Final, TypeAlias
 
 from quorumlog.aio.timeouts import within
 from quorumlog.errors import ConnectionFailed, InvalidRequest
+from quorumlog.proto.paths import user_path
 from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
 
 TlsFolder: TypeAlias = str | os.PathLike[str]
@@ -22,14 +24,14 @@ _WRONG_NAME_CODES: Final = (62, 64)
 
 
 class ClientTls:
-    """What a client believes and shows.
+    """A client's trusted CAs and its own certificate.
 
     Raises:
         InvalidRequest: the folder's files cannot be used.
     """
 
     def __init__(self, folder: TlsFolder) -> None:
-        self._folder = Path(folder).absolute()
+        self._folder = user_path(folder).absolute()
         try:
             self.files = read_tls(self._folder)
             self._context = self._context_of(self.files)
@@ -52,7 +54,13 @@ class ClientTls:
         context = _context()
         context.load_verify_locations(cadata=files.authorities.decode("ascii", "ignore"))
         if files.certificate or files.key:
-            context.load_cert_chain(self._folder / CERTIFICATE_NAME, self._folder / KEY_NAME, password=b"")
+            try:
+                context.load_cert_chain(self._folder / CERTIFICATE_NAME, self._folder / KEY_NAME, password=b"")
+            except ssl.SSLError:
+                # `ssl` loads keys only from files, and these may need normalizing. The folder is private (0700).
+                with tempfile.TemporaryDirectory() as folder:
+                    (copy := Path(folder, "chain.pem")).write_bytes(files.certificate + files.key)
+                    context.load_cert_chain(copy, password=b"")
         return context
 
     async def failure(self, address: str) -> ConnectionFailed | None:
@@ -62,8 +70,8 @@ class ClientTls:
         except ssl.SSLCertVerificationError as error:
             hint = f"{self._folder / AUTHORITIES_NAME} must hold the cluster's authority, and both clocks be right"
             if error.verify_code in _WRONG_NAME_CODES:
-                hint = "connect by a name that it has, or make it anew with this one: quorumlog cert --node ID=HOST"
-            return _failed(address, "tls", f"the certificate of {address} is not taken: {error.verify_message}", hint)
+                hint = "connect by a name that it has, or reissue it with this one: quorumlog cert --node ID=HOST"
+            return _failed(address, "tls", f"the certificate of {address} is not trusted: {error.verify_message}", hint)
         except ssl.SSLError as error:
             if error.reason not in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
                 return None
@@ -73,11 +81,11 @@ class ClientTls:
         if welcome:
             return None
         # gRPC sends no alert, so a proxy with nobody behind it looks the same.
-        message = f"{address} hangs up after the handshake, as when it"
+        message = f"{address} closed the connection after the handshake; it probably"
         if not self.files.certificate:
             return _failed(address, "auth", f"{message} wants a certificate: {self._folder} has none", _MAKE)
-        hint = f"see whether it has ended, or is of another authority; {_MAKE}"
-        return _failed(address, "auth", f"{message} does not take the certificate in {self._folder}", hint)
+        hint = f"check whether it has expired, or is signed by another CA; {_MAKE}"
+        return _failed(address, "auth", f"{message} rejects the certificate in {self._folder}", hint)
 
 
 async def lack_of_tls(address: str) -> ConnectionFailed | None:
@@ -89,11 +97,12 @@ async def lack_of_tls(address: str) -> ConnectionFailed | None:
         await _shake_hands(address, context)
     except OSError:
         return None
-    return _failed(address, "tls", f"{address} expects TLS", f"name a folder with its authority: {_HOW}")
+    return _failed(address, "tls", f"{address} expects TLS", f"pass a folder with the cluster's ca.crt: {_HOW}")
 
 
 def _context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like gRPC, trust an intermediate CA without its root
     context.set_alpn_protocols(["h2"])
     return context
 

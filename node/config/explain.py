@@ -17,6 +17,7 @@ WIDTH: Final = 100
 _HEAD: Final = (
     "# The settings of one quorumlog node: quorumlog node --config node.toml\n"
     "# Commented-out settings show the default, or an example. `quorumlog config check` validates this file.\n"
+    '# Durations and sizes take units, in quotes: "1h30m", "512MiB".\n'
 )
 
 

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import difflib
+import logging
+import os
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import MISSING
 from pathlib import Path
 from typing import Final
 
-from quorumlog.node.config.settings import FIELDS, ConfigError, NodeConfig
+from quorumlog.node.config.settings import FIELDS, ConfigError, NodeConfig, setting_of
+from quorumlog.proto.text import TextInvalid, read_text
+from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size
+
+log = logging.getLogger(__name__)
 
 PREFIX: Final = "QUORUMLOG_"
 _KINDS: Final = {
@@ -21,6 +28,8 @@ _KINDS: Final = {
     "tuple[str, ...]": "a list of quoted strings",
 }
 """By the types of `NodeConfig`."""
+_BOOLEANS: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+_FILE_BYTES_MAX: Final = 1 << 20
 
 
 def variable_of(name: str) -> str:
@@ -55,7 +64,15 @@ def load_config(path: Path | None, environment: Mapping[str, str]) -> NodeConfig
 
 def settings_in(environment: Mapping[str, str]) -> dict[str, str]:
     """The texts of the variables that are settings, by the names of those. An empty one is not set."""
-    return {name: text for name in FIELDS if name != "environment" and (text := environment.get(variable_of(name)))}
+    # An env file's byte order mark ends up in the name of its first variable.
+    variables = {variable.lstrip("\ufeff"): text for variable, text in environment.items() if _unquoted(text)}
+    return {name: text for name in FIELDS if name != "environment" and (text := variables.get(variable_of(name)))}
+
+
+def _unquoted(text: str) -> str:
+    """Remove what env files leave around a value: spaces, the CR of a CRLF, and (with Docker) quotes."""
+    text = text.strip()
+    return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
 
 
 def misspelt_in(environment: Mapping[str, str]) -> Iterator[str]:
@@ -77,15 +94,28 @@ def unknown_setting(name: str) -> ConfigError:
 
 def _read(path: Path) -> dict[str, object]:
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8-sig"))  # editors of Windows begin a file with a mark
+        text = read_text(path, _FILE_BYTES_MAX)
     except OSError as error:
         raise ConfigError(
             f"cannot read {path}: {error.strerror}; give the path of a node.toml with --config"
         ) from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path} is not TOML: it is not UTF-8 text ({error.reason} at byte {error.start})") from error
-    except (ValueError, RecursionError) as error:
+    except TextInvalid as error:
         raise ConfigError(f"{path} is not TOML: {error}") from error
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{path} is not TOML: {error}{_syntax_hint(text, str(error))}") from error
+
+
+def _syntax_hint(text: str, error: str) -> str:
+    """The likely fix for the line that a TOML error names."""
+    number = re.search(r"at line (\d+)", error)
+    line = text.split("\n")[int(number[1]) - 1 if number else -1]
+    if odd := re.search("[\u00a0\u200b\u2018-\u201e]", line):
+        return f"; replace the typographic quote or space U+{ord(odd[0]):04X} with a plain one"
+    if "overwrite" in error:
+        return "; the setting is given twice"
+    return '; write name = value, with quotes around text and values with units, as in memory_bytes = "2GiB"'
 
 
 def _kind_of(name: str) -> str:
@@ -96,6 +126,9 @@ def _kind_of(name: str) -> str:
 
 def _parse(name: str, text: str) -> object:
     """A variable as the file would have it; as it is where it cannot be read, for `_convert` to refuse."""
+    if _kind_of(name) == "Path":
+        return text  # `_path` needs it as written
+    text = _unquoted(text)
     try:
         match _kind_of(name):
             case "int":
@@ -103,9 +136,9 @@ def _parse(name: str, text: str) -> object:
             case "float":
                 return float(text)
             case "bool":
-                return {"true": True, "false": False}.get(text.lower(), text)
+                return _BOOLEANS.get(text.lower(), text)
             case "tuple[str, ...]":
-                return text.replace(",", " ").split()
+                return [text]
             case _:
                 return text
     except ValueError:
@@ -114,16 +147,59 @@ def _parse(name: str, text: str) -> object:
 
 def _convert(name: str, value: object, folder: Path) -> object:
     match kind := _kind_of(name), value:
-        case ("bool", bool()) | ("str", str()):
+        case "bool", bool():
             return value
+        case "str", str(text):
+            choices = {choice.lower(): choice for choice in setting_of(FIELDS[name]).choices}
+            return choices.get(text.strip().lower(), text.strip())
+        case "int" | "float", str(text) if setting_of(FIELDS[name]).unit.startswith(("seconds", "bytes")):
+            return _convert(name, _quantity(name, text), folder)
         case "int", int() if not isinstance(value, bool):
             return value
         case "float", int() | float() if not isinstance(value, bool):
             return float(str(value))  # by its digits: a whole number too large for a float is infinite then
-        case "Path", str(text) if text and "\0" not in text:
-            # Certificates are exchanged by turning a link; the data folder of a node that runs must not be.
-            return (folder / text).absolute() if name == "tls" else (folder / text).resolve()
+        case "Path", str(text) if _unquoted(text) and "\0" not in text:
+            path = _path(name, text, folder)
+            # Certificates are rotated by changing a symlink; the data folder of a running node must not move.
+            return path.absolute() if name == "tls" else path.resolve()
         case "tuple[str, ...]", list(texts) if all(isinstance(text, str) for text in texts):
-            return tuple(texts)
+            return tuple(re.findall(r"[^,;\s]+", ",".join(texts)))
         case _:
             raise ConfigError(f"{name} = {value!r} must be {_KINDS[kind]}")
+
+
+def _quantity(name: str, text: str) -> float:
+    """A duration, size or rate with its unit."""
+    unit = setting_of(FIELDS[name]).unit
+    try:
+        if unit == "seconds":
+            return parse_duration(text)
+        return parse_size(text if unit == "bytes" else text.strip().removesuffix("/s"))
+    except UnitInvalid as error:
+        raise ConfigError(f"{name} = {error}") from error
+
+
+def _path(name: str, text: str, folder: Path) -> Path:
+    """Expand `~`. Release 0.1 took paths literally, so a literal folder that has files stays in use."""
+    expanded = os.path.expanduser(_unquoted(text))
+    literal, meant = folder / text, folder / expanded
+    unresolved = expanded.startswith(("~", "$"))
+    if (literal != meant or unresolved) and _has_files(literal):
+        log.warning(
+            "%s = %r is taken literally, because %r already has files; move that folder while the node is stopped, "
+            "or set its absolute path",
+            name,
+            text,
+            str(literal.absolute()),
+        )
+        return literal
+    if unresolved:
+        raise ConfigError(f"{name} = {text!r} begins with a variable or an unknown user: write the full path")
+    return meant
+
+
+def _has_files(folder: Path) -> bool:
+    try:
+        return any(folder.iterdir())
+    except OSError:
+        return os.path.lexists(folder)  # an unreadable folder may hold data

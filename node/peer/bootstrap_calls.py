@@ -8,6 +8,7 @@ from typing import Final
 
 import grpc
 
+from quorumlog.node.config.settings import address_problem
 from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.dial_errors import failure_of
@@ -78,6 +79,8 @@ async def refuse_astray(
 
 async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb2.IdentifyResponse | str:
     """Who answers at a peer address, or why nobody does. With TLS it is asked twice: who it is, and to prove that."""
+    if problem := address_problem(address):
+        return problem
     answer = await _ask(transport, address, None, seconds)
     if isinstance(answer, str) or transport.files is None:
         return answer

@@ -87,7 +87,9 @@ def _certificates(pem: bytes, name: str) -> list[x509.Certificate]:
         for certificate in certificates:  # these are parsed when they are first asked for
             _ = certificate.extensions, certificate.issuer, certificate.subject, certificate.public_key()
     except Exception as error:  # damaged DER has half a dozen kinds of its own
-        raise CertificateUnusable(f"{name} is missing, or holds no certificate in PEM") from error
+        raise CertificateUnusable(
+            f"{name} is missing, or holds no certificate in PEM (convert DER or PKCS#12 first)"
+        ) from error
     return certificates
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import sys
 from datetime import timedelta
-from pathlib import Path
 from typing import Final
 
 from cryptography import x509
@@ -13,6 +12,7 @@ from cryptography import x509
 from quorumlog.node.clock import SystemClock, wall_time
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.issuing import AUTHORITY_LIFETIME, Authority, check_client, check_host
+from quorumlog.proto.paths import user_path
 
 AUTHORITY_FOLDER: Final = "authority"
 
@@ -22,7 +22,7 @@ def cert(parser: argparse.ArgumentParser) -> None:
 
     Naming one again renews it. Each gets its own folder and nothing else; FOLDER/authority stays with you.
     """
-    parser.add_argument("folder", type=Path, metavar="FOLDER")
+    parser.add_argument("folder", type=user_path, metavar="FOLDER")
     parser.add_argument(
         "--node",
         type=_node,

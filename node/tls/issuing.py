@@ -19,7 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, node_name
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
+from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, read_pem
 
 AUTHORITY_KEY_NAME: Final = "ca.key"
 AUTHORITY_LIFETIME: Final = timedelta(days=3650)
@@ -115,8 +115,8 @@ def _load(
         "them, or create a new CA in another folder"
     )
     try:
-        key = serialization.load_pem_private_key(key_path.read_bytes(), password=None)
-        trusted = x509.load_pem_x509_certificates(certificate_path.read_bytes())
+        key = serialization.load_pem_private_key(read_pem(key_path), password=None)
+        trusted = x509.load_pem_x509_certificates(read_pem(certificate_path))
         own = [one for one in trusted if one.public_key() == key.public_key()]
     except (FileNotFoundError, ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise unusable from error

@@ -47,7 +47,7 @@ def fails_to_start(node: NodeProcess, *words: str) -> int:
         ("node_id = 0", ("node_id = 0", "between 1 and")),
         ('cluster_id = "orders"', ("cluster_id", "UUID", "cluster status")),
         ("tick_secs = 1.0", ("'tick_secs'", "did you mean tick_seconds")),
-        ('tick_seconds = "fast"', ("tick_seconds = 'fast'", "a number")),
+        ('tick_seconds = "fast"', ("tick_seconds = 'fast'", "is not a duration")),
         ('log_level = "loud"', ("log_level", "debug, info")),
         ("tick_seconds = ", ("is not TOML",)),
     ],

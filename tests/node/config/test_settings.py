@@ -79,7 +79,7 @@ def test_a_setting_that_is_missing_is_named(tmp_path: Path, missing: str) -> Non
     [
         ("tick_second = 1", "did you mean tick_seconds?"),
         ("zzz = 1", "settings are node_id"),
-        ('tick_seconds = "fast"', "tick_seconds = 'fast' must be a number"),
+        ('tick_seconds = "fast"', "tick_seconds = 'fast' is not a duration"),
         ("election_ticks = true", "election_ticks = True must be a whole number"),
         ("coordination = 1", "coordination = 1 must be true or false"),
         ("tick_seconds = nan", "tick_seconds = nan is not between 0.001 and 10"),
@@ -102,6 +102,15 @@ def test_a_setting_that_is_missing_is_named(tmp_path: Path, missing: str) -> Non
         ('peer_advertised = "example.org:0"', "needs a port other than 0"),
         ('peers = "a:7170"', "peers = 'a:7170' must be a list of quoted strings"),
         ('peers = ["a"]', "peers = 'a' is not host:port"),
+        ('peers = ["a:86606"]', "a number up to 65535"),
+        ('peers = ["a:1:2"]', "neither a host name nor an IP address"),
+        ('peers = ["10.0.0.256:1"]', "neither a host name nor an IP address"),
+        ('client_advertised = "http://a:1"', "leave out 'http://'"),
+        ('client_advertised = "a:1,b:2"', "give one address"),
+        ('tls = "$HOME/tls"', "write the full path"),
+        ("memory_bytes = 2GiB", "quotes around"),
+        ('memory_bytes = "2G"', "is not a size"),
+        ("rack = \u201ca\u201d", "typographic quote"),
         ("this is no TOML", "is not TOML"),
     ],
 )
@@ -127,8 +136,8 @@ def test_values_that_are_needed_are_checked(tmp_path: Path, good: str, bad: str,
 
 def test_a_file_that_is_no_text_is_refused_by_name(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
-    path.write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match="not UTF-8"):
+    path.write_bytes(b"# caf\xe9")
+    with pytest.raises(ConfigError, match="line 1 is not valid UTF-8"):
         load_config(path, {})
 
 
@@ -244,3 +253,26 @@ def test_config_explain_tells_default_unit_range_and_how_it_changes(capsys: pyte
     assert main(["config", "explain"]) == 0
     assert capsys.readouterr().out.count("  default  ") == len(FIELDS)
     assert main(["config", "explain", "tick"]) == 2
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_saved_on_windows_gives_the_same_settings(tmp_path, encoding):
+    assert load(tmp_path, GOOD.replace("\n", "\r\n").encode(encoding)) == load(tmp_path, GOOD)
+
+
+def test_units_and_address_lists_in_files_and_variables(tmp_path):
+    text = GOOD + 'tick_seconds = "50ms"\nscrub_bytes_per_second = "2MB/s"\npeers = ["a:1, [::1]:2"]'
+    variables = {"\ufeffQUORUMLOG_MEMORY_BYTES": "1GiB\r", "QUORUMLOG_LOG_LEVEL": '"DEBUG"\r', "QUORUMLOG_TLS": "\r"}
+    config = load(tmp_path, text, **variables)
+    assert (config.tick_seconds, config.scrub_bytes_per_second, config.peers) == (0.05, 2e6, ("a:1", "[::1]:2"))
+    assert (config.memory_bytes, config.log_level, config.tls) == (1 << 30, "debug", None)
+
+
+def test_a_tilde_is_the_home_folder_unless_data_is_already_under_that_name(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    text = GOOD.replace('"data"', '"~/x"')
+    assert load(tmp_path, text).data == tmp_path / "home/x"
+    assert not caplog.text
+    (tmp_path / "~/x/db").mkdir(parents=True)
+    assert load(tmp_path, text).data == tmp_path / "~/x"
+    assert "is taken literally" in caplog.text

@@ -285,5 +285,5 @@ def test_files_that_stay_as_they_are_are_checked_again_only_when_their_time_is_o
 
 def test_a_key_that_the_node_may_not_read_is_not_to_be_made_anew(pki: Pki) -> None:
     folder, denied = pki.node(1), PermissionError(13, "Permission denied", "tls.key")  # root may read anything
-    with patch.object(Path, "read_bytes", side_effect=denied), pytest.raises(CertificateUnusable, match="user read it"):
+    with patch.object(Path, "open", side_effect=denied), pytest.raises(CertificateUnusable, match="user read it"):
         check(folder)

@@ -8,6 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from quorumlog import aio
 from quorumlog.cli.doctor.examine import examine, judge
@@ -43,14 +46,14 @@ def give_up_if_hopeless(wait: Wait) -> None:
             lambda pki: trust(Pki(pki.folder / "other").client(), pki),
             "127.0.0.1",
             "auth",
-            "does not take the certificate in",
+            "rejects the certificate in",
         ),
         (
             lambda pki: trust(pki.node(1), pki, Pki(pki.folder / "old", 2 * YEAR)),
             lambda pki: trust(Pki(pki.folder / "old", 2 * YEAR).client(), pki),
             "127.0.0.1",
             "auth",
-            "it has ended",
+            "it has expired",
         ),
     ],
 )
@@ -139,3 +142,42 @@ def test_a_peer_that_comes_back_with_other_tls_is_named(
                 assert finding.fix in worst.fix
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        lambda text: text.encode("utf-8-sig"),
+        lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+        lambda text: ("Z\u00fcrich " + text.replace("\n", "  ")).encode("latin-1"),
+    ],
+)
+def test_pem_files_work_however_they_were_saved(pki, tmp_path, saved):
+    def save_again(folder):
+        for path in folder.iterdir():
+            path.write_bytes(saved(path.read_text()))
+        return folder
+
+    async def story():
+        issuer = Pki(save_again(pki.folder / "authority").parent)
+        async with running(1, tmp_path / "data", tls=save_again(issuer.node(1))) as node:
+            return judge(await examine(node.identify().client_address, save_again(issuer.client())))
+
+    assert [one.message for one in asyncio.run(story())] == ["it belongs to no cluster yet"]
+
+
+def test_an_intermediate_ca_is_not_blamed_for_a_missing_client_certificate(pki, tmp_path):
+    path = pki.folder / "authority/ca.crt"
+    ca = x509.load_pem_x509_certificate(path.read_bytes())
+    root, validity = x509.Name.from_rfc4514_string("CN=root"), (ca.not_valid_before_utc, ca.not_valid_after_utc)
+    builder = x509.CertificateBuilder(root, ca.subject, ca.public_key(), 1, *validity, list(ca.extensions))
+    signed = builder.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
+    path.write_bytes(signed.public_bytes(serialization.Encoding.PEM))
+
+    async def story():
+        issuer = Pki(pki.folder)
+        async with running(1, tmp_path / "data", tls=issuer.node(1)) as node:
+            return judge(await examine(node.identify().client_address, issuer.nobody()))
+
+    (diagnosis,) = asyncio.run(story())
+    assert "wants a certificate" in diagnosis.message
