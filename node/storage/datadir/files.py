@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Protocol
 
 from quorumlog.node.errors import StorageFailed, StorageLocked
+from quorumlog.node.storage.kv.fsync import sync_file
 
 LOCK_NAME = "lock"
 _PROBE_NAME = "probe"
@@ -199,7 +200,7 @@ class _OsFile:
         descriptor = self._usable()
         try:
             with _failing_as("syncing", self._path):
-                os.fdatasync(descriptor)
+                sync_file(descriptor, data_only=True)
         except StorageFailed:
             self._sync_failed = True
             raise
@@ -320,7 +321,7 @@ class DataFolder:
         with _failing_as("syncing the folder", path):
             descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(descriptor)
+                sync_file(descriptor)
             finally:
                 os.close(descriptor)
 
@@ -346,6 +347,6 @@ class DataFolder:
             path.mkdir(exist_ok=True)
             descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(descriptor)
+                sync_file(descriptor)
             finally:
                 os.close(descriptor)

@@ -39,6 +39,7 @@ from rocksdict import AccessType, DBRecoveryMode, Options, Rdict, WriteOptions
 from rocksdict import WriteBatch as RocksBatch
 
 from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
+from quorumlog.node.storage.kv.fsync import flush_drive_cache
 from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, RecoveryMode, WriteBatch
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_of_key, meta_key
 from quorumlog.node.storage.kv.rocks_options import (
@@ -148,6 +149,7 @@ class RocksStorage:
         assert not self._closed, "storage is closed"
         try:
             self._database.flush_wal(True)
+            flush_drive_cache(self.path)
         except Exception as error:
             raise self._failed("sync", error) from error
         self.syncs += 1
