@@ -130,7 +130,7 @@ class NodeServer:
     async def start(self) -> None:
         """Open the data folder and serve. Raises NodeError: the message says what is wrong and what to do."""
         config = self.config
-        await self.telemetry.start(config.http_address)
+        await self.telemetry.start(config)
         self.api.observer = self.telemetry.observer
         opened = self._opened = await self._open()
         for finding in findings_of_opening(opened, f"node {config.node_id}"):
@@ -271,6 +271,7 @@ class NodeServer:
         broker, driver = self._broker, self._driver
         if broker is not None and driver is not None:
             await self._hand_over(broker, driver)
+            broker.leader_changes.flush()
             if not driver.failed:
                 broker.snapshot_all()
                 broker.pump()

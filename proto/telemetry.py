@@ -1,8 +1,10 @@
 """What nodes and clients agree on about telemetry, without importing anything for it."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Literal
+
+from quorumlog.proto.columns import TRACE_HEADER
 
 Signal = Literal["TRACES", "METRICS", "LOGS"]
 SIGNALS: Final[tuple[Signal, ...]] = ("METRICS", "TRACES", "LOGS")
@@ -24,6 +26,16 @@ LINKS_MAX: Final = 128
 
 DURATION_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Of every histogram. Those that the conventions advise begin at 5 ms, above most acknowledgements."""
+
+_CONTEXT_HEADERS: Final = frozenset((TRACE_HEADER, "traceparent", "tracestate", "baggage"))
+
+
+def trace_carrier(headers: Iterable[tuple[str, bytes | None]]) -> dict[str, str]:
+    """A record's W3C context for a propagator; empty without a parent. `ql.traceparent` overrides `traceparent`."""
+    carrier = {name: value.decode("latin-1") for name, value in headers if name in _CONTEXT_HEADERS and value}
+    if TRACE_HEADER in carrier:
+        carrier["traceparent"] = carrier.pop(TRACE_HEADER)
+    return carrier if "traceparent" in carrier else {}
 
 
 def operation(name: str, topic: str) -> dict[str, str]:

@@ -20,6 +20,25 @@ tests:
               summary: node-1 does not answer
               runbook: deploy/runbooks/QuorumlogNodeDown.md
 
+  - name: a pending pod alerts although it is not a target
+    interval: 1m
+    input_series:
+      - series: quorumlog_cluster_nodes{job="quorumlog",instance="node-1"}
+        values: "2+0x10"
+      - series: up{job="quorumlog",instance="node-1"}
+        values: "1+0x10"
+      - series: up{job="quorumlog",instance="node-2"}
+        values: "1+0x4 stale"
+    alert_rule_test:
+      - { alertname: QuorumlogNodeDown, eval_time: 7m, exp_alerts: [] }
+      - alertname: QuorumlogNodeDown
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: a node without a scrape target }
+            exp_annotations:
+              summary: a node without a scrape target does not answer
+              runbook: deploy/runbooks/QuorumlogNodeDown.md
+
   - name: other jobs do not stand in for the nodes
     interval: 1m
     input_series:

@@ -3,7 +3,12 @@ groups:
   - name: quorumlog
     rules:
       - alert: QuorumlogNodeDown
-        expr: up{job=~"quorumlog.*"} == 0
+        # A pending pod is not a scrape target and has no `up` series, so also compare with the cluster's size.
+        expr: |
+          up{job=~"quorumlog.*"} == 0
+          or label_replace(
+            max by (job) (quorumlog_cluster_nodes{job=~"quorumlog.*"}) > count by (job) (up{job=~"quorumlog.*"}),
+            "instance", "a node without a scrape target", "job", ".*")
         for: 3m
         labels: { severity: warning }
         annotations:

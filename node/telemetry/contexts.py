@@ -12,21 +12,30 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from quorumlog.proto import client_pb2
-from quorumlog.proto.columns import TRACE_HEADER
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, CodecUnavailable, inflate
 from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.telemetry import trace_carrier
 
 OPENED_SIZE_BYTES_MAX: Final = 2 << 20
 HEADERS_MAX: Final = 4096
 """Of one batch, and as many records."""
 
-_NAME: Final = TRACE_HEADER.encode()
+_NAME: Final = b"traceparent"
+TRACESTATE_CHARACTERS_MAX: Final = 512
+"""What W3C asks every system to pass on."""
 
 
-def contexts_in(records: client_pb2.RecordBatch | client_pb2.Rows) -> Iterator[bytes]:
-    """The values of their `TRACE_HEADER`, in order."""
-    headers = (header for record in islice(_with_headers(records), HEADERS_MAX) for header in record.headers)
-    return (header.value for header in islice(headers, HEADERS_MAX) if header.name == TRACE_HEADER)
+def contexts_in(records: client_pb2.RecordBatch | client_pb2.Rows) -> Iterator[dict[str, str]]:
+    """The trace contexts of the records that have one, in order."""
+    left = HEADERS_MAX
+    for record in islice(_with_headers(records), HEADERS_MAX):
+        if carrier := trace_carrier((header.name, header.value) for header in islice(record.headers, left)):
+            if len(carrier.get("tracestate", "")) > TRACESTATE_CHARACTERS_MAX:
+                del carrier["tracestate"]
+            yield carrier
+        left -= len(record.headers)
+        if left <= 0:
+            return
 
 
 def _with_headers(

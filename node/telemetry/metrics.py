@@ -91,6 +91,7 @@ class Metric(Enum):
     MEMBERS = "quorumlog.group.members", "gauge", "{member}", "Members", GROUP
     REBALANCES = "quorumlog.group.rebalances", "counter", "{rebalance}", "Consumer group rebalances", GROUP
 
+    CLUSTER_NODES = "quorumlog.cluster.nodes", "gauge", "{node}", "Members of the cluster, up or down"
     PLANE_NODES = "quorumlog.coordination.nodes", "gauge", "{node}", "Live nodes according to the coordination plane"
     PLANE_LED = "quorumlog.coordination.led", "gauge", "", "1 while the coordination plane has a leader"
     PLANE_TERM = "quorumlog.coordination.term", "gauge", "{term}", "Raft term of the coordination plane"

@@ -1,11 +1,23 @@
-"""Who a node is to OpenTelemetry."""
+"""The OpenTelemetry resource that identifies a node."""
 
 from __future__ import annotations
 
+import socket
+import uuid
+
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
+from quorumlog.node.config.settings import NodeConfig
 
-def node_resource(node_id: int, version: str) -> Resource:
-    """What OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES say stands above the node's own word."""
-    own = {"service.name": "quorumlog", "service.version": version, "service.instance.id": str(node_id)}
+
+def node_resource(config: NodeConfig, version: str) -> Resource:
+    """OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES override these attributes."""
+    # Unique across clusters and stable across restarts. The cluster id is not known yet when telemetry starts.
+    place = ascii((socket.gethostname(), config.peer_advertised or config.peer_address, str(config.data)))
+    own = {
+        "service.name": "quorumlog",
+        "service.version": version,
+        "service.instance.id": f"{config.node_id}-{uuid.uuid5(uuid.NAMESPACE_URL, place).hex[:12]}",
+        "quorumlog.node.id": str(config.node_id),
+    }
     return Resource.create(own).merge(OTELResourceDetector().detect())

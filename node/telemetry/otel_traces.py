@@ -31,6 +31,8 @@ from quorumlog.proto.names import NAME_CHARACTERS_MAX
 log = logging.getLogger(__name__)
 
 _W3C: Final = TraceContextTextMapPropagator()
+# It would copy each malformed tracestate from a record into the node's log.
+logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
 
 
 class Tracing:
@@ -112,9 +114,9 @@ class Tracing:
             return self._tracer.start_span(f"{verb} {topic}", parent, SpanKind.SERVER, attributes, links, began_ns)
 
 
-def _sender(value: bytes) -> SpanContext:
+def _sender(carrier: dict[str, str]) -> SpanContext:
     """Not sampled where it is malformed."""
-    return trace.get_current_span(_W3C.extract({"traceparent": value.decode("latin-1")})).get_span_context()
+    return trace.get_current_span(_W3C.extract(carrier)).get_span_context()
 
 
 def _end_append(append: Span, commit: Span | None, result: client_pb2.ProduceResult) -> None:

@@ -17,6 +17,7 @@ from quorumlog.raft import LogIndex
 
 async def survey_replicas(broker: Broker, sample: Sample) -> None:
     """Raft, summed up by topic and by peer."""
+    sample.add(Metric.CLUSTER_NODES, len(broker.catalogue.nodes))
     sample.add(Metric.ELECTIONS, broker.elections_won)
     sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
     topics = Names()
@@ -75,6 +76,9 @@ def survey_process(sample: Sample) -> None:
     times = os.times()
     sample.add(Metric.CPU, times.user, "user")
     sample.add(Metric.CPU, times.system, "system")
-    status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
+    try:
+        status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
+    except FileNotFoundError:
+        return  # not Linux
     sample.add(Metric.MEMORY, int(status["VmRSS"].removesuffix("kB")) << 10)
     sample.add(Metric.THREADS, int(status["Threads"]))

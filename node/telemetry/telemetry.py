@@ -19,6 +19,7 @@ from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cold_reads import ColdReader
 from quorumlog.node.clock import Clock
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.http.server import HttpServer, Page
 from quorumlog.node.replica.multi_raft import Syncer
 from quorumlog.node.storage.kv.interface import Storage
@@ -58,31 +59,31 @@ class Telemetry:
         self.observer: Observer | None = None
         """None while nothing is measured."""
 
-    async def start(self, http_address: str) -> None:
+    async def start(self, config: NodeConfig) -> None:
         """Before the data folder is opened, which may take hours in which the node is alive. Raises PortTaken."""
         signals = [signal for signal in SIGNALS if _is_wanted(signal)]
-        if http_address:
+        if http_address := config.http_address:
             await self.web.listen(http_address)
         if is_disabled(os.environ):
             self._no_page = "/metrics is off: unset OTEL_SDK_DISABLED"
         elif signals or http_address:
             try:
-                self._switch_on(signals, with_page=bool(http_address))
+                self._switch_on(signals, config)
             except ImportError as error:
                 if signals:
                     log.warning("nothing is exported over OTLP: %s; that %s", error, NEEDS_EXTRA)
             except Exception as error:  # noqa: BLE001 # the exporters raise that very class for some values
                 log.warning("not everything is exported over OTLP: %s; correct the OTEL_* variables", error)
 
-    def _switch_on(self, signals: list[Signal], *, with_page: bool) -> None:
+    def _switch_on(self, signals: list[Signal], config: NodeConfig) -> None:
         from quorumlog.node.telemetry.otel_logs import LogExport
         from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
         from quorumlog.node.telemetry.otel_resource import node_resource
         from quorumlog.node.telemetry.otel_traces import Tracing
 
-        resource = node_resource(self._host.node_id, self._host.version)
+        resource = node_resource(config, self._host.version)
         self.observer = self._traffic
-        if with_page:
+        if config.http_address:
             self._page = PrometheusPage(resource, self._clock)
         if "METRICS" in signals:
             self._push = MetricsPush(resource, self._clock)

@@ -31,7 +31,7 @@ class _Service:
 
 
 class Sent(NamedTuple):
-    """A span, and the `service.instance.id` of who has sent it."""
+    """A span, and the node id or `service.instance.id` of its sender."""
 
     instance: object
     span: Span
@@ -66,7 +66,7 @@ class Collector:
     def spans(self, name: str, trace_id: bytes | None = None) -> list[Sent]:
         """Those of a name, in the order in which they began."""
         found = [
-            Sent(attributes(sent.resource.attributes).get("service.instance.id"), span)
+            Sent(_sender(sent.resource), span)
             for request in self._traces.requests.copy()
             for sent in request.resource_spans
             for scope in sent.scope_spans
@@ -81,10 +81,15 @@ class Collector:
             metric.name: metric
             for request in self._metrics.requests.copy()
             for sent in request.resource_metrics
-            if attributes(sent.resource.attributes).get("service.instance.id") == str(instance)
+            if _sender(sent.resource) == str(instance)
             for scope in sent.scope_metrics
             for metric in scope.metrics
         }
+
+
+def _sender(resource):
+    found = attributes(resource.attributes)
+    return found.get("quorumlog.node.id", found.get("service.instance.id"))
 
 
 def attributes(pairs: Iterable[KeyValue]) -> dict[str, object]:

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from textwrap import dedent
+from types import SimpleNamespace
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import baggage, metrics, trace
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -231,3 +232,23 @@ def test_all_producers_are_counted_and_a_failure_is_logged_with_its_trace(progra
         None: 2,
         "RecordTooLarge": 1,
     }
+
+
+def test_providers_need_not_be_those_of_the_sdk(program, monkeypatch):
+    monkeypatch.setattr(trace, "get_tracer_provider", lambda: SimpleNamespace(get_tracer=program.provider.get_tracer))
+    monkeypatch.setattr(metrics, "get_meter_provider", lambda: SimpleNamespace(get_meter=metrics.NoOpMeter))
+    program.send(2)
+    assert len(program.spans("send")) == 2
+
+
+def test_plain_w3c_headers_are_continued_and_passed_on(program):
+    headers = {"traceparent": f"00-{7:032x}-{8:016x}-01".encode(), "tracestate": b"a=1", "baggage": b"tenant=x"}
+    with program.client.producer() as producer, program.client.consumer(program.topic, start="earliest") as consumer:
+        producer.send(program.topic, b"from another system", headers=headers)
+        for record in consumer:
+            found = trace.get_current_span().get_span_context()
+            assert (found.trace_id, found.trace_state["a"], baggage.get_baggage("tenant")) == (7, "1", "x")
+            if record.offset == 1:
+                break
+            producer.send(program.topic, b"from the handler")
+    assert baggage.get_baggage("tenant") is None

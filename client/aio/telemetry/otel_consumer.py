@@ -13,20 +13,18 @@ from typing import NamedTuple
 
 from opentelemetry import context, trace
 from opentelemetry.trace import Link, Span, SpanContext, SpanKind, StatusCode
-from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.consumer import Consumer, ConsumerSettings
+from quorumlog.aio.telemetry.otel_context import sender_of, with_baggage
 from quorumlog.aio.telemetry.otel_instruments import Instruments
 from quorumlog.proto import telemetry as names
-from quorumlog.proto.columns import TRACE_HEADER
 from quorumlog.records import Record
 from quorumlog.util.durations import Timeout
 
 LOCKED_SECONDS = 0.5
 """How long a close waits for its last span to end."""
 
-_W3C = TraceContextTextMapPropagator()
 _HANDLING = context.create_key("quorumlog.handling")
 
 
@@ -151,7 +149,7 @@ class TracedConsumer(Consumer):
         if len(records) > 1:
             attributes[names.COUNT] = len(records)
         else:
-            parent = trace.set_span_in_context(trace.NonRecordingSpan(senders[0]))
+            parent = trace.set_span_in_context(trace.NonRecordingSpan(senders[0]), with_baggage(records[0].headers))
             if (surrounding := trace.get_current_span().get_span_context()).is_valid:
                 links.append(Link(surrounding))
         span = self._instruments.tracer.start_span(
@@ -162,7 +160,7 @@ class TracedConsumer(Consumer):
         if isinstance(other, _Handling) and other.span is trace.get_current_span():
             before = other.before
         self._handling = _Handling(span, before)
-        context.attach(trace.set_span_in_context(span, context.set_value(_HANDLING, self._handling)))
+        context.attach(trace.set_span_in_context(span, context.set_value(_HANDLING, self._handling, parent)))
 
 
 def _end_span(handling: _Handling) -> None:
@@ -179,8 +177,5 @@ def _leave(handling: _Handling) -> None:
 
 def _senders(records: Sequence[Record]) -> Iterator[SpanContext]:
     for record in records:
-        for name, value in record.headers:
-            if name == TRACE_HEADER and value:
-                sender = trace.get_current_span(_W3C.extract({"traceparent": value.decode("latin-1")}))
-                if sender.get_span_context().is_valid:
-                    yield sender.get_span_context()
+        if record.headers and (sender := sender_of(record.headers)).is_valid:
+            yield sender

@@ -11,12 +11,6 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from opentelemetry import _logs, metrics, trace
-from opentelemetry.sdk._logs import LoggerProvider
-from opentelemetry.sdk._logs.export import BatchLogRecordProcessor
-from opentelemetry.sdk.metrics import MeterProvider
-from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 from quorumlog.aio.telemetry.thinning import Thinning
 from quorumlog.proto.telemetry import (
@@ -34,6 +28,8 @@ from quorumlog.util.process import PROCESS
 
 _log = logging.getLogger("quorumlog")
 _making = threading.RLock()
+_counts_of: dict[int, tuple[object, "Counts"]] = {}
+"""By the provider's id, since some are not hashable. Holding the provider keeps its id unique."""
 
 TIMED_PER_SECOND = 2
 """Batches of each topic and outcome. The SDK has no observable histogram, and to record every batch in one takes up to
@@ -87,21 +83,28 @@ def find_instruments() -> Instruments | None:
     """Return them, None where nobody would be told. The global providers are never set: they are the program's."""
     tracers, meters = trace.get_tracer_provider(), metrics.get_meter_provider()
     with _making:  # threads that meet in a cached function would each get their own
-        tracing = tracers if isinstance(tracers, TracerProvider) else _own_tracers()
-        metering = meters if isinstance(meters, MeterProvider) else _own_meters()
-        if not isinstance(
-            _logs.get_logger_provider(), LoggerProvider
-        ):  # else the program's handler takes our lines too
+        tracing = tracers if _is_set(tracers) else _own_tracers()
+        metering = meters if _is_set(meters) else _own_meters()
+        if not _is_set(_logs.get_logger_provider()):  # else the program's handler exports our lines too
             _export_log()
         if tracing is None and metering is None:
             return None
         return Instruments(trace.NoOpTracer() if tracing is None else tracing.get_tracer(SCOPE), _counts(metering))
 
 
-@cache
-def _counts(meters: MeterProvider | None) -> Counts:
+def _is_set(provider: object) -> bool:
+    """Whether it is not one of the API's placeholders. Vendors' providers need not derive from those of the SDK."""
+    return not type(provider).__module__.startswith(
+        ("opentelemetry.trace", "opentelemetry.metrics", "opentelemetry._logs")
+    )
+
+
+def _counts(meters: metrics.MeterProvider | None) -> Counts:
     """One for all producers and consumers: the SDK calls back only whoever has asked for an instrument first."""
-    return Counts(metrics.NoOpMeter(SCOPE) if meters is None else meters.get_meter(SCOPE))
+    if id(meters) not in _counts_of:
+        meter = metrics.NoOpMeter(SCOPE) if meters is None else meters.get_meter(SCOPE)
+        _counts_of[id(meters)] = meters, Counts(meter)
+    return _counts_of[id(meters)][1]
 
 
 @cache
@@ -109,6 +112,8 @@ def _export_log() -> None:
     if not _is_wanted("LOGS"):
         return
     from opentelemetry.exporter.otlp.proto.grpc._log_exporter import OTLPLogExporter
+    from opentelemetry.sdk._logs import LoggerProvider
+    from opentelemetry.sdk._logs.export import BatchLogRecordProcessor
 
     provider = LoggerProvider(shutdown_on_exit=False)
     provider.add_log_record_processor(BatchLogRecordProcessor(_not_after_a_fork(OTLPLogExporter())))
@@ -124,10 +129,12 @@ def _export_log() -> None:
 
 
 @cache
-def _own_tracers() -> TracerProvider | None:
+def _own_tracers() -> trace.TracerProvider | None:
     if not _is_wanted("TRACES"):
         return None
     from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(_not_after_a_fork(OTLPSpanExporter())))
@@ -136,10 +143,12 @@ def _own_tracers() -> TracerProvider | None:
 
 
 @cache
-def _own_meters() -> MeterProvider | None:
+def _own_meters() -> metrics.MeterProvider | None:
     if not _is_wanted("METRICS"):
         return None
     from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
+    from opentelemetry.sdk.metrics import MeterProvider
+    from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
 
     reader = PeriodicExportingMetricReader(_not_after_a_fork(OTLPMetricExporter()))
     provider = MeterProvider([reader], shutdown_on_exit=False)

@@ -11,9 +11,9 @@ from functools import partial
 
 from opentelemetry import context, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode
-from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from quorumlog.aio.producer import Follow
+from quorumlog.aio.telemetry.otel_context import with_context
 from quorumlog.aio.telemetry.otel_instruments import Instruments
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, PendingBatch, headers_size_bytes
 from quorumlog.core.producer.core import ProducerCore
@@ -21,14 +21,12 @@ from quorumlog.core.producer.send_plan import check_record
 from quorumlog.errors import QuorumlogError
 from quorumlog.futures import BatchCompletion, BulkFuture
 from quorumlog.proto import telemetry as names
-from quorumlog.proto.columns import TRACE_HEADER
 from quorumlog.util.clock import monotonic
 
 ROOT_PAUSE_SECONDS = 1.0
 """Between two traces that a producer begins by itself."""
 
 _log = logging.getLogger("quorumlog")
-_W3C = TraceContextTextMapPropagator()
 
 
 class ProducerTracer:
@@ -45,12 +43,12 @@ class ProducerTracer:
     ) -> tuple[Headers, Follow | None]:
         """See SendTracer."""
         within_span = trace.get_current_span() is not trace.INVALID_SPAN
-        if not within_span and monotonic() < self.root_at:
+        if not within_span and (monotonic() < self.root_at or names.trace_carrier(headers)):
             return headers, None
         attributes = {**names.operation("send", topic), names.CLIENT: self._client_id}
         span = self._instruments.tracer.start_span(f"send {topic}", kind=SpanKind.PRODUCER, attributes=attributes)
         if within_span or span.is_recording():
-            traced = _carrying(span, headers)
+            traced = with_context(span, headers)
             size_bytes = sum(len(part or b"") for part in check_record(value, key)) + headers_size_bytes(traced)
             # Whether a record is delivered must not depend on whether it is traced.
             if core.fits(topic, RECORD_OVERHEAD_BYTES + size_bytes):
@@ -75,15 +73,6 @@ def _context_getter() -> Callable[[], object]:
     token = context.attach(context.get_current())
     context.detach(token)
     return token.var.get if hasattr(token, "var") else context.get_current
-
-
-def _carrying(span: Span, headers: Headers) -> Headers:
-    """Return the headers with the span's context, in the place of one that a forwarded record has brought."""
-    carrier: dict[str, str] = {}
-    _W3C.inject(carrier, trace.set_span_in_context(span))
-    if not carrier:
-        return headers
-    return (*(pair for pair in headers if pair[0] != TRACE_HEADER), (TRACE_HEADER, carrier["traceparent"].encode()))
 
 
 def _end(span: Span, batch: BatchCompletion, start: int, count: int) -> None:

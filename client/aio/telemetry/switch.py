@@ -37,7 +37,7 @@ def make_consumer(cluster: Cluster, settings: ConsumerSettings) -> Consumer:
 
 def _instruments() -> "Instruments | None":
     asked = any(is_exported(signal, os.environ) for signal in SIGNALS)
-    if is_disabled(os.environ) or not (asked or "opentelemetry.sdk" in sys.modules):
+    if is_disabled(os.environ) or not (asked or "opentelemetry.trace" in sys.modules):
         return None
     try:
         from quorumlog.aio.telemetry.otel_instruments import find_instruments
