@@ -1,4 +1,4 @@
-"""The verb `chaos`: break a cluster of one's own on purpose, and judge what its clients were told."""
+"""`quorumlog chaos`: runs fault injection and checks the clients' history."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.chaos.run.schedule import check_kinds, faults_in
 from quorumlog.chaos.run.setup import NETWORKS
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, check_workloads
-from quorumlog.cli.arguments import add_output, duration, whole
+from quorumlog.cli.arguments import add_output, duration, user_path, whole
 from quorumlog.cli.errors import INTERRUPTED, UsageError
 from quorumlog.cli.output import print_json
 from quorumlog.errors import InvalidRequest
@@ -35,7 +35,7 @@ EXIT_CODES = (
 
 
 def chaos(parser: argparse.ArgumentParser) -> None:
-    """Break a cluster of one's own on purpose, and judge what its clients were told."""
+    """Inject faults into a temporary cluster and check the results."""
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     run = verbs.add_parser(
         "run", help="start a cluster, inject faults, let it recover, and check the history", epilog=EXIT_CODES
@@ -52,15 +52,15 @@ def chaos(parser: argparse.ArgumentParser) -> None:
     )
     run.add_argument(
         "--schedule",
-        type=Path,
+        type=user_path,
         metavar="FILE",
         help="replay the schedule.json of another run; the run.json beside it gives nodes, seed, workloads and network",
     )
-    run.add_argument("--directory", type=Path, help="a new folder for the run (default: a temporary one, printed)")
+    run.add_argument("--directory", type=user_path, help="a new folder for the run (default: a temporary one, printed)")
     add_output(run)
     run.set_defaults(run=run_chaos)
     again = verbs.add_parser("judge", help="check a recorded run again", epilog=EXIT_CODES)
-    again.add_argument("directory", type=Path, help="folder of the run")
+    again.add_argument("directory", type=user_path, help="folder of the run")
     add_output(again)
     again.set_defaults(run=judge_again)
 

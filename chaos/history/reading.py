@@ -30,6 +30,7 @@ from quorumlog.chaos.history.events import (
     Record,
 )
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto.text import read_text
 
 T = TypeVar("T", bound=Operation)
 
@@ -99,7 +100,7 @@ def _no_event(where: str, error: Exception) -> HistoryInvalid:
 
 def _json(path: Path) -> Any:
     try:
-        return json.loads(path.read_text())
+        return json.loads(read_text(path))
     except OSError as error:
         raise HistoryInvalid(f"{path.parent} is no run: {path.name}: {error.strerror}", hint=_HINT) from error
     except ValueError as error:

@@ -16,6 +16,7 @@ from quorumlog.chaos.faults.fault import Layout
 from quorumlog.chaos.faults.proxy import CLIENTS
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto.text import read_text
 
 WARM_UP_SECONDS = 3.0
 """Before the first fault, so that there is something to lose."""
@@ -159,12 +160,12 @@ def load(path: Path, nodes: int) -> list[Planned]:
         ScheduleInvalid: it is none, or not for such a cluster; the message names the file and the entry.
     """
     try:
-        entries = json.loads(path.read_text())
+        entries = json.loads(read_text(path))
     except OSError as error:
         raise ScheduleInvalid(
             f"cannot read {path}: {error.strerror}", hint="give the schedule.json of a run"
         ) from error
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise ScheduleInvalid(f"{path} is not JSON: {error}", hint="give the schedule.json of a run") from error
     if not isinstance(entries, list) or not entries:
         raise ScheduleInvalid(f"{path} is not a list of faults", hint="give the schedule.json of a run")

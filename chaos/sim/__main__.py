@@ -17,6 +17,7 @@ from quorumlog.chaos.sim.record import Record
 from quorumlog.chaos.sim.seeds import PROCESSES, Job, perform, perform_all
 from quorumlog.chaos.sim.shrink import shrink
 from quorumlog.chaos.sim.tally import Outcome, Tally
+from quorumlog.proto.units import parse_duration
 
 STORIES_MAX = 3
 
@@ -32,8 +33,10 @@ def arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--first", type=int, metavar="K", help="the first seed (default: drawn, and printed)")
     parser.add_argument("--seed", type=int, metavar="S", help="this seed alone, in this process")
     parser.add_argument("--nodes", type=int, default=0, metavar="N", help="nodes (default: each seed draws its own)")
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="of faults, simulated (default: %(default)g)")
-    parser.add_argument("--for-seconds", type=float, metavar="T", help="begin no further seed after this long")
+    parser.add_argument(
+        "--seconds", type=parse_duration, default=SECONDS, help="of faults, simulated (default: %(default)g)"
+    )
+    parser.add_argument("--for-seconds", type=parse_duration, metavar="T", help="begin no further seed after this long")
     parser.add_argument("--only", metavar="A,B,...", help="with --seed: these faults of its schedule alone, or none")
     parser.add_argument("--shrink", action="store_true", help="with --seed: look for the shortest schedule that fails")
     parser.add_argument(

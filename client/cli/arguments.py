@@ -1,8 +1,9 @@
 """Arguments that several commands share, and how what users write is read."""
 
 import argparse
-import math
+import contextlib
 import os
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,10 +14,16 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.tls import VARIABLE
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.waiting import Waiting
+from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size
 from quorumlog.sync import Client, connect
+from quorumlog.util.clock import wall_seconds
 
 CONNECT_SECONDS = 10.0
 CLIENT_ID = "quorumlog-cli"
+
+# As Unix times these digits would all fall in 1970, which is never what was meant.
+_DATE = re.compile(r"(\d{8}|\d{4}-\d\d-\d\d|\d{4}-?W\d\d(-?\d)?)([Tt _].+)?")
+_YEAR_OR_MONTH = re.compile(r"(19|20)\d\d(\.?\d\d)?")
 
 
 def add_bootstrap(parser: argparse.ArgumentParser) -> None:
@@ -29,7 +36,7 @@ def add_bootstrap(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--tls",
-        type=Path,
+        type=user_path,
         default=os.environ.get(VARIABLE) or None,
         metavar="FOLDER",
         help=f"folder with ca.crt, tls.crt and tls.key from `quorumlog cert` (default: ${VARIABLE}, else no TLS)",
@@ -72,14 +79,27 @@ def open_client(arguments: argparse.Namespace) -> Client:
 
 
 def duration(text: str) -> float:
-    """Return seconds above 0."""
+    """Return a duration above 0, in seconds: `90`, `250ms`, `1h30m`."""
     try:
-        value = float(text)
-    except ValueError:
-        value = math.nan
-    if not 0 < value < math.inf:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds above 0")
+        value = parse_duration(text)
+    except UnitInvalid as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if not value:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a duration above 0")
     return value
+
+
+def byte_size(text: str) -> int:
+    """Return a size in bytes: `100`, `512MiB`."""
+    try:
+        return parse_size(text)
+    except UnitInvalid as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def user_path(text: str) -> Path:
+    """Return a path with `~` expanded, which shells leave alone in `--option=~/x` and in quotes."""
+    return Path(text if os.path.exists(text) else os.path.expanduser(text))
 
 
 def utf8(given: str) -> str:
@@ -159,8 +179,8 @@ class Position:
 
 
 def position(text: str) -> Position:
-    """Return the position that `start`, `end`, an offset or `@TIME` names; TIME is seconds since 1970-01-01 UTC or ISO
-    8601."""
+    """Return the position that `start`, `end`, an offset or `@TIME` names; TIME is Unix time, ISO 8601, `now`, or
+    a time ago such as `-1h`."""
     if text in ("start", "earliest", "beginning"):
         return Position(word="earliest")
     if text in ("end", "latest"):
@@ -173,13 +193,16 @@ def position(text: str) -> Position:
 
 
 def _time(text: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        pass
-    try:
-        return datetime.fromisoformat(text).timestamp()
-    except ValueError:
-        raise argparse.ArgumentTypeError(
-            f"'@{text}' is not a time: write @1700000000 (seconds) or @2026-01-31T12:00:00+00:00"
-        ) from None
+    if text == "now":
+        return wall_seconds()
+    if text.startswith("-"):
+        return max(0.0, wall_seconds() - duration(text[1:]))
+    with contextlib.suppress(ValueError, OverflowError):
+        if _DATE.fullmatch(text):
+            return datetime.fromisoformat(text).timestamp()
+        if not _YEAR_OR_MONTH.fullmatch(text) and 0 <= float(text) < 1e11:
+            return float(text)
+    raise argparse.ArgumentTypeError(
+        f"'@{text}' is not a time: write @-1h, @2026-01-31, @2026-01-31T12:00:00Z, "
+        "or Unix time in seconds (not milliseconds)"
+    )

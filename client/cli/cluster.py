@@ -14,6 +14,7 @@ from quorumlog.cli.output import Progress, print_json, print_table, size
 from quorumlog.cli.waiting import Waiting
 from quorumlog.descriptions import ClusterStatus, MovingPartition, NodeStatus
 from quorumlog.errors import QuorumlogError
+from quorumlog.proto.text import printable
 
 HANDING_OVER_SECONDS = 5.0
 """A founder that still waits has been handed the founding record by then."""
@@ -139,7 +140,7 @@ def run_status(arguments: argparse.Namespace) -> int:
     )
     for node in status.nodes:
         if not node.reachable:
-            print(f"\nnode {node.node_id}: {node.error}")
+            print(f"\nnode {node.node_id}: {printable(node.error)}")
     if status.moving:
         print("\nreassignments in progress:\n")
         print_table(

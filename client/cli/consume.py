@@ -1,98 +1,194 @@
-"""`quorumlog consume`: records to standard output."""
+"""`quorumlog consume`: writes records to standard output or a Parquet file."""
 
 import argparse
+import heapq
+import secrets
 import sys
-from collections.abc import Callable
-from typing import BinaryIO
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
 
-from quorumlog.cli.arguments import Position, add_bootstrap, open_client, position, positive, whole_32
-from quorumlog.cli.errors import UsageError
+from quorumlog.cli.arguments import (
+    Position,
+    add_bootstrap,
+    open_client,
+    position,
+    positive,
+    positive_32,
+    user_path,
+    whole_32,
+)
+from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.formats import FORMAT_HELP, formatter, record_json
-from quorumlog.cli.output import Progress
+from quorumlog.cli.output import Progress, counted, note
+from quorumlog.cli.streams import reason
 from quorumlog.records import Record
 from quorumlog.sync import Client, Consumer
+from quorumlog.util.arrow import parquet_writer
 
 RECORDS_AT_ONCE = 1000
 
+Write = Callable[[list[Record]], None]
+
 
 def consume(parser: argparse.ArgumentParser) -> None:
-    """Write the records of a topic to standard output."""
-    parser.add_argument("topic")
-    parser.add_argument(
-        "-g", "--group", help="share the partitions with the group's other members, and remember how far"
-    )
-    parser.add_argument(
+    """Write the records of topics to standard output or a Parquet file."""
+    parser.add_argument("topics", nargs="+", metavar="topic", help="one or more topic names")
+    parser.add_argument("-g", "--group", help="join this consumer group and commit offsets")
+    start = parser.add_mutually_exclusive_group()
+    start.add_argument(
         "-o",
         "--offset",
-        type=position,
+        type=_start,
         default=Position(word="earliest"),
-        metavar="start|end|OFFSET|@TIME",
-        help="where to begin; with -g only where the group has not been before (default start)",
+        metavar="start|end|OFFSET|-N|@TIME",
+        help="where to start; -N is N records before the end of each partition; @TIME is like @-1h or @2026-01-31; "
+        "with -g, only for partitions without a committed offset (default start)",
     )
-    parser.add_argument("-p", "--partition", type=whole_32, action="append", help="only this one; may be repeated")
-    parser.add_argument("-n", "--count", type=positive, help="end after so many records")
+    start.add_argument("--last", type=positive_32, metavar="N", help="write the newest N records overall, then exit")
+    parser.add_argument("-p", "--partition", type=whole_32, action="append", help="only this partition; repeatable")
+    parser.add_argument("-n", "--count", type=positive, help="exit after this many records")
     parser.add_argument(
         "--until",
         type=position,
         metavar="end|OFFSET|@TIME",
-        help="end there; `end` is the end as it is at the beginning (default: never)",
+        help="exit at this position; `end` is the end when the command starts (default: keep waiting for records)",
     )
     parser.add_argument("--format", default="%v", metavar="FORMAT", help=FORMAT_HELP)
     parser.add_argument(
-        "--output", choices=("table", "json"), default="table", help="json: one object per line instead of --format"
+        "--output",
+        choices=("table", "json"),
+        default="table",
+        help="json: one object per record, which `produce --format records` reads back",
     )
+    parser.add_argument("--parquet", type=user_path, metavar="FILE", help="write a Parquet file; implies --until end")
+    parser.add_argument("--raw", action="store_true", help="do not escape control characters on a terminal")
     add_bootstrap(parser)
     parser.set_defaults(run=run_consume)
 
 
+def _start(text: str) -> Position:
+    if text.startswith("-") and text[1:].isdecimal():
+        return Position(offset=-positive(text[1:]))
+    return position(text)
+
+
 def run_consume(arguments: argparse.Namespace) -> int:
     """Consume until --count, --until or Ctrl-C."""
-    if arguments.group is not None and (arguments.partition or arguments.offset.offset is not None):
-        raise UsageError(
-            "a group decides itself who reads which partition from where",
-            "leave out -p, and set offsets with: quorumlog group reset GROUP --topic TOPIC --to OFFSET",
-        )
-    if arguments.until is not None and arguments.until.word == "earliest":
-        raise UsageError("--until start would consume nothing", "use --until end")
-    write = record_json if arguments.output == "json" else formatter(arguments.format)
+    _check(arguments)
+    output = _parquet(arguments.parquet) if arguments.parquet else nullcontext(_printer(arguments))
     with open_client(arguments) as client, _consumer(client, arguments) as consumer:
-        _copy(consumer, sys.stdout.buffer, write, arguments.count, committing=arguments.group is not None)
+        batches = _batches(consumer, arguments.count)
+        with output as write:
+            written = _copy(
+                [_newest(batches, arguments.last)] if arguments.last else batches,
+                write,
+                show_progress=bool(arguments.parquet) or not sys.stdout.isatty(),
+            )
+        if arguments.group is not None and written:
+            consumer.commit()
+    if arguments.parquet:
+        note(f"{counted(written, 'record')} written to {arguments.parquet}")
     return 0
 
 
+def _check(arguments: argparse.Namespace) -> None:
+    if arguments.group is not None and (arguments.partition or arguments.last or arguments.offset.offset is not None):
+        raise UsageError(
+            "a group assigns partitions and tracks offsets itself, so -g cannot be used with -p, --last or an offset",
+            "leave those out, and set offsets with: quorumlog group reset GROUP --topic TOPIC --to OFFSET",
+        )
+    if arguments.until is not None and arguments.until.word == "earliest":
+        raise UsageError("--until start would consume nothing", "use --until end")
+    if arguments.last and (arguments.count or arguments.until not in (None, Position(word="latest"))):
+        raise UsageError("--last always reads to the end", f"leave out -n and --until, or use -o -{arguments.last}")
+    if arguments.parquet and (arguments.output == "json" or arguments.format != "%v"):
+        raise UsageError("--parquet has fixed columns", "leave out --output and --format")
+
+
 def _consumer(client: Client, arguments: argparse.Namespace) -> Consumer:
-    begin: Position = arguments.offset
-    until: Position | None = arguments.until
-    stop = None if until is None else until.offset if until.offset is not None else until.word or until.time
-    start = begin.word or (begin.time if begin.time is not None else "earliest")
-    if not arguments.partition and begin.offset is None:
-        return client.consumer(arguments.topic, group=arguments.group, start=start, stop=stop)
-    chosen = arguments.partition
-    if not chosen:
-        chosen = [part.partition for part in client.topics.describe(arguments.topic).partitions]
+    topics = list(dict.fromkeys(topic for given in arguments.topics for topic in given.split(",")))
+    begin: Position = Position(offset=-arguments.last) if arguments.last else arguments.offset
+    until: Position = arguments.until or Position(word="latest" if arguments.last or arguments.parquet else None)
+    stop = until.offset if until.offset is not None else until.word or until.time
     if begin.offset is not None:
-        return client.consumer(partitions={arguments.topic: dict.fromkeys(chosen, begin.offset)}, stop=stop)
-    return client.consumer(partitions={arguments.topic: chosen}, start=start, stop=stop)
+        offsets = {topic: _start_offsets(client, topic, arguments.partition, begin.offset) for topic in topics}
+        return client.consumer(partitions=offsets, stop=stop)
+    start = begin.word or (begin.time if begin.time is not None else "earliest")
+    if arguments.partition:
+        return client.consumer(partitions=dict.fromkeys(topics, arguments.partition), start=start, stop=stop)
+    # A Parquet file is unreadable until it is closed, so nothing may be committed before that.
+    return client.consumer(
+        *topics, group=arguments.group, start=start, stop=stop, commit="manual" if arguments.parquet else "after"
+    )
 
 
-def _copy(
-    consumer: Consumer, out: BinaryIO, write: Callable[[Record], bytes], count: int | None, *, committing: bool
-) -> None:
-    """Write records to `out`. What a group commits has been written before: asking for more comes after the flush."""
-    progress = Progress()
-    written = 0
+def _start_offsets(client: Client, topic: str, partitions: list[int] | None, offset: int) -> dict[int, int]:
+    """A negative offset counts back from the end. The consumer reports partitions that do not exist."""
+    partitions = partitions or [part.partition for part in client.topics.describe(topic).partitions]
+    if offset >= 0:
+        return dict.fromkeys(partitions, offset)
+    ends, starts = client.offsets(topic, at="latest"), client.offsets(topic, at="earliest")
+    return {number: max(starts.get(number, 0), ends.get(number, 0) + offset) for number in partitions}
+
+
+def _batches(consumer: Consumer, count: int | None) -> Iterator[list[Record]]:
+    left = sys.maxsize if count is None else count
+    while left and (records := consumer.poll(max_records=min(RECORDS_AT_ONCE, left), timeout=None)):
+        left -= len(records)
+        yield records
+
+
+def _newest(batches: Iterable[list[Record]], count: int) -> list[Record]:
+    """Merge the partitions by timestamp, each in offset order, and keep the last `count` records."""
+    partitions: dict[tuple[str, int], list[Record]] = {}
+    for batch in batches:
+        for record in batch:
+            partitions.setdefault((record.topic, record.partition), []).append(record)
+    merged = heapq.merge(*partitions.values(), key=lambda record: (record.timestamp, record.topic, record.partition))
+    return list(deque(merged, maxlen=count))
+
+
+def _copy(batches: Iterable[list[Record]], write: Write, *, show_progress: bool) -> int:
+    progress, written = Progress(), 0
     try:
-        while count is None or written < count:
-            wanted = RECORDS_AT_ONCE if count is None else min(RECORDS_AT_ONCE, count - written)
-            records = consumer.poll(max_records=wanted, timeout=None)
-            if not records:
-                break
-            out.write(b"".join(map(write, records)))
-            out.flush()
+        for records in batches:
+            write(records)
             written += len(records)
-            if not out.isatty():
+            if show_progress:
                 progress.show(f"{written} records")
-        if committing and written:
-            consumer.commit()
     finally:
         progress.clear()
+    return written
+
+
+def _printer(arguments: argparse.Namespace) -> Write:
+    escape = sys.stdout.isatty() and not arguments.raw
+    render = record_json if arguments.output == "json" else formatter(arguments.format, escape=escape)
+
+    def write(records: list[Record]) -> None:
+        sys.stdout.buffer.write(b"".join(map(render, records)))
+        sys.stdout.buffer.flush()  # before the next poll lets the group commit these records
+
+    return write
+
+
+@contextmanager
+def _parquet(path: Path) -> Iterator[Write]:
+    """Write beside `path` and rename, so that a failed export leaves an existing file as it was."""
+    try:
+        if path == Path("-") or (path.exists() and not path.is_file()):
+            raise UsageError(f"--parquet {path} is not a regular file", "give a file name, such as orders.parquet")
+        target = path.resolve()
+        temporary = target.with_name(f".{target.name}.{secrets.token_hex(4)}")
+        try:
+            with parquet_writer(temporary) as write:
+                yield write
+            temporary.replace(target)
+        finally:
+            temporary.unlink(missing_ok=True)
+    except OSError as error:
+        raise CommandFailed(
+            f"cannot write {path}: {reason(error)}", "choose a writable folder with free space"
+        ) from error

@@ -1,5 +1,7 @@
 """How commands end."""
 
+from quorumlog.proto.text import printable
+
 FAILED = 1
 USAGE = 2
 INTERRUPTED = 130
@@ -38,4 +40,4 @@ def describe(error: BaseException) -> str:
     lines = [f"quorumlog: {message}"] if message else []
     lines += [f"hint: {hint}"] if hint else []
     lines += [f"quorumlog: {note}" for note in getattr(error, "__notes__", ())]
-    return "".join(f"{line}\n" for line in lines)
+    return "".join(f"{printable(line)}\n" for line in lines)

@@ -1,11 +1,11 @@
 """How records are written to standard output."""
 
 import base64
-import json
 from collections.abc import Callable
 
 from quorumlog.cli.errors import UsageError
-from quorumlog.cli.output import as_text
+from quorumlog.cli.output import as_text, to_json
+from quorumlog.proto.text import printable
 from quorumlog.records import Record
 
 _ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "0": "\0", "\\": "\\"}
@@ -46,8 +46,8 @@ def unescape(text: str) -> str:
     return "".join(result)
 
 
-def formatter(text: str) -> Callable[[Record], bytes]:
-    """Return the function that writes a record as `text` says.
+def formatter(text: str, *, escape: bool = False) -> Callable[[Record], bytes]:
+    """Return the function that writes a record as `text` says; `escape` makes its fields safe for a terminal.
 
     Raises:
         UsageError: it has a field that is not known.
@@ -63,12 +63,16 @@ def formatter(text: str) -> Callable[[Record], bytes]:
         if field is None:
             known = " ".join(f"%{name}" for name in _FIELDS)
             raise UsageError(f"--format has %{piece[0]}, which is not known", f"use {known} or %%")
-        parts += [field, _constant(piece[1:])]
+        parts += [_escaped(field) if escape else field, _constant(piece[1:])]
 
     def write(record: Record) -> bytes:
         return b"".join(part(record) for part in parts) + b"\n"
 
     return write
+
+
+def _escaped(field: Callable[[Record], bytes]) -> Callable[[Record], bytes]:
+    return lambda record: printable(field(record).decode(errors="backslashreplace"), keep="\t\n").encode()
 
 
 def _constant(text: str) -> Callable[[Record], bytes]:
@@ -92,7 +96,7 @@ def record_json(record: Record) -> bytes:
         **_field("value", record.value),
         "headers": [{"name": name, **_field("value", value)} for name, value in record.headers],
     }
-    return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
+    return to_json(fields).encode() + b"\n"
 
 
 def _field(name: str, data: bytes | None) -> dict[str, str | None]:

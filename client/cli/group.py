@@ -3,9 +3,10 @@
 import argparse
 
 from quorumlog.cli.arguments import Position, add_common, open_client, position, whole_32
-from quorumlog.cli.output import print_json, print_table
+from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.descriptions import GroupDescription
-from quorumlog.errors import UnknownPartition
+from quorumlog.errors import UnknownGroup, UnknownPartition
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
 
@@ -24,7 +25,13 @@ def group(parser: argparse.ArgumentParser) -> None:
     reset = verbs.add_parser("reset", help="set a group's offsets for a topic; the group must have no members")
     reset.add_argument("group", help="consumer group name")
     reset.add_argument("-t", "--topic", required=True, help="topic name")
-    reset.add_argument("--to", type=position, required=True, metavar="start|end|OFFSET|@TIME")
+    reset.add_argument(
+        "--to",
+        type=position,
+        required=True,
+        metavar="start|end|OFFSET|@TIME",
+        help="the new position; @TIME is like @-1h or @2026-01-31",
+    )
     reset.add_argument("-p", "--partition", type=whole_32, action="append", help="only this partition; repeatable")
     reset.add_argument("-d", "--dry-run", action="store_true", help="show the offsets without setting them")
     reset.set_defaults(run=run_reset)
@@ -75,8 +82,12 @@ def run_reset(arguments: argparse.Namespace) -> int:
     """Set a group's offsets."""
     with open_client(arguments) as client:
         offsets = _offsets(client, arguments)
+        is_new = not _exists(client, arguments)
         if not arguments.dry_run:
             client.groups.reset(arguments.group, arguments.topic, to=offsets, timeout=arguments.timeout)
+    if is_new:
+        outcome = "does not exist and would be" if arguments.dry_run else "did not exist and was"
+        note(f"warning: group {arguments.group} {outcome} created; check the name with quorumlog group list")
     if arguments.output == "json":
         print_json(
             {
@@ -84,11 +95,20 @@ def run_reset(arguments: argparse.Namespace) -> int:
                 "topic": arguments.topic,
                 "offsets": [{"partition": number, "offset": offset} for number, offset in offsets.items()],
                 "dry_run": arguments.dry_run,
+                "new_group": is_new,
             }
         )
     else:
         print_table(("topic", "partition", "offset"), [(arguments.topic, *entry) for entry in offsets.items()])
     return 0
+
+
+def _exists(client: Client, arguments: argparse.Namespace) -> bool:
+    try:
+        client.groups.describe(arguments.group, timeout=arguments.timeout)
+    except UnknownGroup:
+        return False
+    return True
 
 
 def _offsets(client: Client, arguments: argparse.Namespace) -> dict[int, int]:
@@ -104,7 +124,17 @@ def _offsets(client: Client, arguments: argparse.Namespace) -> dict[int, int]:
             code="UNKNOWN_PARTITION",
         )
     chosen = sorted(set(arguments.partition or known))
-    return {number: known[number] if to.offset is None else to.offset for number in chosen}
+    if to.offset is None:
+        return {number: known[number] for number in chosen}
+    ends = client.offsets(arguments.topic, at="latest", timeout=arguments.timeout)
+    for number in chosen:
+        if not known[number] <= to.offset <= ends[number]:
+            raise CommandFailed(
+                f"offset {to.offset} is out of range: {arguments.topic}[{number}] starts at {known[number]} "
+                f"and ends at {ends[number]}; nothing was changed",
+                "use --to start, --to end or an offset in that range; -p selects partitions",
+            )
+    return dict.fromkeys(chosen, to.offset)
 
 
 def run_delete(arguments: argparse.Namespace) -> int:

@@ -6,19 +6,18 @@ only a few at a time.
 """
 
 import argparse
-import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from typing import TypeGuard
 
-from quorumlog.cli.arguments import add_common, open_client, positive_32, whole_32
+from quorumlog.cli.arguments import add_common, open_client, positive_32, user_path, whole_32
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, print_json, print_table
+from quorumlog.cli.plans import Placements, read_plan
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
 from quorumlog.descriptions import MovingPartition, PlacementChange, Recovery
 from quorumlog.errors import NotYetAvailable, QuorumlogError
+from quorumlog.proto.text import printable
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
 from quorumlog.util.clock import monotonic, sleep
@@ -33,8 +32,6 @@ AT_ONCE = 8
 """Partitions that `reassign` moves at the same time: each copies all its data."""
 INTERNAL_CONTENTS = {"__cluster": "topics, nodes and placements", "__groups": "consumer groups and their offsets"}
 """What the topics hold that have no records."""
-
-Placements = dict[TopicPartition, tuple[int, ...]]
 
 
 def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -66,7 +63,7 @@ def add_verbs(verbs: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     reassign.add_argument("topic", nargs="?", help="topic name")
     reassign.add_argument("partition", nargs="?", type=whole_32, help="partition number")
     reassign.add_argument("--to", type=_nodes, metavar="NODE_ID,...", help="the new replicas, preferred leader first")
-    reassign.add_argument("--file", type=Path, metavar="PLAN.json", help="move the partitions listed in this file")
+    reassign.add_argument("--file", type=user_path, metavar="PLAN.json", help="move the partitions listed in this file")
     reassign.add_argument("--balance", action="store_true", help="spread each topic evenly over the nodes")
     reassign.add_argument(
         "--at-once", type=positive_32, default=AT_ONCE, metavar="COUNT", help=f"concurrent moves (default {AT_ONCE})"
@@ -116,7 +113,8 @@ def run_add(arguments: argparse.Namespace) -> int:
     else:
         done = "would be a member" if arguments.dry_run else "is a member"  # perhaps it was one before
         print(
-            f"node {node.node_id} at {node.address} {done}; to give it replicas: quorumlog cluster reassign --balance"
+            f"node {node.node_id} at {printable(node.address)} {done}; "
+            "to give it replicas: quorumlog cluster reassign --balance"
         )
     return 0
 
@@ -163,7 +161,7 @@ def run_recover(arguments: argparse.Namespace) -> int:
         print_json(_recovery_json(told, arguments))
         return 0
     recovered = "was recovered" if arguments.accept_loss else "would be recovered"
-    folder = f"{told.from_folder} of " if told.from_folder else ""
+    folder = f"{printable(told.from_folder)} of " if told.from_folder else ""
     print(f"{name} {recovered} from {folder}node {told.from_node}, whose log ends at index {told.last_index}")
     if told.topic in INTERNAL_CONTENTS:
         print(f"changes of {INTERNAL_CONTENTS[told.topic]} after that may be lost")
@@ -376,49 +374,6 @@ def _placements(arguments: argparse.Namespace) -> Placements | None:
             "moving one partition needs TOPIC, PARTITION and --to", "write: reassign TOPIC PARTITION --to 1,2,3"
         )
     return {TopicPartition(arguments.topic, arguments.partition): arguments.to}
-
-
-def read_plan(path: Path) -> Placements:
-    """Read a plan: a list, or an object with `changes` or `partitions`, of objects with `topic`, `partition` and
-    `replicas` or `after`.
-
-    Raises:
-        UsageError: it cannot be read, or is no plan.
-    """
-    hint = 'write [{"topic": "orders", "partition": 0, "replicas": [1, 2, 3]}]'
-    try:
-        plan = json.loads(path.read_text())
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}", "give the path of a plan") from None
-    except ValueError as error:
-        raise UsageError(f"{path} is not JSON: {error}", hint) from None
-    rows = plan.get("changes", plan.get("partitions")) if isinstance(plan, dict) else plan
-    placements: Placements = {}
-    for row in rows if isinstance(rows, list) else [rows]:
-        read = _read_row(row)
-        if read is None:
-            raise UsageError(f"{path} is not a plan: {json.dumps(row)[:200]} needs topic, partition and replicas", hint)
-        one, replicas = read
-        if one in placements:
-            raise UsageError(f"{path} names {one.topic}[{one.partition}] twice", "name each partition once")
-        placements[one] = replicas
-    return placements
-
-
-def _read_row(row: object) -> tuple[TopicPartition, tuple[int, ...]] | None:
-    """One partition of a plan; None where it is none."""
-    if not isinstance(row, dict):
-        return None
-    topic, partition, replicas = row.get("topic"), row.get("partition"), row.get("replicas", row.get("after"))
-    if not isinstance(topic, str) or not _is_whole(partition) or not isinstance(replicas, list):
-        return None
-    if not all(map(_is_whole, replicas)):
-        return None
-    return TopicPartition(topic, partition), tuple(replicas)
-
-
-def _is_whole(value: object) -> TypeGuard[int]:
-    return isinstance(value, int) and not isinstance(value, bool) and 0 <= value < 1 << 32
 
 
 def _nodes(text: str) -> tuple[int, ...]:

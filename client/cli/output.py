@@ -1,14 +1,19 @@
 """What commands print: tables for people, JSON for programs, progress for whoever watches."""
 
 import json
+import re
 import sys
 from collections.abc import Mapping, Sequence
 
+from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
 
 Cell = str | int | float | None
 
 PROGRESS_SECONDS = 0.2
+
+# Terminal controls, line separators and text direction overrides that `json` leaves unescaped.
+_CONTROLS = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
@@ -32,7 +37,7 @@ def table(header: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
 def _text(cell: Cell) -> str:
     if cell is None or cell == "":
         return "-"
-    return f"{cell:.1f}" if isinstance(cell, float) else str(cell)
+    return f"{cell:.1f}" if isinstance(cell, float) else printable(str(cell))
 
 
 def print_table(header: Sequence[str], rows: Sequence[Sequence[Cell]]) -> None:
@@ -42,7 +47,22 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[Cell]]) -> None:
 
 def print_json(value: object) -> None:
     """Print one JSON document."""
-    print(json.dumps(value, indent=2, ensure_ascii=False))
+    print(to_json(value, indent=2))
+
+
+def to_json(value: object, indent: int | None = None) -> str:
+    """Return JSON that is safe to show on a terminal."""
+    return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(value, indent=indent, ensure_ascii=False))
+
+
+def note(text: str) -> None:
+    """Print one line on standard error."""
+    print(f"quorumlog: {printable(text)}", file=sys.stderr, flush=True)
+
+
+def counted(count: int, noun: str) -> str:
+    """Return `1 record` or `2 records`."""
+    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def size(size_bytes: int) -> str:
@@ -71,7 +91,7 @@ class Progress:
         if now >= self._next:
             self._next = now + PROGRESS_SECONDS
             self._dirty = True
-            sys.stderr.write(f"\r\x1b[K{text}")
+            sys.stderr.write(f"\r\x1b[K{printable(text)}")
             sys.stderr.flush()
 
     def clear(self) -> None:

@@ -1,123 +1,152 @@
-"""`quorumlog produce`: lines of standard input become records."""
+"""`quorumlog produce`: sends files or standard input to a topic."""
 
 import argparse
+import os
 import sys
-from collections.abc import Iterable, Iterator
-from typing import BinaryIO
+from collections import Counter
+from contextlib import closing
+from functools import partial
+from pathlib import Path
 
-from quorumlog.cli.arguments import add_bootstrap, duration, open_client, pair, whole_32
-from quorumlog.cli.errors import CommandFailed, UsageError
-from quorumlog.cli.formats import unescape
-from quorumlog.cli.output import Progress
-from quorumlog.cli.streams import reason
-from quorumlog.errors import DeliveryFailed, QuorumlogError
+from quorumlog.cli.arguments import add_bootstrap, duration, open_client, pair, user_path, whole_32
+from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.input_files import STDIN, add_input_options, format_of, located, read_records
+from quorumlog.cli.input_formats import InputRecord
+from quorumlog.cli.output import Progress, counted, note
+from quorumlog.errors import DeliveryFailed, QuorumlogError, UnknownPartition
 from quorumlog.futures import SendFuture
 from quorumlog.sync import Producer
 
-LINE_BYTES_MAX = 16 << 20
-"""No topic takes a larger batch. A line below that may still be over the limit of its topic."""
+_REPARTITION_HINT = "use --repartition to choose partitions by key, or a topic with more partitions"
 
 
 def produce(parser: argparse.ArgumentParser) -> None:
-    """Send each line of standard input as a record."""
-    parser.add_argument("topic")
-    parser.add_argument("-K", "--key-delimiter", metavar="DELIM", help="what stands before the first DELIM is the key")
-    parser.add_argument("-p", "--partition", type=whole_32, help="this one instead of the one the key chooses")
+    """Send lines, JSON Lines or CSV rows to a topic, from files or standard input."""
+    parser.add_argument("topic", help="topic name")
     parser.add_argument(
-        "-H", "--header", type=pair, action="append", default=[], metavar="NAME=VALUE", help="on every record"
+        "files", nargs="*", type=user_path, default=[], metavar="FILE", help="default, or -: standard input"
     )
-    parser.add_argument("--compression", choices=("gzip", "snappy", "lz4", "zstd"), help="of batches")
+    add_input_options(parser)
+    parser.add_argument("-p", "--partition", type=whole_32, help="send to this partition instead of choosing by key")
+    parser.add_argument("--repartition", action="store_true", help="records: ignore the exported partition numbers")
+    parser.add_argument(
+        "-H",
+        "--header",
+        type=pair,
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="add a header to every record; repeatable",
+    )
+    parser.add_argument("--compression", choices=("gzip", "snappy", "lz4", "zstd"), help="compress record batches")
     parser.add_argument(
         "--delivery-timeout",
         type=duration,
         default=120.0,
-        metavar="SECONDS",
-        help="how long a record is tried for (default 120)",
+        metavar="DURATION",
+        help="how long to retry a record (default 2m)",
     )
     add_bootstrap(parser)
     parser.set_defaults(run=run_produce)
 
 
 def run_produce(arguments: argparse.Namespace) -> int:
-    """Send standard input; raises CommandFailed if a line was refused, DeliveryFailed if one was not delivered."""
-    delimiter = None
-    if arguments.key_delimiter is not None:
-        delimiter = unescape(arguments.key_delimiter).encode()
-        if not delimiter:
-            raise UsageError("-K needs a delimiter, not an empty one", "for example -K : or -K '\\t'")
-    headers = [(name, value.encode()) for name, value in arguments.header]
-    progress = Progress()
+    """Send the input. Raises CommandFailed if a line is refused, DeliveryFailed if one is not delivered."""
+    paths = arguments.files or [STDIN]
+    highest_partition = max(_validate(path, arguments) for path in paths)
     with (
         open_client(arguments) as client,
         client.producer(compression=arguments.compression, delivery_timeout=arguments.delivery_timeout) as producer,
     ):
+        if highest_partition and highest_partition >= len(client.topics.describe(arguments.topic).partitions):
+            message = f"the input has records of partition {highest_partition}, which {arguments.topic} does not have"
+            raise CommandFailed(message, _REPARTITION_HINT)
+        sender = _Sender(producer, arguments)
         try:
-            _send(producer, arguments, lines_of(sys.stdin.buffer), delimiter, headers, progress)
+            for path in paths:
+                sender.send_file(path)
             producer.flush()
+        except CommandFailed as error:
+            if sender.count:
+                producer.flush()
+                error.add_note(f"{counted(sender.count, 'record')} sent before this error")
+            raise
         finally:
-            progress.clear()
+            sender.finish()
+    if arguments.files or sys.stderr.isatty():
+        note(f"{counted(sender.count, 'record')} sent to {arguments.topic}")
     return 0
 
 
-def _send(
-    producer: Producer,
-    arguments: argparse.Namespace,
-    lines: Iterable[bytes],
-    delimiter: bytes | None,
-    headers: list[tuple[str, bytes | None]],
-    progress: Progress,
-) -> None:
-    """Put every line into the producer's buffer; stops early once a delivery has failed."""
-    oldest: SendFuture | None = None
-    for number, line in enumerate(lines, 1):
-        key, value = split_key(line, delimiter)
+def _validate(path: Path, arguments: argparse.Namespace) -> int:
+    """Parse a file before anything is sent, so that a corrected file can be sent again without duplicates.
+
+    Returns the highest exported partition number that will be used.
+    """
+    format_of(path, arguments)
+    if path == STDIN or (os.path.exists(path) and not path.is_file()):  # a pipe can be read only once
+        return 0
+    highest, progress = 0, Progress()
+    progress.show(f"checking {path}")
+    try:
+        for record in read_records(path, arguments, lambda *_: None):
+            highest = max(highest, record.partition or 0)
+    finally:
+        progress.clear()
+    return 0 if arguments.repartition or arguments.partition is not None else highest
+
+
+class _Sender:
+    """Hands records to a producer, shows progress, and prints each kind of warning once."""
+
+    def __init__(self, producer: Producer, arguments: argparse.Namespace) -> None:
+        self.count = 0
+        self._producer = producer
+        self._arguments = arguments
+        self._headers = tuple((name, value.encode()) for name, value in arguments.header)
+        self._progress = Progress()
+        self._warnings: Counter[str] = Counter()
+
+    def send_file(self, path: Path) -> None:
+        oldest: SendFuture | None = None
+        with closing(read_records(path, self._arguments, partial(self._warn, path))) as records:
+            for record in records:
+                future = self._send(path, record)
+                # An endless input must not hide that deliveries are failing.
+                if oldest is None or oldest.done():
+                    if oldest is not None and (failure := oldest.exception()) is not None:
+                        raise failure
+                    oldest = future
+                self.count += 1
+                self._progress.show(f"{self.count} records sent to {self._arguments.topic}")
+
+    def _send(self, path: Path, record: InputRecord) -> SendFuture:
+        arguments = self._arguments
+        keep_partition = arguments.partition is None and not arguments.repartition
         try:
-            future = producer.send(
+            return self._producer.send(
                 arguments.topic,
-                value,
-                key=key,
-                headers=headers or None,
-                partition=arguments.partition,
+                record.value,
+                key=record.key,
+                headers=record.headers + self._headers or None,
+                partition=record.partition if keep_partition else arguments.partition,
+                timestamp=record.timestamp,
                 timeout=arguments.delivery_timeout,
             )
         except DeliveryFailed:
             raise
         except QuorumlogError as error:
-            raise CommandFailed(f"line {number}: {error.message}", error.hint) from error
-        # An endless input must not hide that nothing is delivered any more.
-        if oldest is None or oldest.done():
-            if oldest is not None and (failure := oldest.exception()) is not None:
-                raise failure
-            oldest = future
-        progress.show(f"{number} records sent to {arguments.topic}")
+            hint = _REPARTITION_HINT if keep_partition and isinstance(error, UnknownPartition) else error.hint
+            raise CommandFailed(located(path, f"line {record.line}: {error.message}"), hint) from error
 
+    def _warn(self, path: Path, line: int, problem: str) -> None:
+        self._warnings[problem] += 1
+        if self._warnings[problem] == 1:
+            self._progress.clear()
+            note("warning: " + located(path, f"line {line} {problem}"))
 
-def lines_of(source: BinaryIO) -> Iterator[bytes]:
-    """Yield lines without their ends, and never hold more than one of them.
-
-    Raises:
-        CommandFailed: a line is longer than any record can be, or the source cannot be read.
-    """
-    number = 0
-    try:
-        while line := source.readline(LINE_BYTES_MAX + 1):
-            number += 1
-            line = line.removesuffix(b"\n")
-            if len(line) > LINE_BYTES_MAX:
-                raise CommandFailed(
-                    f"line {number}: a record of more than {LINE_BYTES_MAX} bytes is over the limit of every topic",
-                    "send a smaller one, or keep the payload elsewhere and send a reference",
-                )
-            yield line
-    except OSError as error:
-        raise CommandFailed(
-            f"cannot read standard input: {reason(error)}", "give it lines, for example with < FILE"
-        ) from error
-
-
-def split_key(line: bytes, delimiter: bytes | None) -> tuple[bytes | None, bytes]:
-    """Return (key, value) of a line; no key without a delimiter."""
-    if delimiter is None:
-        return None, line
-    key, found, value = line.partition(delimiter)
-    return (key, value) if found else (None, line)
+    def finish(self) -> None:
+        self._progress.clear()
+        for problem, count in self._warnings.items():
+            if count > 1:
+                note(f"warning: each of {count} lines {problem}")

@@ -1,6 +1,7 @@
 """Builds the argument parser, runs the chosen command, and turns errors into exit codes."""
 
 import argparse
+import contextlib
 import sys
 from collections.abc import Sequence
 from importlib.metadata import EntryPoint, PackageNotFoundError, entry_points, version
@@ -9,9 +10,11 @@ from typing import Any, NoReturn
 from quorumlog.cli.arguments import utf8
 from quorumlog.cli.bench.command import bench
 from quorumlog.cli.cluster import cluster
+from quorumlog.cli.completion import completion
 from quorumlog.cli.consume import consume
 from quorumlog.cli.doctor.command import doctor
 from quorumlog.cli.errors import FAILED, USAGE, CommandFailed, UsageError, describe
+from quorumlog.cli.examples import examples_section
 from quorumlog.cli.group import group
 from quorumlog.cli.produce import produce
 from quorumlog.cli.topic import topic
@@ -19,7 +22,7 @@ from quorumlog.errors import InvalidRequest, QuorumlogError
 
 GROUP = "quorumlog.commands"
 
-VERBS = {verb.__name__: verb for verb in (topic, produce, consume, group, cluster, bench, doctor)}
+VERBS = {verb.__name__: verb for verb in (topic, produce, consume, group, cluster, bench, doctor, completion)}
 
 EXTRAS = {
     "cert": ("node", "create a certificate authority, and certificates for nodes and clients"),
@@ -50,9 +53,22 @@ class Parser(argparse.ArgumentParser):
         """Parse, and refuse what is left over. It would go up to the program's own parser otherwise, whose help says
         nothing about it."""
         parsed, left = super().parse_known_args(*given, **settings)
+        many = [action for action in self._actions if not action.option_strings and action.nargs in ("*", "+")]
+        if left and many and not any(word.startswith("-") and word != "-" for word in left):
+            # argparse ends a list of positionals at the first option, as in `produce orders -K : FILE`.
+            try:
+                more = [self._get_value(many[-1], word) for word in left]
+            except argparse.ArgumentError as error:
+                self.error(str(error))
+            setattr(parsed, many[-1].dest, [*getattr(parsed, many[-1].dest), *more])
+            return parsed, []
         if left:
             self.error(f"unrecognized arguments: {' '.join(left)}")
         return parsed, left
+
+    def format_help(self) -> str:
+        """Return the help, followed by the command's examples."""
+        return super().format_help() + examples_section(self.prog)
 
     def error(self, message: str) -> NoReturn:
         """Print the error and end with exit code 2."""
@@ -90,7 +106,12 @@ def _run(given: Sequence[str]) -> int:
     return int(arguments.run(arguments))
 
 
-def _parser(found: dict[str, EntryPoint]) -> Parser:
+def full_parser() -> Parser:
+    """Return a parser with the arguments of every installed command. Slow: it imports the server."""
+    return _parser({point.name: point for point in entry_points(group=GROUP)}, load_extras=True)
+
+
+def _parser(found: dict[str, EntryPoint], *, load_extras: bool = False) -> Parser:
     parser = Parser(
         prog="quorumlog",
         description="A distributed replicated log: topics, records, consumer groups, clusters.",
@@ -98,6 +119,7 @@ def _parser(found: dict[str, EntryPoint]) -> Parser:
         "Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted, 141 broken pipe.",
     )
     parser.add_argument("--version", action="version", version=f"quorumlog {_version()}")
+    parser.set_defaults(full_parser=full_parser)
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND")
     extras = sorted({*found, *EXTRAS} - {"dev"})
     for name in ("dev", *VERBS, *extras):  # in the order in which a newcomer needs them
@@ -106,7 +128,10 @@ def _parser(found: dict[str, EntryPoint]) -> Parser:
             VERBS[name](verbs.add_parser(name, help=what[0].lower() + what[1:], description=f"{what}."))
         else:
             # Only for the overview: they are loaded when they are called, because loading a server takes a while.
-            verbs.add_parser(name, help=EXTRAS[name][1] if name in EXTRAS else f"see quorumlog {name} --help")
+            extra = verbs.add_parser(name, help=EXTRAS[name][1] if name in EXTRAS else f"see quorumlog {name} --help")
+            if load_extras and name in found:
+                with contextlib.suppress(ModuleNotFoundError):
+                    found[name].load()(extra)
     return parser
 
 

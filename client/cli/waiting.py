@@ -2,6 +2,7 @@
 
 import sys
 
+from quorumlog.proto.text import printable
 from quorumlog.waiting import Wait
 
 PATIENCE_SECONDS = 1.0
@@ -29,5 +30,5 @@ class Waiting:
             self._told.add(said)
             # A line of progress may stand there.
             clear = "\r\x1b[K" if sys.stderr.isatty() else ""
-            sys.stderr.write(f"{clear}quorumlog: waiting: {said}\n")
+            sys.stderr.write(f"{clear}quorumlog: waiting: {printable(said)}\n")
             sys.stderr.flush()

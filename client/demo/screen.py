@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from quorumlog.cli.output import Cell, size, table
+from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
 
 LIVE_SECONDS = 0.5
@@ -87,4 +88,4 @@ def _processes(members: Sequence[Mapping[str, Any]]) -> list[str]:
 
 def _busiest(members: Sequence[Mapping[str, Any]]) -> str:
     top = _top(members)
-    return f"; busiest process: {top[0][1]} ({top[0][0]}) at {top[0][2]:.0f} % of a core" if top else ""
+    return f"; busiest process: {printable(top[0][1])} ({top[0][0]}) at {top[0][2]:.0f} % of a core" if top else ""

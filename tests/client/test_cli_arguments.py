@@ -17,6 +17,8 @@ from quorumlog.cli.errors import UsageError
         ("end", Position(word="latest")),
         ("0", Position(offset=0)),
         ("1500", Position(offset=1500)),
+        ("@20270101", Position(time=datetime(2027, 1, 1).timestamp())),
+        ("@0", Position(time=0.0)),
         ("@1700000000", Position(time=1_700_000_000.0)),
         ("@1700000000.5", Position(time=1_700_000_000.5)),
         ("@2026-01-31T12:00:00+00:00", Position(time=datetime(2026, 1, 31, 12, tzinfo=UTC).timestamp())),
@@ -26,7 +28,10 @@ def test_positions(text: str, meaning: Position) -> None:
     assert position(text) == meaning
 
 
-@pytest.mark.parametrize("text", ["", "middle", "-1", "1.5", "@", "@noon", "²"])
+@pytest.mark.parametrize(
+    "text",
+    ["", "middle", "-1", "1.5", "@", "@noon", "@2027", "@20271301", "@1h", "@1700000000000", "@2027-01-01+02:00", "²"],
+)
 def test_a_position_that_is_none_is_refused_by_name(text: str) -> None:
     with pytest.raises(argparse.ArgumentTypeError, match="is not"):
         position(text)
@@ -60,5 +65,5 @@ def test_numbers_have_limits() -> None:
         with pytest.raises(argparse.ArgumentTypeError, match="'4294967296' is not a whole number below 4294967296"):
             read_32("4294967296")
     for text in ("0", "-1", "nan", "inf", "soon"):
-        with pytest.raises(argparse.ArgumentTypeError, match="is not a number of seconds above 0"):
+        with pytest.raises(argparse.ArgumentTypeError, match="is not a duration"):
             duration(text)

@@ -152,7 +152,7 @@ def test_a_part_of_the_package_that_is_missing_is_a_bug(monkeypatch: pytest.Monk
         (["bench", "produce", "-p", "99999999999"], "-p/--partitions: '99999999999' is not", "see"),
         (["topic", "create", "x", "-c", "k"], "'k' is not key=value", "see quorumlog topic create --help"),
         (["topic", "alter", "x"], "nothing to change", "give -c KEY=VALUE or --reset KEY"),
-        (["consume", "x", "-g", "g", "-o", "5"], "a group decides itself", "quorumlog group reset"),
+        (["consume", "x", "-g", "g", "-o", "5"], "a group assigns partitions", "quorumlog group reset"),
         (["consume", "x", "--until", "start"], "--until start would consume nothing", "--until end"),
         (["consume", "x", "--format", "%q"], "--format has %q", "use %k"),
         (["produce", "x", "-K", ""], "-K needs a delimiter", "for example -K :"),
@@ -168,7 +168,7 @@ def test_a_part_of_the_package_that_is_missing_is_a_bug(monkeypatch: pytest.Monk
         (["cluster", "init", "--node", "a=b:1"], "'a' is not a node_id", "write --node 1=HOST:PORT"),
         (["cluster", "init", "--node", "1=b:1", "--node", "1=c:1"], "--node 1 is given twice", "different node_id"),
         (["topic", "list", "-b", ","], "no bootstrap address", "host:port"),
-        (["bench", "produce", "--seconds", "0"], "'0' is not a number of seconds", "see quorumlog bench --help"),
+        (["bench", "produce", "--seconds", "0"], "'0' is not a duration", "see quorumlog bench --help"),
     ],
 )
 def test_wrong_usage_is_named_with_what_to_write_instead(

@@ -6,8 +6,8 @@ import pytest
 
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.formats import formatter, record_json, unescape
+from quorumlog.cli.input_formats import parse_lines
 from quorumlog.cli.output import size, table
-from quorumlog.cli.produce import split_key
 from quorumlog.records import Record
 
 RECORD = Record("orders", 3, 17, 1_700_000_000.25, b"k1", b"paid", (("trace", b"1"), ("empty", None)), 5)
@@ -84,7 +84,9 @@ def test_sizes_are_for_people() -> None:
 
 
 def test_a_key_ends_at_the_first_delimiter() -> None:
-    assert split_key(b"a:b:c", b":") == (b"a", b"b:c")
-    assert split_key(b":b", b":") == (b"", b"b")
-    assert split_key(b"plain", b":") == (None, b"plain")
-    assert split_key(b"a:b", None) == (None, b"a:b")
+    warned = []
+    records = parse_lines(
+        enumerate([b"a:b:c", b":b", b"plain"], 1), b":", lambda line, _: warned.append(line), raw=False
+    )
+    assert [(record.key, record.value) for record in records] == [(b"a", b"b:c"), (b"", b"b"), (None, b"plain")]
+    assert warned == [3]

@@ -8,9 +8,13 @@ from typing import Any
 import pytest
 
 from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.input_lines import LINE_BYTES_MAX, raw_lines
 from quorumlog.cli.main import main
-from quorumlog.cli.produce import LINE_BYTES_MAX, lines_of, split_key
 from tests.client.fake_cluster import FakeCluster
+
+
+def lines_of(source):
+    return (line for _, line in raw_lines(source))
 
 
 class Endless(io.RawIOBase):
@@ -46,12 +50,6 @@ def test_a_line_that_does_not_end_is_not_read_to_its_end() -> None:
     with pytest.raises(CommandFailed, match="line 1: a record of more than"):
         list(lines_of(io.BufferedReader(source)))
     assert source.read_bytes <= LINE_BYTES_MAX + 2 * io.DEFAULT_BUFFER_SIZE
-
-
-def test_a_line_without_the_delimiter_has_no_key() -> None:
-    assert split_key(b"k:v:w", b":") == (b"k", b"v:w")
-    assert split_key(b"kv", b":") == (None, b"kv")
-    assert split_key(b"k:v", None) == (None, b"k:v")
 
 
 class InterruptedAtTheEnd(io.BytesIO):

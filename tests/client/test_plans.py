@@ -10,7 +10,7 @@ from quorumlog import TopicPartition
 from quorumlog.cli import members
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.main import main
-from quorumlog.cli.members import read_plan
+from quorumlog.cli.plans import read_plan
 
 
 def written(folder: Path, plan: object) -> Path:
@@ -53,6 +53,12 @@ def test_what_is_no_plan_is_named(tmp_path: Path, plan: object, said: str) -> No
     assert said in refused.value.message
     assert str(path) in refused.value.message
     assert refused.value.hint
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_plan_saved_on_windows_is_read(tmp_path, encoding):
+    (tmp_path / "plan").write_text('[{"topic": "t", "partition": 0, "replicas": [1]}]\r\n', encoding)
+    assert read_plan(tmp_path / "plan") == {("t", 0): (1,)}
 
 
 def test_the_plan_for_a_cluster_that_is_even_is_taken_and_moves_nothing(

@@ -115,8 +115,11 @@ def test_a_dry_run_changes_nothing(program: Program, name: str) -> None:
 
 def test_lines_become_records_and_records_lines(program: Program, name: str) -> None:
     program.run("topic", "create", name, "-p", 1)
-    done = program.run("produce", name, "-K", ":", "-H", "from=test", stdin="a:1\nb:2:3\nplain\n\nlast without end")
-    assert (done.stdout, done.stderr) == ("", "")
+    done = program.run(
+        "produce", name, "--raw", "-K", ":", "-H", "from=test", stdin="a:1\nb:2:3\nplain\n\nlast without end"
+    )
+    assert done.stdout == ""
+    assert "line 3 has no key delimiter" in done.stderr
     assert program.lines("consume", name, "--until", "end", "--format", "%k|%v|%p|%o|%h") == [
         "a|1|0|0|from=test",
         "b|2:3|0|1|from=test",

@@ -7,10 +7,10 @@ import random
 import secrets
 from collections.abc import Iterator
 
-from quorumlog.cli.arguments import add_bootstrap, add_output, duration, positive, positive_32, whole
+from quorumlog.cli.arguments import add_bootstrap, add_output, byte_size, duration, positive, positive_32, whole
 from quorumlog.cli.bench.consume import consume
 from quorumlog.cli.bench.failover import failover
-from quorumlog.cli.bench.healing import healing
+from quorumlog.cli.bench.healing import MEGABYTE, healing
 from quorumlog.cli.bench.latency import latency
 from quorumlog.cli.bench.measure import Settings
 from quorumlog.cli.bench.produce import produce
@@ -34,7 +34,7 @@ def bench(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seconds", type=duration, default=10.0, help="duration of the run (default 10s)")
     parser.add_argument("-p", "--partitions", type=positive_32, default=12, help="partition count (default 12)")
     parser.add_argument("-r", "--replicas", type=positive_32, default=3, help="replication factor (default 3)")
-    parser.add_argument("--size", type=whole, default=100, help="size of each record's value (default 100B)")
+    parser.add_argument("--size", type=byte_size, default=100, help="size of each record's value (default 100B)")
     parser.add_argument(
         "--api",
         choices=("send_many", "send"),
@@ -43,9 +43,9 @@ def bench(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--buffer-memory",
-        type=positive,
+        type=byte_size,
         default=8 << 20,
-        metavar="BYTES",
+        metavar="SIZE",
         help="produce: limit on unacknowledged data; a higher one adds latency, not throughput (default 8MiB)",
     )
     parser.add_argument("--kills", type=positive, default=200, help="failover: number of leader faults (default 200)")
@@ -58,7 +58,7 @@ def bench(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--restarts", type=positive, default=30, help="restart: number of node restarts (default 30)")
     parser.add_argument("--rate", type=whole, default=20_000, help="restart: records per second (default 20000)")
     parser.add_argument(
-        "--megabytes", type=positive, default=1000, help="healing: MB of records to write (default 1000)"
+        "--megabytes", type=_megabytes, default=1000, help="healing: data to write, in MB or with a unit (default 1000)"
     )
     parser.add_argument(
         "--harm",
@@ -69,6 +69,10 @@ def bench(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=whole, help="seed for the payloads (default: random, and printed)")
     add_output(parser)
     parser.set_defaults(run=run_bench)
+
+
+def _megabytes(text: str) -> int:
+    return max(1, round(byte_size(text) / MEGABYTE)) if text[-1:].isalpha() else positive(text)
 
 
 def run_bench(arguments: argparse.Namespace) -> int:

@@ -19,6 +19,8 @@ EXAMPLES_MAX: Final = 3
 
 def has_backlog(sample: Sample) -> bool:
     """Return whether a later sample could show that something does not keep up."""
+    if _out_of_range(sample):
+        return True
     return any(group.members and group.lag for group in sample.groups.values()) or any(
         partition.followers_behind(partition.latest.commit_index) for partition in sample.partitions.values()
     )
@@ -29,6 +31,7 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
     diagnoses = [*judge(later.found), *_abandoned_groups(later)]
     if later.at - earlier.at >= BACKLOG_SECONDS:
         diagnoses += [*_replicas_behind(earlier, later), *_stuck_groups(earlier, later)]
+        diagnoses += _groups_out_of_range(earlier, later)
     return worst_first(diagnoses)
 
 
@@ -61,6 +64,35 @@ def _abandoned_groups(sample: Sample) -> Iterator[Diagnosis]:
                 f"has no members, and a lag of {group.lag}",
                 f"start its consumers before retention deletes the records; if unused: quorumlog group delete {name}",
             )
+
+
+def _out_of_range(sample: Sample) -> set[tuple[str, TopicPartition, int, str]]:
+    """Return (group, partition, committed offset, the end of the log that it is past)."""
+    led = (partition.latest for partition in sample.partitions.values() if partition.leader is not None)
+    logs = {TopicPartition(log.topic, log.partition): log for log in led}
+    return {
+        (name, place, offset, "start" if offset < log.log_start_offset else "end")
+        for name, group in sample.groups.items()
+        for place, offset in group.offsets.items()
+        if (log := logs.get(place)) is not None
+        and (0 <= offset < log.log_start_offset or offset > max(log.high_watermark, log.log_end_offset))
+    }
+
+
+def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
+    """One sample is not enough: a busy group may commit after its partition's end was read."""
+    found: dict[tuple[str, str, str], list[TopicPartition]] = {}
+    for name, place, _, side in sorted(_out_of_range(earlier) & _out_of_range(later)):
+        found.setdefault((name, place.topic, side), []).append(place)
+    for (name, topic, side), places in found.items():
+        options = " ".join(f"-p {place.partition}" for place in places)
+        yield Diagnosis(
+            "PROBLEM" if side == "end" else "WARNING",
+            f"group {name}",
+            f"its committed offset is {'beyond' if side == 'end' else 'before'} the {side} of "
+            f"{_some([str(place) for place in places])}, so its consumers get OffsetOutOfRange",
+            f"stop its consumers, then: quorumlog group reset {name} -t {topic} {options} --to {side}",
+        )
 
 
 def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:

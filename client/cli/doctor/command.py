@@ -13,6 +13,7 @@ from quorumlog.cli.doctor.examine import ATTEMPT_SECONDS, SEVERITIES, Examinatio
 from quorumlog.cli.doctor.sample import take_sample
 from quorumlog.cli.errors import FAILED
 from quorumlog.cli.output import print_json
+from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
 
 
@@ -48,7 +49,8 @@ async def consult(
 def describe_diagnosis(diagnosis: Diagnosis) -> str:
     """Return two lines: what is wrong, and the fix."""
     stage = f" (failed at: {diagnosis.stage})" if diagnosis.stage else ""
-    return f"{diagnosis.severity:8} {diagnosis.subject}: {diagnosis.message}{stage}\n{'':8} fix: {diagnosis.fix}"
+    problem = printable(f"{diagnosis.subject}: {diagnosis.message}{stage}")
+    return f"{diagnosis.severity:8} {problem}\n{'':8} fix: {printable(diagnosis.fix)}"
 
 
 def report(found: Examination, diagnoses: Sequence[Diagnosis]) -> str:

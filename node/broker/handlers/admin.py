@@ -271,6 +271,7 @@ class AdminHandler:
             return
         if request.validate_only:
             preview = client_pb2.TopicMetadata(name=decision.name, topic_id=decision.topic_id, configs=decision.configs)
+            preview.partitions.extend(self.topic_metadata(self._catalogue.topics[decision.name]).partitions)
             reply(client_pb2.AlterTopicResponse(topic=preview))
             return
         self._propose_topic(

@@ -1,0 +1,213 @@
+"""Parses lines into records for `produce`: plain lines, JSON Lines, CSV, and what `consume --output json` writes.
+
+Every parser raises CommandFailed with the number of the line that is wrong.
+"""
+
+import base64
+import csv
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, dropwhile, zip_longest
+from typing import Any, NamedTuple
+
+from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.input_lines import LINE_BYTES_MAX, Line, decode_line
+
+Warn = Callable[[int, str], None]
+"""Takes a line number and what is odd about that line."""
+
+JSON_HINT = "write one JSON value per line; jq -c '.[]' converts an array; --format lines sends lines unchecked"
+_CSV_HINT = "the first row must name the columns: use --skip-lines to skip a title, or set --csv-delimiter"
+_CSV_DELIMITERS = "\t;,|"
+_EXPORT_FIELDS = {"topic", "partition", "offset", "timestamp_ms", "leader_epoch", "headers"}
+
+_JSON = json.JSONDecoder()
+_JSON_NUMBERS_AS_TEXT = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=str)
+
+
+class InputRecord(NamedTuple):
+    """A record to send, and the line that it starts on."""
+
+    line: int
+    key: bytes | None
+    value: bytes | None
+    headers: tuple[tuple[str, bytes | None], ...] = ()
+    partition: int | None = None
+    timestamp: float | None = None
+
+
+def parse_lines(lines: Iterable[Line], delimiter: bytes | None, warn: Warn, *, raw: bool) -> Iterator[InputRecord]:
+    """Yield a record per line, with what precedes `delimiter` as its key. Empty lines are skipped unless `raw`."""
+    for number, line in lines:
+        if not raw and not line:
+            continue
+        if not raw and number == 1:
+            if b"\0" in line[:2]:
+                warn(number, "has NUL bytes, sent unchanged; if this is UTF-16, use --encoding utf-16-le")
+            elif b"\r" in line:
+                warn(number, "has a CR without LF, which does not end a record; convert with tr '\\r' '\\n'")
+        if delimiter is None:
+            yield InputRecord(number, None, line)
+        elif delimiter in line:
+            key, _, value = line.partition(delimiter)
+            yield InputRecord(number, key, value)
+        else:
+            warn(number, f"has no key delimiter {delimiter.decode()!r} and is sent without a key")
+            yield InputRecord(number, None, line)
+
+
+def parse_json_lines(lines: Iterable[Line], key_field: str | None) -> Iterator[InputRecord]:
+    """Yield each JSON line unchanged as a value. `key_field` is a name, or a path such as `user.id`."""
+    for number, line in lines:
+        if line.strip():
+            document = _load_json(number, line, _JSON_NUMBERS_AS_TEXT)
+            yield InputRecord(number, None if key_field is None else _json_key(number, document, key_field), line)
+
+
+def _load_json(number: int, line: bytes, decoder: json.JSONDecoder) -> Any:
+    try:
+        return decoder.decode(decode_line(number, line))
+    except (ValueError, RecursionError) as error:
+        cause = f"{error.msg} (column {error.colno})" if isinstance(error, json.JSONDecodeError) else str(error)
+        if b"\r" in line:
+            cause += "; lines must end with LF or CRLF, not CR"
+        raise CommandFailed(f"line {number} is not JSON: {cause}", JSON_HINT) from None
+
+
+def _json_key(number: int, value: Any, field: str) -> bytes | None:
+    for name in [field] if isinstance(value, dict) and field in value else field.split("."):
+        if not isinstance(value, dict) or name not in value:
+            hint = f"its fields are: {', '.join(value)[:200]}" if isinstance(value, dict) else JSON_HINT
+            raise CommandFailed(f"line {number} has no field {field!r}", hint)
+        value = value[name]
+    if isinstance(value, dict | list):
+        raise CommandFailed(f"line {number}: {field!r} is an object or array", "choose a string or number as the key")
+    if isinstance(value, str):
+        return value.encode(errors="surrogatepass")
+    return None if value is None else json.dumps(value).encode()
+
+
+def is_export(line: bytes) -> bool:
+    """Return whether `consume --output json` wrote this line."""
+    try:
+        document = json.loads(line)
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(document, dict) and document.keys() >= _EXPORT_FIELDS
+
+
+def parse_export(lines: Iterable[Line]) -> Iterator[InputRecord]:
+    """Yield the records that `consume --output json` wrote. Only the value is required."""
+    for number, line in lines:
+        if line.strip():
+            try:
+                yield _exported_record(number, _load_json(number, line, _JSON))
+            except ValueError as error:
+                raise CommandFailed(
+                    f"line {number} is not an exported record: {error}",
+                    "--format records reads the output of consume --output json; use --format jsonl for other JSON",
+                ) from None
+
+
+def _exported_record(number: int, fields: Any) -> InputRecord:
+    if not isinstance(fields, dict) or not fields.keys() & {"value", "value_base64"}:
+        raise ValueError("it has no value field")
+    if unknown := fields.keys() - _EXPORT_FIELDS - {"key", "key_base64", "value", "value_base64"}:
+        raise ValueError(f"unknown field {min(unknown)!r}")
+    headers = []
+    for header in _field(fields, "headers", list) or ():
+        if not isinstance(header, dict) or (name := _bytes_field(header, "name")) is None:
+            raise ValueError("each header must be an object with a name and a value")
+        headers.append((name.decode(), _bytes_field(header, "value")))
+    timestamp_ms = _field(fields, "timestamp_ms", int)
+    return InputRecord(
+        number,
+        _bytes_field(fields, "key"),
+        _bytes_field(fields, "value"),
+        tuple(headers),
+        _field(fields, "partition", int),
+        None if timestamp_ms is None else timestamp_ms / 1000,
+    )
+
+
+def _field(fields: dict[str, Any], name: str, kind: type) -> Any:
+    value = fields.get(name)
+    if value is not None and type(value) is not kind:
+        raise ValueError(f"{name} must be of type {kind.__name__}, not {type(value).__name__}")
+    if isinstance(value, int) and not 0 <= value < 1 << 63:
+        raise ValueError(f"{name} is out of range")
+    return value
+
+
+def _bytes_field(fields: dict[str, Any], name: str) -> bytes | None:
+    if (encoded := _field(fields, f"{name}_base64", str)) is not None:
+        return base64.b64decode(encoded, validate=True)
+    text: str | None = _field(fields, name, str)
+    return None if text is None else text.encode()
+
+
+def parse_csv(lines: Iterable[Line], key_field: str | None, delimiter: str | None, warn: Warn) -> Iterator[InputRecord]:
+    """Yield each row as a JSON object of strings, named by the header row. An empty key cell means no key."""
+    rows = _csv_rows(lines, delimiter)
+    start, header = next(rows, (0, []))
+    if not header:
+        return
+    names = [name.strip() for name in header]
+    while not names[-1]:  # spreadsheets pad rows with empty cells
+        names.pop()
+    if repeated := [name for name, count in Counter(names).items() if name and count > 1]:
+        raise CommandFailed(f"line {start} names the column {repeated[0]!r} twice", _CSV_HINT)
+    if key_field is not None and key_field not in names:
+        raise CommandFailed(f"line {start} has no column {key_field!r}, only: {', '.join(names)[:200]}", _CSV_HINT)
+    for number, row in rows:
+        if row == header:
+            warn(number, "repeats the header and is skipped")
+            continue
+        if len(row) < len(names) or any(cell.strip() for cell in row[len(names) :]):
+            raise CommandFailed(
+                f"line {number} has {len(row)} cell(s), but the header on line {start} names {len(names)} column(s)",
+                f"fix that row if it is wrong; {_CSV_HINT}",
+            )
+        if len(header) == 1 and delimiter is None and re.search("[;\t|]", row[0]):
+            raise CommandFailed(f"line {number} has a delimiter, but the header on line {start} has none", _CSV_HINT)
+        cells = {}
+        for column, (name, cell) in enumerate(zip_longest(names, row), 1):
+            if name or (column == 1 and cell):  # pandas leaves its index column unnamed
+                cells[name] = cell
+            elif cell.strip():
+                raise CommandFailed(f"line {number}: column {column} has no name on line {start}", _CSV_HINT)
+        key = cells[key_field].encode() if key_field else None
+        yield InputRecord(number, key or None, json.dumps(cells, ensure_ascii=False, separators=(",", ":")).encode())
+
+
+def _csv_rows(lines: Iterable[Line], delimiter: str | None) -> Iterator[tuple[int, list[str]]]:
+    """Yield the rows that are not empty, each with the number of its first line."""
+    texts = dropwhile(
+        lambda line: not line[1].strip(),
+        ((number, part) for number, line in lines for part in decode_line(number, line).split("\r")),
+    )
+    start, first = next(texts, (1, ""))
+    if declared := re.fullmatch(r'"?sep=([^"])"?', first):  # Excel's way to name the delimiter
+        delimiter = delimiter or declared[1]
+        start, first = next(texts, (1, ""))
+    unquoted = re.sub(r'"[^"]*("|$)', "x", first)
+    delimiter = delimiter or max((one for one in _CSV_DELIMITERS if one in unquoted), key=unquoted.count, default=",")
+    csv.field_size_limit(LINE_BYTES_MAX)
+    reader = csv.reader(
+        (f"{text}\n" for _, text in chain([(start, first)], texts)),
+        delimiter=delimiter,
+        skipinitialspace=f"{delimiter} " in unquoted,
+        strict=True,
+    )
+    number = start
+    try:
+        for row in reader:
+            if any(cell.strip() for cell in row):
+                yield number, row
+            number = start + reader.line_num
+    except csv.Error as error:
+        raise CommandFailed(
+            f"line {number} is not valid CSV: {error}", 'close every quote, and write a quote inside a cell as ""'
+        ) from None

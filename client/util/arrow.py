@@ -1,0 +1,76 @@
+"""Converts records to Arrow tables and Parquet files. pyarrow is optional and imported on first use."""
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from quorumlog.errors import InvalidRequest
+from quorumlog.records import Record
+
+_ROW_GROUP_BYTES = 32 << 20
+
+
+class TableBuilder:
+    """Collects records in columns. Raises InvalidRequest if pyarrow is not installed."""
+
+    def __init__(self) -> None:
+        try:
+            import pyarrow as pa
+        except ModuleNotFoundError:
+            raise InvalidRequest(
+                "Arrow and Parquet need pyarrow", hint="run pip install '.[arrow]' in a clone of quorumlog"
+            ) from None
+        self._pa = pa
+        self._batches: list[Any] = []
+        self.rows = self.size_bytes = 0
+        self.schema = pa.schema(
+            {
+                "topic": pa.string(),
+                "partition": pa.int32(),
+                "offset": pa.int64(),
+                "timestamp": pa.timestamp("ms", tz="UTC"),
+                "key": pa.binary(),
+                "value": pa.binary(),
+                # A list, not a map: header names may repeat.
+                "headers": pa.list_(pa.struct({"name": pa.string(), "value": pa.binary()})),
+                "leader_epoch": pa.int64(),
+            }
+        )
+
+    def add(self, records: Sequence[Record]) -> None:
+        """Append records as rows."""
+        if records:
+            columns: dict[str, Any] = dict(zip(Record._fields, zip(*records, strict=True), strict=True))
+            columns["timestamp"] = [round(seconds * 1000) for seconds in columns["timestamp"]]
+            batch = self._pa.RecordBatch.from_pydict(columns, schema=self.schema)
+            self._batches.append(batch)
+            self.rows += len(records)
+            self.size_bytes += batch.nbytes
+
+    def take(self) -> Any:
+        """Return the rows as a `pyarrow.Table`, and start empty again."""
+        batches, self._batches = self._batches, []
+        self.rows = self.size_bytes = 0
+        return self._pa.Table.from_batches(batches, self.schema)
+
+
+@contextmanager
+def parquet_writer(path: Path) -> Iterator[Callable[[Sequence[Record]], None]]:
+    """Yield a function that appends records to a new Parquet file, which is complete and synced after the block."""
+    builder = TableBuilder()
+    from pyarrow.parquet import ParquetWriter
+
+    def write(records: Sequence[Record]) -> None:
+        builder.add(records)
+        if builder.size_bytes >= _ROW_GROUP_BYTES:
+            writer.write_table(builder.take())
+
+    with path.open("xb") as file:
+        with ParquetWriter(file, builder.schema) as writer:
+            yield write
+            if builder.rows:
+                writer.write_table(builder.take())
+        file.flush()
+        os.fsync(file.fileno())

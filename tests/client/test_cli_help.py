@@ -1,0 +1,28 @@
+"""Examples in --help, and shell completion."""
+
+import shlex
+import subprocess
+
+import pytest
+
+from quorumlog.cli.examples import EXAMPLES
+from quorumlog.cli.main import main
+from quorumlog.cli.program import full_parser
+
+
+def test_every_example_parses_and_is_in_the_help_of_its_command(capsys):
+    parser = full_parser()
+    for example in EXAMPLES:
+        words = shlex.split(example.partition("quorumlog ")[2].partition(" > ")[0])
+        assert callable(parser.parse_args(words).run)
+        with pytest.raises(SystemExit):
+            parser.parse_args([*words, "--help"])
+        assert example in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("typed", "offered"), [("topic cr", "create"), ("dev --nod", "--nodes")])
+def test_bash_completes_commands_and_options(capsys, typed, offered):
+    assert main(["completion", "bash"]) == 0
+    script = capsys.readouterr().out
+    script += f'\nCOMP_WORDS=(quorumlog {typed}); COMP_CWORD=2; _shtab_quorumlog; echo "${{COMPREPLY[@]}}"'
+    assert subprocess.check_output(["bash"], input=script, text=True).split() == [offered]
