@@ -22,7 +22,7 @@ def fenced_commits(evidence: Evidence) -> Iterator[Anomaly]:
     their commits are only held against owners from the generation of the commit on. The client's own consumers are left
     out: they say that a commit is done also where it was done in the background long before. O(n log n).
     """
-    twins = _scratch_copies(evidence)
+    twins = _twins(evidence)
     told = [ownership for ownership in evidence.history.ownerships if ownership.given and not ownership.begins]
     given: dict[tuple[str, str], list[Ownership]] = {}
     place = 0
@@ -43,7 +43,7 @@ def fenced_commits(evidence: Evidence) -> Iterator[Anomaly]:
                 yield anomaly(evidence, "K29", commit.group, text, later, commit)
 
 
-def _scratch_copies(evidence: Evidence) -> set[str]:
+def _twins(evidence: Evidence) -> set[str]:
     """Members that several programs took themselves for."""
     programs: dict[str, set[str]] = {}
     for ownership in evidence.history.ownerships:

@@ -76,11 +76,11 @@ class ClusterObserver:
     async def greets(self, number: int, size_bytes: int = 0, seconds: float = GREETING_SECONDS) -> bool:
         """Whether a node answers a greeting of such a size within `seconds`, on a connection of its own."""
         address = self._nodes[number - 1].client_address
-        handshake = pb.HelloRequest(protocol_version=1, client_id="." * size_bytes)
+        hello = pb.HelloRequest(protocol_version=1, client_id="." * size_bytes)
         async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
             stub: Any = LogStub(channel)  # typed for calls that do not wait
             try:
-                await stub.Hello(handshake, timeout=seconds)
+                await stub.Hello(hello, timeout=seconds)
             except grpc.RpcError:
                 return False
         return True

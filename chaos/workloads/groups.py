@@ -310,7 +310,7 @@ async def play(stage: Stage) -> None:
         group.create_task(read_committed(stage, f"{name}-committed", rate / 10))
         for number in range(1, MEMBERS + 1):
             group.create_task(Consumer(stage, f"{name}-member-{number}").run())
-        if not stage.orders.scratch_copy_of:
+        if not stage.orders.twin_of:
             for number in range(1, USERS_AT_ONCE + 1):
                 group.create_task(User(stage, f"{name}-user-{number}").run())
 

@@ -28,7 +28,7 @@ class Orders:
     """What a workload is told.
 
     `rate` is operations per second of all its processes together; `padding` the bytes that each value gets besides;
-    `life` how often the program was started, and `scratch_copy_of` the life of one that runs, whose identities it
+    `life` how often the program was started, and `twin_of` the life of one that runs, whose identities it
     takes.
     """
 
@@ -40,7 +40,7 @@ class Orders:
     padding: int
     seed: int
     life: int = 1
-    scratch_copy_of: int = 0
+    twin_of: int = 0
 
     @property
     def name(self) -> str:
@@ -49,7 +49,7 @@ class Orders:
 
     def original(self, name: str) -> str:
         """The process whose part a process plays: but for twins it is itself."""
-        return self._name(self.scratch_copy_of or self.life) + name.removeprefix(self.name)
+        return self._name(self.twin_of or self.life) + name.removeprefix(self.name)
 
     def _name(self, life: int) -> str:
         return self.topic if life == 1 else f"{self.topic}.{life}"
@@ -123,7 +123,7 @@ class Stage:
 
     def written(self, name: str) -> Iterator[dict[str, Any]]:
         """Of a twin: what the process whose part this one plays has written down so far. Otherwise nothing."""
-        if self.orders.scratch_copy_of:
+        if self.orders.twin_of:
             path = self.orders.directory / "history" / f"{self.orders.original(name)}.jsonl"
             whole = path.read_bytes().rpartition(b"\n")[0] if path.exists() else b""
             yield from map(json.loads, whole.splitlines())
@@ -131,7 +131,7 @@ class Stage:
     async def until_there_is_an_original(self) -> bool:
         """Wait, in a twin, until the other program has a producer id; False when it is time to end."""
         first = f"{self.orders.name}-producer-1"
-        while self.orders.scratch_copy_of:
+        while self.orders.twin_of:
             if any((line["f"], line["e"]) == ("init_pid", "ok") for line in self.written(first)):
                 break
             if not await self.pause(LOOK_SECONDS):

@@ -53,7 +53,7 @@ def test_an_answer_that_does_not_wait_for_the_disk_is_found_although_no_power_go
 
 
 def test_what_a_node_only_logs_of_a_bug_is_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("quorumlog.node.broker.handlers.admin.AdminPath.create_topic")
+    monkeypatch.delattr("quorumlog.node.broker.handlers.admin.AdminHandler.create_topic")
     outcome = play("dead", 3)
     assert outcome.verdict is Verdict.CRASH
     assert "create_topic" in outcome.story[-1]

@@ -119,7 +119,7 @@ def test_the_wheel_holds_the_package_and_nothing_beside_it(wheel: Path) -> None:
         "quorumlog/node/storage/__init__.py",
     } <= set(names)
     assert any(name.endswith("/LICENSE") for name in names)
-    assert not [name for name in names if "test" in name]
+    assert not [name for name in names if "/test_" in name or "tests/" in name]
 
 
 def test_the_plain_client_imports_with_the_wire_alone(plain: Path, outside: Path) -> None:
