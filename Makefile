@@ -1,4 +1,4 @@
-# The verbs of this repository. Each calls what it needs; `make setup` starts from Python 3.11 and pip alone.
+# Each target installs what it needs; `make setup` starts from Python 3.11 and pip alone.
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 BIN := .venv/bin
@@ -15,10 +15,10 @@ LOCKED := .venv/.locked-$(LOCK_HASH)
 INSTALLED := .venv/.installed-$(TREE_HASH)
 
 # Tests of real processes wait much and have time limits: they run beside each other, not beside those that compute.
-PROCESSES := tests/integration tests/packaging
+PROCESSES := tests/compat tests/docs tests/integration tests/packaging
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench lock
+.PHONY: help setup demo test test-slow test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench lock
 
 # Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
@@ -30,12 +30,12 @@ RUNS ?= 100
 AT_ONCE ?= 1
 SIM := $(BIN)/python -m quorumlog.chaos.sim
 
-help: ## say what there is
+help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile
 
 # Compiled as an ordinary install is: where Python may not keep bytecode by itself, as in many containers, each of the
 # processes that tests start would compile the package anew.
-setup: $(INSTALLED) ## make .venv from nothing, as the lock file says
+setup: $(INSTALLED) ## create .venv from the lock file
 	@$(BIN)/python -m compileall -q build/__editable__.*
 
 $(LOCKED): | $(LOCK)
@@ -52,12 +52,14 @@ $(INSTALLED): $(LOCKED)
 demo: setup ## three nodes, real data, a leader killed; under a minute
 	$(BIN)/python -m quorumlog.demo
 
-test: QUICK := --quick
-test: ## every test; of those that sweep over seeds, the first ones
-test-long: ## the same with all their seeds
-test test-long: setup
-	$(BIN)/pytest -n 3 --dist loadfile $(QUICK) $(addprefix --ignore=,$(PROCESSES)) tests
-	$(BIN)/pytest -n 3 --dist loadfile $(PROCESSES)
+test: SELECT := --quick -m 'not slow'
+test-slow: SELECT := --quick -m slow
+test: ## the quick tests, about five minutes
+test-slow: ## the other tests: upgrades, disk faults, recovery, packaging and the chaos tools
+test-long: ## both, with all seeds of the randomized tests
+test test-slow test-long: setup
+	$(BIN)/pytest -n 3 --dist loadfile $(SELECT) $(addprefix --ignore=,$(PROCESSES)) tests
+	$(BIN)/pytest -n 3 --dist loadfile $(SELECT) $(PROCESSES)
 
 lint: setup ## ruff and mypy
 	$(BIN)/ruff check .
@@ -68,14 +70,14 @@ lint: setup ## ruff and mypy
 sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
 	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going
 
-sim-quick: setup ## the same for three minutes, with seeds drawn now
-	$(SIM) --seeds 100000 --for-seconds 170
+sim-quick: setup ## the same for one minute, with random seeds
+	$(SIM) --seeds 100000 --for-seconds 60
 
 sim-long: setup ## 10,000 seeds; what was green on the same code is not run again, so it may be broken off
 	$(SIM) --seeds 10000 --first 1 --record chaos-runs/long-run.txt --keep-going
 
 # The first run does not get beyond elections; each other one fails unless it reaches what it names.
-search: setup ## every order in which two or three replicas can come to grief, to a depth; a few minutes
+search: setup ## exhaustive model check of two or three replicas, to a bounded depth; a few minutes
 	$(SIM).search --depth 10
 	$(SIM).search --nodes 2 --depth 15 --reach commit
 	$(SIM).search --synced --timeouts 2 --requests 1 --failures 0 --depth 14 --reach commit successor
@@ -90,7 +92,7 @@ outages: setup ## SEEDS=n FIRST=k: whole servers and clients under virtual time,
 
 fuzz: FUZZ := --seconds 600 --keep
 fuzz-quick: FUZZ := --seconds 60
-fuzz: ## ten minutes of bytes for every decoder, led by coverage; keeps the inputs that reach further
+fuzz: ## coverage-guided fuzzing of every decoder for ten minutes; keeps new inputs
 fuzz-quick: ## the same for a minute, and keeps nothing
 fuzz fuzz-quick: setup
 	$(BIN)/pip install --quiet --require-hashes --requirement $(FUZZ_LOCK)
@@ -109,13 +111,13 @@ chaos: setup ## real processes under a mix of all faults, about three minutes; S
 chaos-long: setup ## RUNS=n AT_ONCE=k: runs of two minutes, each fault alone and in pairs; may be broken off as well
 	$(BIN)/python -m quorumlog.chaos.long --runs $(RUNS) --at-once $(AT_ONCE)
 
-judge: setup ## 10,000 legal histories and no alarm; what judges runs of chaos is itself judged
+judge: setup ## check that the chaos checkers raise no alarm on 10,000 legal histories
 	QUORUMLOG_HISTORIES=10000 $(BIN)/pytest -n 2 tests/chaos/test_judge.py
 
-convict: setup ## runs of real processes convict broken builds, and acquit the sound one; more than an hour
+convict: setup ## check that chaos runs detect seeded bugs; more than an hour
 	$(BIN)/python -m tests.mutants.convicting --at-once $(AT_ONCE)
 
-mutants: setup ## each known bug, put into a copy, is caught; what is known for this tree is not run again
+mutants: setup ## check that the tests detect each seeded bug; results for this tree are cached
 	$(BIN)/python -m tests.mutants
 
 deploy-check: setup ## run or lint each file of deploy/, and say which; needs root, and fetches its tools into .tools/

@@ -11,6 +11,29 @@ from hypothesis import settings
 settings.register_profile("quorumlog", deadline=None)
 settings.load_profile("quorumlog")
 
+# Folders and files that `make test-slow` runs. Single tests join them with `@pytest.mark.slow`.
+SLOW = (
+    "tests/chaos/",
+    "tests/outages/",
+    "tests/packaging/",
+    "tests/integration/test_bad_start.py",
+    "tests/integration/test_chaos.py",
+    "tests/integration/test_dev.py",
+    "tests/integration/test_dev_cluster.py",
+    "tests/integration/test_doctor.py",
+    "tests/integration/test_full_disk.py",
+    "tests/integration/test_graceful_stop.py",
+    "tests/integration/test_hostile.py",
+    "tests/integration/test_membership.py",
+    "tests/integration/test_tls.py",
+    "tests/node/net/test_options.py",
+    "tests/node/storage/kv/test_block_damage.py",
+    "tests/node/storage/startup/test_salvage.py",
+    "tests/simulation/test_forgotten_moves.py",
+    "tests/simulation/test_quarantine.py",
+    "tests/simulation/test_recover",
+)
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -19,7 +42,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="of each sweep over seeds, run only the first cases")
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.nodeid.startswith(SLOW):
+            item.add_marker(pytest.mark.slow)
     if not config.getoption("quick"):
         return
     cases: Counter[str] = Counter()

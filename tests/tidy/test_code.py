@@ -116,7 +116,12 @@ SOURCES = [
     if not path.stem.endswith(("_pb2", "_pb2_grpc"))
 ]
 
-each_source = pytest.mark.parametrize("source", SOURCES, ids=lambda source: source.name)
+RULES = []
+
+
+def each_source(rule):
+    RULES.append(rule)
+    return rule
 
 
 @cache
@@ -154,7 +159,7 @@ def calls(source: Source) -> Iterator[tuple[int, str, ast.Call]]:
 
 
 @each_source
-def test_imports_go_in_the_allowed_direction(source: Source) -> None:
+def imports_go_in_the_allowed_direction(source: Source) -> None:
     for line, module in imports(source):
         if module.split(".")[0] == "quorumlog":
             allowed = directions(source)
@@ -172,7 +177,7 @@ def test_the_simulator_drives_what_does_not_wait(source: Source) -> None:
 
 
 @each_source
-def test_packages_from_outside_have_one_place(source: Source) -> None:
+def packages_from_outside_have_one_place(source: Source) -> None:
     for line, module in imports(source):
         package = module.split(".")[0]
         if package == "quorumlog" or package in sys.stdlib_module_names:
@@ -194,7 +199,7 @@ def test_raft_does_no_input_or_output(source: Source) -> None:
 
 
 @each_source
-def test_time_comes_from_the_clock(source: Source) -> None:
+def time_comes_from_the_clock(source: Source) -> None:
     if source.name in CLOCKS:
         return
     for line, module in imports(source):
@@ -205,7 +210,7 @@ def test_time_comes_from_the_clock(source: Source) -> None:
 
 
 @each_source
-def test_randomness_is_passed_in(source: Source) -> None:
+def randomness_is_passed_in(source: Source) -> None:
     found = list(imports(source))
     for line, module in found:
         shared = module.startswith("random.") and module not in ("random.Random", "random.SystemRandom")
@@ -218,7 +223,7 @@ def test_randomness_is_passed_in(source: Source) -> None:
 
 
 @each_source
-def test_queues_are_bounded(source: Source) -> None:
+def queues_are_bounded(source: Source) -> None:
     for line, called, call in calls(source):
         if called.split("[")[0] in ("asyncio.Queue", "asyncio.PriorityQueue", "asyncio.LifoQueue", "queue.Queue"):
             bounded = call.args or any(keyword.arg == "maxsize" for keyword in call.keywords)
@@ -234,37 +239,43 @@ def test_the_client_limits_time_in_the_one_way_that_works_on_every_python() -> N
 
 
 @each_source
-def test_only_the_command_line_prints(source: Source) -> None:
+def only_the_command_line_prints(source: Source) -> None:
     if source.name.startswith(SPEAKERS):
         return
     for line, called, _ in calls(source):
         assert called != "print", f"{source.name}:{line}: use logging"
 
 
+@pytest.mark.parametrize("rule", RULES)
+def test_every_module_follows_the_rule(rule):
+    for source in SOURCES:
+        rule(source)
+
+
 @pytest.mark.parametrize(
     ("rule", "name", "code"),
     [
-        (test_imports_go_in_the_allowed_direction, "proto/x.py", "from quorumlog.raft import types"),
-        (test_imports_go_in_the_allowed_direction, "client/x.py", "import quorumlog.node.clock"),
-        (test_imports_go_in_the_allowed_direction, "node/x.py", "from quorumlog import connect"),
-        (test_imports_go_in_the_allowed_direction, "raft/x.py", "from . import types"),
-        (test_imports_go_in_the_allowed_direction, "chaos/faults/x.py", "from quorumlog.node.clock import SystemClock"),
+        (imports_go_in_the_allowed_direction, "proto/x.py", "from quorumlog.raft import types"),
+        (imports_go_in_the_allowed_direction, "client/x.py", "import quorumlog.node.clock"),
+        (imports_go_in_the_allowed_direction, "node/x.py", "from quorumlog import connect"),
+        (imports_go_in_the_allowed_direction, "raft/x.py", "from . import types"),
+        (imports_go_in_the_allowed_direction, "chaos/faults/x.py", "from quorumlog.node.clock import SystemClock"),
         (test_the_simulator_drives_what_does_not_wait, "chaos/sim/x.py", "from quorumlog.aio.client import Client"),
-        (test_packages_from_outside_have_one_place, "node/server.py", "import grpc.aio"),
-        (test_packages_from_outside_have_one_place, "node/replica/x.py", "from rocksdict import Rdict"),
-        (test_packages_from_outside_have_one_place, "client/x.py", "import requests"),
+        (packages_from_outside_have_one_place, "node/server.py", "import grpc.aio"),
+        (packages_from_outside_have_one_place, "node/replica/x.py", "from rocksdict import Rdict"),
+        (packages_from_outside_have_one_place, "client/x.py", "import requests"),
         (test_raft_does_no_input_or_output, "raft/x.py", "import asyncio"),
         (test_raft_does_no_input_or_output, "raft/x.py", "async def step(): pass"),
-        (test_time_comes_from_the_clock, "node/server.py", "from time import monotonic"),
-        (test_time_comes_from_the_clock, "client/x.py", "asyncio.get_running_loop().time()"),
-        (test_time_comes_from_the_clock, "client/x.py", "datetime.datetime.now()"),
-        (test_randomness_is_passed_in, "client/x.py", "from random import shuffle"),
-        (test_randomness_is_passed_in, "client/x.py", "import random\nrandom.shuffle([])"),
-        (test_queues_are_bounded, "client/x.py", "q = asyncio.Queue()"),
-        (test_queues_are_bounded, "client/x.py", "q = asyncio.Queue[int]()"),
-        (test_only_the_command_line_prints, "node/server.py", "print(1)"),
+        (time_comes_from_the_clock, "node/server.py", "from time import monotonic"),
+        (time_comes_from_the_clock, "client/x.py", "asyncio.get_running_loop().time()"),
+        (time_comes_from_the_clock, "client/x.py", "datetime.datetime.now()"),
+        (randomness_is_passed_in, "client/x.py", "from random import shuffle"),
+        (randomness_is_passed_in, "client/x.py", "import random\nrandom.shuffle([])"),
+        (queues_are_bounded, "client/x.py", "q = asyncio.Queue()"),
+        (queues_are_bounded, "client/x.py", "q = asyncio.Queue[int]()"),
+        (only_the_command_line_prints, "node/server.py", "print(1)"),
     ],
 )
-def test_the_rules_bite(rule: Callable[[Source], None], name: str, code: str) -> None:
+def test_a_violation_is_found(rule: Callable[[Source], None], name: str, code: str) -> None:
     with pytest.raises(AssertionError, match=name):
         rule(Source(name, ast.parse(code)))
