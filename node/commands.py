@@ -70,6 +70,12 @@ def dev(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--data", type=user_path, help="data folder to keep (default: a temporary folder, deleted on exit)"
     )
+    parser.add_argument(
+        "--kafka-port",
+        type=int,
+        help="Kafka port of the first node, 0 for free ports (default 9092, or the port saved in DATA; free ports if "
+        "that is taken or --port is given)",
+    )
     parser.set_defaults(run=run_dev)
 
 
@@ -202,8 +208,11 @@ def run_dev(arguments: argparse.Namespace) -> int:
     if arguments.port is not None and not 0 <= arguments.port <= 65_000:
         print(f"quorumlog dev: --port {arguments.port} is not between 0 and 65000", file=sys.stderr)
         return 2
+    if arguments.kafka_port is not None and not 0 <= arguments.kafka_port <= 65000:
+        print(f"quorumlog dev: --kafka-port {arguments.kafka_port} is not between 0 and 65000", file=sys.stderr)
+        return 2
     try:
-        return DevCluster(arguments.nodes, arguments.port, arguments.data, _say, _advise).run()
+        return DevCluster(arguments.nodes, arguments.port, arguments.data, _say, _advise, arguments.kafka_port).run()
     except NodeError as error:
         _advise(str(error))
         return 1

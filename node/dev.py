@@ -18,8 +18,10 @@ from typing import Final
 from quorumlog.node.clock import Clock, SystemClock
 from quorumlog.node.config.settings import USUAL_MEMORY_BYTES, split_address
 from quorumlog.node.config.sources import load_config
+from quorumlog.node.dev_ports import KAFKA_PORT, choose_ports, with_kafka_port
 from quorumlog.node.errors import NodeError
 from quorumlog.node.runtime.pidfile import serving_pid
+from quorumlog.proto.text import read_text
 
 NODES: Final = 3
 CLIENT_PORT: Final = 7070
@@ -44,6 +46,8 @@ class _DevNode:
         self.log = folder / "node.log"
         self.client_address = f"127.0.0.1:{client_port}"
         self.peer_address = f"127.0.0.1:{peer_port}"
+        self.kafka_port = 0
+        """To be written into node.toml; 0 leaves that as it is."""
         self.process: subprocess.Popen[bytes] | None = None
 
     def prepare_config(self) -> None:
@@ -58,9 +62,11 @@ class _DevNode:
 
     def _prepare_config(self) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
-        with self.prepared.open("w") as file:
+        if self.config.exists():
+            text = read_text(self.config)
+        else:
             # A host of its own, or placement would see one machine and could not spread replicas.
-            file.write(
+            text = (
                 f"node_id = {self.node_id}\n"
                 f'data = "."\n'
                 f'client_address = "{self.client_address}"\n'
@@ -69,6 +75,8 @@ class _DevNode:
                 f"memory_bytes = {USUAL_MEMORY_BYTES}\n"  # or each would count on half of this machine
                 "environment = false\n"  # its variables are meant for another node, and may name that one's folder
             )
+        with self.prepared.open("w", encoding="utf-8") as file:
+            file.write(with_kafka_port(text, self.kafka_port) if self.kafka_port else text)
             file.flush()
             # A rename that reached the disk before the bytes would leave an empty node.toml after a power cut.
             os.fsync(file.fileno())
@@ -120,11 +128,15 @@ class DevCluster:
         data: Path | None,
         say: Callable[[str], None],
         advise: Callable[[str], None],
+        kafka_port: int | None = None,
     ) -> None:
         self._say = say
         self._advise = advise
         self._clock: Clock = SystemClock()
         self._temporary = data is None
+        self._kafka_port = kafka_port
+        self._default_kafka_port = KAFKA_PORT if port is None else 0
+        self._kafka_addresses: list[str] = []
         self._ready = False
         self._data = Path(tempfile.mkdtemp(prefix="quorumlog-dev-")) if data is None else data.resolve()
         self._nodes = _kept_nodes(self._data, nodes, port) or [
@@ -150,6 +162,7 @@ class DevCluster:
                         "started it, or use another --data"
                     )
             _check_ports(self._nodes)
+            self._choose_kafka_ports()
             self._write_configs()
             for node in self._nodes:
                 node.start()
@@ -157,6 +170,10 @@ class DevCluster:
                 self._say(f"node {node.node_id} pid {node.process.pid} {node.client_address}")
             if members := await self._until_ready(stopping):
                 self._ready = True
+                if self._kafka_addresses:
+                    self._say(f"kafka {','.join(self._kafka_addresses)}")
+                else:
+                    self._advise(f"Kafka is off: it needs --kafka-port {KAFKA_PORT}, and `quorumlog cluster upgrade`")
                 self._say(f"ready {','.join(node.client_address for node in self._nodes if node.node_id in members)}")
                 self._advise_of_changes(members)
                 if self._temporary:
@@ -167,6 +184,26 @@ class DevCluster:
         finally:
             await self._stop()
         return 0
+
+    def _choose_kafka_ports(self) -> None:
+        """Unlike the other ports, these may change between runs. Raises DevFailed."""
+        saved = {node: load_config(node.config, {}).kafka_address for node in self._nodes if node.config.exists()}
+        if saved and self._kafka_port is None:
+            # Addresses set by hand stay. So does a file of release 0.1, which could not read the new settings.
+            wanted = {node: _port_of(address) for node, address in saved.items() if address.startswith("localhost:")}
+        else:
+            first = self._default_kafka_port if self._kafka_port is None else self._kafka_port
+            wanted = {node: first and first + node.node_id - 1 for node in self._nodes}
+        reserved = {_port_of(address) for node in self._nodes for address in (node.client_address, node.peer_address)}
+        preferred = list(wanted.values())
+        ports = choose_ports(preferred, reserved)
+        if ports != preferred and all(preferred):
+            taken = f"a Kafka port is in use ({', '.join(map(str, preferred))})"
+            if self._kafka_port:
+                raise DevFailed(f"{taken}: stop the program that has it, or choose another --kafka-port")
+            self._advise(f"{taken}: using {ports[0]} and up instead")
+        for node, port in zip(wanted, ports, strict=True):
+            node.kafka_port = 0 if saved.get(node) == f"localhost:{port}" else port
 
     def _advise_of_changes(self, members: set[int]) -> None:
         """Tell where the nodes here are not the members of their cluster."""
@@ -190,7 +227,7 @@ class DevCluster:
         A start that is cut short would otherwise leave some of them, which look like a cluster of fewer nodes.
         """
         # One that is there is the operator's, with what was changed in it.
-        missing = [node for node in self._nodes if not node.config.exists()]
+        missing = [node for node in self._nodes if node.kafka_port or not node.config.exists()]
         for node in missing:
             node.prepare_config()
         for node in missing:
@@ -201,10 +238,13 @@ class DevCluster:
         interrupted. Raises DevFailed.
         """
         # Imported here, when the nodes are on their way: gRPC takes as long to load as they take to start.
+        from quorumlog.node.metadata.features import FeatureLevel
         from quorumlog.node.net.probe import found_cluster, serves, statuses
         from quorumlog.proto import client_pb2
 
         deadline = self._clock.now() + READY_SECONDS
+        configs = [load_config(node.config, {}) for node in self._nodes]
+        kafka = {one.node_id: one.kafka_advertised for one in configs if one.kafka_address}
         founded = False
         addresses = [node.client_address for node in self._nodes]
         founders = [client_pb2.FoundingNode(node_id=node.node_id, address=node.peer_address) for node in self._nodes]
@@ -222,7 +262,11 @@ class DevCluster:
             # By the word of those that serve: a node that was removed may never hear of it.
             members = {node.node_id for one in serving.values() for node in one.nodes}
             if members and all(node.node_id in serving for node in self._nodes if node.node_id in members):
-                return members
+                upgraded = [one for one in serving.values() if one.feature_level >= FeatureLevel.KAFKA]
+                known = {(n.node_id, n.endpoints.get("kafka", "")) for one in upgraded for n in one.nodes}
+                if all(address and kafka[node_id] in ("", address) for node_id, address in known if node_id in kafka):
+                    self._kafka_addresses = [address for node_id, address in sorted(known) if node_id in kafka]
+                    return members
             if self._clock.now() >= deadline:
                 problems = (found for one in told for found in one.findings if found.severity == client_pb2.PROBLEM)
                 cause = next((f": {found.subject}: {found.message}; {found.fix}" for found in problems), "")
@@ -265,6 +309,10 @@ class DevCluster:
             _signal(pid, signal.SIGKILL)
         if self._temporary:
             shutil.rmtree(self._data, ignore_errors=True)
+
+
+def _port_of(address: str) -> int:
+    return split_address(address, "address")[1]
 
 
 def _stopping_signals() -> list[signal.Signals]:

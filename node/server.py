@@ -28,7 +28,9 @@ from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.errors import PortTaken, StorageFailed
 from quorumlog.node.listeners.grpc.servers import Servers
+from quorumlog.node.listeners.kafka.listener import listen_for_kafka
 from quorumlog.node.metadata.features import NEWEST
+from quorumlog.node.net.tcp import TcpListeners
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.handshake import Handshake, KnownPeers
@@ -95,6 +97,9 @@ class NodeServer:
         authorizer = Authorizer(allow_anonymous=config.tls is None or not config.tls_client_certificates)
         self.api = ClientApi(self, authorizer=authorizer, memory_bytes=budgets_of(config).clients_bytes, meter=throttle)
         self._servers = Servers(self, self.api, throttle, self._transport, config)
+        self._tcp = TcpListeners(
+            self.api, config, self._transport, throttle, self._servers.memory, self._servers.connections_max
+        )
         self.telemetry = Telemetry(self, self._clock, None if self._rotation is None else self._rotation.time_left)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
@@ -138,6 +143,7 @@ class NodeServer:
         await asyncio.to_thread(self._scratch_copies.drop_scratch_copies)
         await self._servers.answer_clients()
         self._servers.listen_for_peers()
+        await listen_for_kafka(self._tcp)
         descriptor = self._describe(opened.identity.incarnation)
         self._handshake = Handshake(descriptor, self._session_id, opened.lineage)
         self._bootstrap = ClusterBootstrap(
@@ -224,6 +230,7 @@ class NodeServer:
             on_synced=driver.on_synced,
             on_nodes_changed=self._on_nodes_changed,
             on_coordination=self._on_coordination,
+            endpoints=self._tcp.endpoints.items(),
         )
         self._broker = broker
         self._admission = NodeJoin(broker, self._transport, self.wake, self._meet)
@@ -277,6 +284,7 @@ class NodeServer:
                 broker.pump()
         for task in self._tasks:
             task.cancel()
+        await self._tcp.stop()
         await self._servers.stop()
         if self._links is not None:
             await self._links.stop()

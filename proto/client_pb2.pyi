@@ -232,12 +232,16 @@ class _BatchFormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BatchForm
     BATCH_FORMAT_UNSPECIFIED: _BatchFormat.ValueType  # 0
     COLUMNS: _BatchFormat.ValueType  # 1
     """payload is `Columns`, compressed as `compression` says"""
+    KAFKA: _BatchFormat.ValueType  # 2
+    """payload is the records of a Kafka v2 batch; written only through the Kafka port"""
 
 class BatchFormat(_BatchFormat, metaclass=_BatchFormatEnumTypeWrapper): ...
 
 BATCH_FORMAT_UNSPECIFIED: BatchFormat.ValueType  # 0
 COLUMNS: BatchFormat.ValueType  # 1
 """payload is `Columns`, compressed as `compression` says"""
+KAFKA: BatchFormat.ValueType  # 2
+"""payload is the records of a Kafka v2 batch; written only through the Kafka port"""
 Global___BatchFormat: _TypeAlias = BatchFormat  # noqa: Y015
 
 class _FetchFormat:
@@ -761,12 +765,33 @@ Global___MetadataResponse: _TypeAlias = MetadataResponse  # noqa: Y015
 class NodeInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class EndpointsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NODE_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     RACK_FIELD_NUMBER: _builtins.int
     UP_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     address: _builtins.str
     host: _builtins.str
@@ -774,6 +799,10 @@ class NodeInfo(_message.Message):
     up: _builtins.bool
     """as seen by the responding node"""
     draining: _builtins.bool
+    @_builtins.property
+    def endpoints(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """host:port of its other listeners, such as "kafka" """
+
     def __init__(
         self,
         *,
@@ -783,10 +812,11 @@ class NodeInfo(_message.Message):
         rack: _builtins.str = ...,
         up: _builtins.bool = ...,
         draining: _builtins.bool = ...,
+        endpoints: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "draining", b"draining", "host", b"host", "node_id", b"node_id", "rack", b"rack", "up", b"up"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "draining", b"draining", "endpoints", b"endpoints", "host", b"host", "node_id", b"node_id", "rack", b"rack", "up", b"up"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1022,6 +1052,7 @@ class FetchRequest(_message.Message):
     MIN_BYTES_FIELD_NUMBER: _builtins.int
     ANY_REPLICA_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
+    KAFKA_BATCHES_FIELD_NUMBER: _builtins.int
     max_bytes: _builtins.int
     """of the whole response; the first batch or row is sent even if larger. 0: 3 MiB"""
     max_wait_ms: _builtins.int
@@ -1029,6 +1060,8 @@ class FetchRequest(_message.Message):
     any_replica: _builtins.bool
     """read from whichever replica is asked, not only from the leader"""
     format: Global___FetchFormat.ValueType
+    kafka_batches: _builtins.bool
+    """the client reads format KAFKA; otherwise the node converts it to COLUMNS"""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___FetchPartition]: ...
     def __init__(
@@ -1040,10 +1073,11 @@ class FetchRequest(_message.Message):
         min_bytes: _builtins.int = ...,
         any_replica: _builtins.bool = ...,
         format: Global___FetchFormat.ValueType = ...,
+        kafka_batches: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_replica", b"any_replica", "format", b"format", "max_bytes", b"max_bytes", "max_wait_ms", b"max_wait_ms", "min_bytes", b"min_bytes", "partitions", b"partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_replica", b"any_replica", "format", b"format", "kafka_batches", b"kafka_batches", "max_bytes", b"max_bytes", "max_wait_ms", b"max_wait_ms", "min_bytes", b"min_bytes", "partitions", b"partitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1205,9 +1239,12 @@ class SubscribeOpen(_message.Message):
     CREDIT_BYTES_FIELD_NUMBER: _builtins.int
     ANY_REPLICA_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
+    KAFKA_BATCHES_FIELD_NUMBER: _builtins.int
     credit_bytes: _builtins.int
     any_replica: _builtins.bool
     format: Global___FetchFormat.ValueType
+    kafka_batches: _builtins.bool
+    """the client reads format KAFKA; otherwise the node converts it to COLUMNS"""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___FetchPartition]: ...
     def __init__(
@@ -1217,10 +1254,11 @@ class SubscribeOpen(_message.Message):
         credit_bytes: _builtins.int = ...,
         any_replica: _builtins.bool = ...,
         format: Global___FetchFormat.ValueType = ...,
+        kafka_batches: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_replica", b"any_replica", "credit_bytes", b"credit_bytes", "format", b"format", "partitions", b"partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_replica", b"any_replica", "credit_bytes", b"credit_bytes", "format", b"format", "kafka_batches", b"kafka_batches", "partitions", b"partitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1284,6 +1322,7 @@ class ListOffsetsPartition(_message.Message):
     EARLIEST_FIELD_NUMBER: _builtins.int
     LATEST_FIELD_NUMBER: _builtins.int
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
+    MAX_TIMESTAMP_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
@@ -1292,6 +1331,8 @@ class ListOffsetsPartition(_message.Message):
     """the high watermark, after a read-index"""
     timestamp_ms: _builtins.int
     """first record whose timestamp is at or after it; latest if there is none"""
+    max_timestamp: _builtins.bool
+    """first record with the largest timestamp; latest if there is none"""
     def __init__(
         self,
         *,
@@ -1301,12 +1342,13 @@ class ListOffsetsPartition(_message.Message):
         earliest: _builtins.bool = ...,
         latest: _builtins.bool = ...,
         timestamp_ms: _builtins.int = ...,
+        max_timestamp: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "latest", b"latest", "position", b"position", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "latest", b"latest", "max_timestamp", b"max_timestamp", "position", b"position", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "latest", b"latest", "partition", b"partition", "position", b"position", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "latest", b"latest", "max_timestamp", b"max_timestamp", "partition", b"partition", "position", b"position", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_position: _TypeAlias = _typing.Literal["earliest", "latest", "timestamp_ms"]  # noqa: Y015
+    _WhichOneofReturnType_position: _TypeAlias = _typing.Literal["earliest", "latest", "timestamp_ms", "max_timestamp"]  # noqa: Y015
     _WhichOneofArgType_position: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_position) -> _WhichOneofReturnType_position | None: ...
 
@@ -1343,12 +1385,15 @@ class ListedOffset(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
     offset: _builtins.int
     leader_epoch: _builtins.int
     timestamp_ms: _builtins.int
+    found: _builtins.bool
+    """a search by time found a record"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -1361,10 +1406,11 @@ class ListedOffset(_message.Message):
         offset: _builtins.int = ...,
         leader_epoch: _builtins.int = ...,
         timestamp_ms: _builtins.int = ...,
+        found: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "found", b"found", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -79,6 +79,7 @@ class NodeDescriptor(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     RACK_FIELD_NUMBER: _builtins.int
     ADMITTED_AT_VERSION_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     incarnation: _builtins.bytes
     client_address: _builtins.str
@@ -87,6 +88,10 @@ class NodeDescriptor(_message.Message):
     rack: _builtins.str
     admitted_at_version: _builtins.int
     """of the catalogue: the first with this incarnation; 0: the founding has it"""
+    @_builtins.property
+    def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___Endpoint]:
+        """sorted by listener; from feature level 2"""
+
     def __init__(
         self,
         *,
@@ -97,14 +102,39 @@ class NodeDescriptor(_message.Message):
         host: _builtins.str = ...,
         rack: _builtins.str = ...,
         admitted_at_version: _builtins.int = ...,
+        endpoints: _abc.Iterable[Global___Endpoint] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted_at_version", b"admitted_at_version", "client_address", b"client_address", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "rack", b"rack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted_at_version", b"admitted_at_version", "client_address", b"client_address", "endpoints", b"endpoints", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "rack", b"rack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeDescriptor: _TypeAlias = NodeDescriptor  # noqa: Y015
+
+@_typing.final
+class Endpoint(_message.Message):
+    """The advertised address of a listener other than gRPC."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LISTENER_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    listener: _builtins.str
+    address: _builtins.str
+    def __init__(
+        self,
+        *,
+        listener: _builtins.str = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "listener", b"listener"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Endpoint: _TypeAlias = Endpoint  # noqa: Y015
 
 @_typing.final
 class PeerFolders(_message.Message):
@@ -2046,11 +2076,14 @@ class PartitionSnapshot(_message.Message):
     LAST_APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
     PRODUCER_TIME_MS_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_PRODUCER_ID_MAX_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     log_start_offset: _builtins.int
     last_append_time_ms: _builtins.int
     producer_time_ms: _builtins.int
     """the partition's own time, by which producers expire"""
+    forgotten_producer_id_max: _builtins.int
+    """set once the partition has a Kafka batch"""
     @_builtins.property
     def producers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """a ProducerState each: most pass from fold to fold as they are"""
@@ -2066,12 +2099,15 @@ class PartitionSnapshot(_message.Message):
         last_append_time_ms: _builtins.int = ...,
         producer_time_ms: _builtins.int = ...,
         queues: Global___QueuesSnapshot | None = ...,
+        forgotten_producer_id_max: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["queues", b"queues"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
+    _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__forgotten_producer_id_max) -> _WhichOneofReturnType__forgotten_producer_id_max | None: ...
 
 Global___PartitionSnapshot: _TypeAlias = PartitionSnapshot  # noqa: Y015
 

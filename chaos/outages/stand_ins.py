@@ -64,7 +64,7 @@ def standing_in(site: Site) -> Iterator[None]:
         "quorumlog.node.listeners.grpc.servers.MemoryWatch": lambda _: SimpleNamespace(
             start=lambda *_: None, stop=lambda: None
         ),
-        "quorumlog.node.listeners.grpc.servers.connections_that_fit": lambda wanted: wanted,
+        "quorumlog.node.listeners.grpc.servers.connections_that_fit": lambda wanted, _: wanted,
         "quorumlog.node.server.Broker": lambda **arguments: CarriedBroker(this_machine(), **arguments),
         "quorumlog.node.server.DataFolder": lambda _: this_machine().files,
         "quorumlog.node.server.DatabaseFolder": lambda *_: this_machine().database,

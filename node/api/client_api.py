@@ -14,6 +14,7 @@ from quorumlog.node.api.host import ApiHost, WorkMeter
 from quorumlog.node.api.observer import Observer
 from quorumlog.node.api.streams import GroupSession, SubscribeStream
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -60,6 +61,14 @@ class ClientApi:
         if (reason := self.host.expelled) is not None:
             raise RequestRejected(make_error(pb.NOT_A_MEMBER, reason))
         return broker
+
+    def require_level(self, context: RequestContext, operation: str, level: FeatureLevel, feature: str) -> None:
+        """Like `admit`, for a protocol that needs a cluster feature level."""
+        catalogue = self.admit(context, operation).catalogue
+        if not catalogue.cluster_id:
+            raise RequestRejected(make_error(pb.NOT_YET_AVAILABLE, f"node {self.host.node_id} has no metadata yet"))
+        if (error := catalogue.require(level, feature)) is not None:
+            raise RequestRejected(error)
 
     @contextmanager
     def working(self, context: RequestContext) -> Iterator[None]:

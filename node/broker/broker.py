@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.cleanup.retention import Retention
@@ -60,6 +61,7 @@ from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, GROUPS_TOPIC, Node
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import CommandMachine, Machine
@@ -100,6 +102,7 @@ class Broker(ReplicaHooks):
     Args:
         opened: the data folder; its identity is that of a member.
         descriptor: this node as it wants to be known, for registration.
+        endpoints: name and advertised address of each listener other than gRPC.
         session_id: of this process.
         clock: of this machine.
         send: hands a packet to the transport; it may be dropped.
@@ -129,6 +132,7 @@ class Broker(ReplicaHooks):
         on_nodes_changed: Callable[[], None],
         on_coordination: Callable[[int, int, bytes], None],
         group_settings: GroupSettings | None = None,
+        endpoints: Iterable[tuple[str, str]] = (),
     ) -> None:
         self.node_id = config.node_id
         self.config = config
@@ -140,6 +144,7 @@ class Broker(ReplicaHooks):
         self.gate = ProduceGate()
         self.elections_won = 0
         self.leader_changes = LeaderChangeLog(config.node_id)
+        self.endpoints = tuple(sorted(endpoints))
         self._descriptor = descriptor
         self._send = send
         self._reclaim = reclaim
@@ -685,9 +690,11 @@ class Broker(ReplicaHooks):
     def _register(self, now: float) -> None:
         """Tell the cluster under which addresses this node has come up, until it knows."""
         known = self.catalogue.nodes.get(self.node_id)
-        if now < self._register_at or known is self._registered:
+        endpoints = self.endpoints if self.catalogue.feature_level >= FeatureLevel.KAFKA else ()
+        if now < self._register_at or (known is self._registered and (known is None or known.endpoints == endpoints)):
             return
-        command = decisions.register_node(self.catalogue, self._descriptor)
+        descriptor = replace(Node.of(self._descriptor), endpoints=endpoints).descriptor()
+        command = decisions.register_node(self.catalogue, descriptor)
         if not isinstance(command, internal_pb2.RegisterNode):
             self._registered = known
             return

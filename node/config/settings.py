@@ -26,6 +26,9 @@ MEMORY_BYTES_MAX: Final = 1 << 44
 USUAL_MEMORY_BYTES: Final = 2 << 30
 """Caches and queues gain nothing beyond it. A node inside another program has it, unless it is told otherwise."""
 
+TCP_LISTENERS: Final = ("kafka", "kafka_external")
+"""The optional listeners. Each has the settings <name>_address and <name>_advertised."""
+
 
 class ConfigError(NodeError):
     """The configuration cannot be used; the message names the file, the setting and the fix."""
@@ -294,6 +297,39 @@ class NodeConfig:
     log_level: str = _setting(
         "The lowest level that is logged to standard error.", "info", choices=("debug", "info", "warning", "error")
     )
+    kafka_address: str = _setting(
+        "The host:port to listen on for Kafka clients; off if empty. Set it on every node. TLS and memory limits "
+        "apply as on client_address.",
+        "",
+        example='"127.0.0.1:9092"',
+    )
+    kafka_advertised: str = _setting(
+        "The address advertised to Kafka clients, if it differs from kafka_address.",
+        "",
+        example='"node-1.example.org:9092"',
+    )
+    kafka_external_address: str = _setting(
+        "A second host:port for Kafka clients that reach the nodes under other addresses, for example from outside a "
+        "container network.",
+        "",
+        example='"127.0.0.1:19092"',
+    )
+    kafka_external_advertised: str = _setting(
+        "The address advertised to clients of kafka_external_address, if it differs from that.",
+        "",
+        example='"kafka-1.example.org:19092"',
+    )
+    kafka_auto_create_topics: bool = _setting(
+        "Create a missing topic when a Kafka client asks for it, like Kafka's auto.create.topics.enable. Use the same "
+        "value on all nodes.",
+        True,
+    )
+    kafka_auto_create_partitions: int = _setting(
+        "Number of partitions of a topic created that way, like Kafka's num.partitions.",
+        1,
+        unit="partitions",
+        between=(1, 1000),
+    )
 
     def __post_init__(self) -> None:
         for name, one in FIELDS.items():
@@ -310,17 +346,28 @@ class NodeConfig:
                 f"cluster_id = {self.cluster_id!r} is not a UUID: copy it from `quorumlog cluster status`"
             )
 
+    @property
+    def tcp_listeners(self) -> list[str]:
+        """The optional listeners that are turned on."""
+        return [name for name in TCP_LISTENERS if getattr(self, f"{name}_address")]
+
+    def _listeners(self, suffix: str = "") -> list[str]:
+        return [name + suffix for name in ("client", "peer", *self.tcp_listeners)]
+
     def _check_addresses(self) -> None:
-        for name in ("client_address", "peer_address"):
+        for name in TCP_LISTENERS:
+            if getattr(self, f"{name}_advertised") and name not in self.tcp_listeners:
+                raise ConfigError(f"{name}_advertised is set, but the listener is off: set {name}_address too")
+        for name in self._listeners("_address"):
             split_address(getattr(self, name), name)
         for peer in self.peers:
             split_address(peer, "peers")
         if self.http_address:
             split_address(self.http_address, "http_address")
-        for name in ("client_advertised", "peer_advertised"):
+        for name in self._listeners("_advertised"):
             if getattr(self, name) and split_address(getattr(self, name), name)[1] == 0:
                 raise ConfigError(f"{name} = {getattr(self, name)!r} needs a port other than 0")
-        for whom in ("client", "peer"):
+        for whom in self._listeners():
             # A cluster founded with it could not be put right: each node would look for all others in itself.
             setting = f"{whom}_advertised" if getattr(self, f"{whom}_advertised") else f"{whom}_address"
             if _is_everywhere(split_address(getattr(self, setting), setting)[0]):
@@ -329,15 +376,15 @@ class NodeConfig:
                     f"{whom}_advertised to an address at which others can reach this machine"
                 )
         # Also at different hosts: the watch over memory tells callers apart by the port alone.
-        port = split_address(self.client_address, "client_address")[1]
-        if port and port == split_address(self.peer_address, "peer_address")[1]:
-            raise ConfigError(
-                f"client_address and peer_address are both at port {port}: clients and peers need a port each"
-            )
+        ports: dict[int, str] = {}
+        for name in self._listeners("_address"):
+            port = split_address(getattr(self, name), name)[1]
+            if port and ports.setdefault(port, name) != name:
+                raise ConfigError(f"{ports[port]} and {name} are both at port {port}: they need a port each")
 
     def check_private(self) -> None:
         """Raise ConfigError where the node would listen in plain text beyond loopback."""
-        for name in ("client_address", "peer_address") if self.tls is None else ():
+        for name in self._listeners("_address") if self.tls is None else ():
             if not _is_loopback(split_address(getattr(self, name), name)[0]):
                 raise ConfigError(
                     f"{name} = {getattr(self, name)!r} is open to other machines, and without TLS anyone could read, "

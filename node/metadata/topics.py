@@ -34,6 +34,8 @@ class Node:
     host: str
     rack: str
     admitted_at_version: int = 0
+    endpoints: tuple[tuple[str, str], ...] = ()
+    """Name and advertised address of each listener other than gRPC."""
 
     @classmethod
     def of(cls, descriptor: internal_pb2.NodeDescriptor) -> Node:
@@ -46,6 +48,7 @@ class Node:
             host=descriptor.host,
             rack=descriptor.rack,
             admitted_at_version=descriptor.admitted_at_version,
+            endpoints=tuple((one.listener, one.address) for one in descriptor.endpoints),
         )
 
     def descriptor(self) -> internal_pb2.NodeDescriptor:
@@ -58,6 +61,7 @@ class Node:
             host=self.host,
             rack=self.rack,
             admitted_at_version=self.admitted_at_version,
+            endpoints=[internal_pb2.Endpoint(listener=name, address=address) for name, address in self.endpoints],
         )
 
 

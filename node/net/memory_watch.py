@@ -101,8 +101,8 @@ class MemoryWatch:
             self._shed(chosen, f"the node uses {used_bytes >> 20} of {self._memory_bytes >> 20} MiB")
         if ends_round:
             self._round_due = self._clock.now() + ROUND_SECONDS
-            for port, pool in self._pools.items():
-                self._end_round(pool, [one for one in connections if one.port == port])
+            for pool in set(self._pools.values()):
+                self._end_round(pool, [one for one in connections if self._pools[one.port] is pool])
 
     def _admit(self, connections: list[Accepted]) -> list[Accepted]:
         """Hang up on who is new at a paused port, and return the others. A socket filter would keep them out sooner,

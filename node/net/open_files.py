@@ -15,9 +15,9 @@ PORTS: Final = 2
 CONNECTIONS_MIN: Final = 16
 
 
-def connections_that_fit(wanted: int) -> int:
+def connections_that_fit(wanted: int, ports: int = PORTS) -> int:
     """Raise the limit of open files as far as needed and allowed; return how many connections each port may have."""
-    needed = OWN_FILES + PORTS * wanted
+    needed = OWN_FILES + ports * wanted
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= needed:
         return wanted
@@ -25,7 +25,7 @@ def connections_that_fit(wanted: int) -> int:
     with suppress(ValueError, OSError):  # the system may have a lower limit of its own
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
         soft = allowed
-    fit = max(CONNECTIONS_MIN, (soft - OWN_FILES) // PORTS)
+    fit = max(CONNECTIONS_MIN, (soft - OWN_FILES) // ports)
     if fit < wanted:
         log.warning(
             "%d open files allow %d connections at each port: raise `ulimit -n` to %d, or lower connections_max",

@@ -11,7 +11,8 @@ from tests.tidy.test_code import SOURCES, Source
 LAYERS = {
     "node": "errors clock timers state_machine < config < tls < storage < metadata groups queues < replica"
     " < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
-    " < server < dev commands __main__",
+    " < server"
+    " < dev dev_ports commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < broker",
     "client": "errors records descriptions < util < waiting futures < core < aio < sync < testing < cli"

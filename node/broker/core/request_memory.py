@@ -55,16 +55,16 @@ class Account:
 
 
 class MemoryPool:
-    """The accounts of one port, by the addresses of their other ends."""
+    """The accounts of one or more ports, by the addresses of their other ends."""
 
     def __init__(self, size_bytes_max: int) -> None:
         self.size_bytes_max = size_bytes_max
         self.held_bytes = 0
         self.accounts: dict[str, Account] = {}
 
-    def open(self, address: str) -> Reservation:
+    def open(self, address: str, base_bytes: int = CALL_BYTES) -> Reservation:
         """Begin a call, with or without room."""
-        return Reservation(self, self.accounts.setdefault(address, Account()))
+        return Reservation(self, self.accounts.setdefault(address, Account()), base_bytes)
 
     def has_room(self, account: Account) -> bool:
         """Whether it may hold more."""
@@ -82,7 +82,7 @@ class MemoryPool:
 class Reservation:
     """One call. Whatever it still holds is released when it is closed."""
 
-    def __init__(self, pool: MemoryPool, account: Account) -> None:
+    def __init__(self, pool: MemoryPool, account: Account, base_bytes: int = CALL_BYTES) -> None:
         self._pool = pool
         self.account = account
         self._held_bytes = 0
@@ -90,7 +90,7 @@ class Reservation:
         self.trusted = False
         self.request_bytes = 0
         """Held for its latest request, and released when the next one comes."""
-        self.hold(CALL_BYTES)
+        self.hold(base_bytes)
 
     @property
     def is_over(self) -> bool:

@@ -98,6 +98,7 @@ class AdminHandler:
             host=node.host,
             rack=node.rack,
             up=up,
+            endpoints=dict(node.endpoints),
             draining=node.node_id in self._catalogue.draining,
         )
 

@@ -23,7 +23,7 @@ from quorumlog.node.listeners.grpc.observing import CallWatch
 from quorumlog.node.net.access import Guard
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import Meter
-from quorumlog.node.net.open_files import connections_that_fit
+from quorumlog.node.net.open_files import PORTS, connections_that_fit
 from quorumlog.node.net.options import server_options
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
@@ -52,8 +52,8 @@ class Servers:
     ) -> None:
         self._config = config
         self._budgets = budgets_of(config)
-        self._connections_max = connections_that_fit(self._budgets.connections)
-        self._memory = MemoryWatch(self._budgets.memory_bytes)
+        self.connections_max = connections_that_fit(self._budgets.connections, PORTS + bool(config.tcp_listeners))
+        self.memory = MemoryWatch(self._budgets.memory_bytes)
         self._host = host
         self._transport = transport
         self._api = api
@@ -83,7 +83,7 @@ class Servers:
         self.client_address = self._listen(
             server, config.client_address, "client_address", certificates_required=config.tls_client_certificates
         )
-        self._memory.start(split_address(self.client_address, "client_address")[1], pool)
+        self.memory.start(split_address(self.client_address, "client_address")[1], pool)
         self._for_clients = server
         await server.start()
 
@@ -97,7 +97,7 @@ class Servers:
         self.peers = PeerService(self._host, config.node_id)
         add_PeerServicer_to_server(self.peers, server)
         self.peer_address = self._listen(server, config.peer_address, "peer_address", certificates_required=True)
-        self._memory.start(split_address(self.peer_address, "peer_address")[1], pool)
+        self.memory.start(split_address(self.peer_address, "peer_address")[1], pool)
         self._for_peers = server
 
     async def serve(self) -> None:
@@ -109,13 +109,13 @@ class Servers:
         """Take no more calls; those under way get a moment."""
         servers = (self._for_clients, self._for_peers)
         await asyncio.gather(*(server.stop(STOP_GRACE_SECONDS) for server in servers if server is not None))
-        self._memory.stop()
+        self.memory.stop()
 
     def _server(self, meter: Meter, message_bytes_max: int, observer: Observer | None = None) -> grpc.aio.Server:
         # In plain text nobody can be told from anybody: the two ports are all that keeps clients and peers apart.
         guards = () if self._transport.files is None else (Guard(),)
         watches = () if observer is None else (CallWatch(observer),)
-        options = server_options(self._config, message_bytes_max, self._connections_max)
+        options = server_options(self._config, message_bytes_max, self.connections_max)
         return grpc.aio.server(options=options, interceptors=(meter, *guards, *watches))
 
     def _listen(self, server: grpc.aio.Server, address: str, setting: str, *, certificates_required: bool) -> str:

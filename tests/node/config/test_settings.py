@@ -123,7 +123,7 @@ def test_a_setting_that_cannot_be_is_named_with_its_fix(tmp_path: Path, line: st
     [
         ("node_id = 1", "node_id = 0", "node_id = 0 is not between 1 and"),
         ("node_id = 1", "node_id = 2147483648", "node_id = 2147483648 is not between"),
-        ("127.0.0.1:7170", "127.0.0.2:7070", "both at port 7070: clients and peers need a port each"),
+        ("127.0.0.1:7170", "127.0.0.2:7070", "both at port 7070: they need a port each"),
         ("node_id", 'http_address = "7270"\nnode_id', "http_address = '7270' is not host:port"),
         ("127.0.0.1:7170", "7170", "peer_address = '7170' is not host:port"),
         ("127.0.0.1:7170", "host:port", "peer_address = 'host:port' is not host:port"),

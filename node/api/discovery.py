@@ -1,0 +1,46 @@
+"""Lookups that other protocols need beyond `ClientApi.metadata`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from quorumlog.node.api.client_api import ClientApi, Reply
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.config.settings import split_address
+from quorumlog.node.groups.freshness import once_certain
+from quorumlog.proto import client_pb2 as pb
+
+
+class Endpoint(NamedTuple):
+    """Where clients of one listener find a node."""
+
+    host: str
+    port: int
+    rack: str | None
+
+
+def live_endpoints(api: ClientApi, context: RequestContext) -> dict[int, Endpoint]:
+    """By node id: the live nodes that have the caller's listener. It never raises, so callbacks may use it."""
+    broker, found = api.host.broker, {}
+    assert broker is not None, "the request was admitted"
+    for node_id, node in sorted(broker.catalogue.nodes.items()):
+        is_self = node_id == broker.node_id
+        address = dict(broker.endpoints if is_self else node.endpoints).get(context.listener)
+        if address and (is_self or broker.liveness.is_alive(node_id)):
+            found[node_id] = Endpoint(*split_address(address, context.listener), node.rack or None)
+    return found
+
+
+def topic_names(
+    api: ClientApi, context: RequestContext, ids: Sequence[bytes], reply: Reply[dict[bytes, str | pb.Error]]
+) -> None:
+    """Find topics by id. The node's metadata catches up before an id is called unknown."""
+    with api.serving(context, "metadata") as broker:
+
+        def name_of(topic_id: bytes, up_to_date: bool) -> str | pb.Error:
+            topic = broker.catalogue.topic_by_id(topic_id)
+            return broker.router.no_topic(topic_id, "", up_to_date=up_to_date) if topic is None else topic.name
+
+        known = all(map(broker.catalogue.topic_by_id, ids))
+        once_certain(known, broker.cluster.catch_up, lambda fresh: reply({one: name_of(one, fresh) for one in ids}))

@@ -1,0 +1,107 @@
+"""What a handler works with: the definition of its API, and one request in progress."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.discovery import Endpoint, live_endpoints
+from quorumlog.node.clock import Clock
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.listeners.kafka.codec import Message
+
+if TYPE_CHECKING:
+    from quorumlog.node.listeners.kafka.connection import Connection
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Api:
+    """One Kafka API. `request` and `response` are layouts, see `layout.py`."""
+
+    key: int
+    name: str
+    versions: tuple[int, int]
+    """The lowest and the highest."""
+    flexible_from: int | None
+    request: str
+    response: str
+    handle: Callable[[Call], None]
+    pipelined: bool = False
+    """Start a request while earlier ones of the same API are unanswered, so that they share a disk sync."""
+
+    def is_flexible(self, version: int) -> bool:
+        """Whether that version has compact lengths and tagged fields."""
+        return self.flexible_from is not None and version >= self.flexible_from
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """What all Kafka connections of a node share."""
+
+    api: ClientApi
+    config: NodeConfig
+    clock: Clock
+    auto_created_at: deque[float] = field(default_factory=deque)
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """One request. If its handler raises RequestRejected or ProtocolError, the connection is closed."""
+
+    connection: Connection
+    context: RequestContext
+    definition: Api
+    version: int
+    correlation_id: int
+    client_id: str
+    request: Message
+    number: int
+    """Counts the requests of the connection, from 1."""
+    size_bytes: int
+    began: float
+    on_cancel: Callable[[], None] | None = None
+    """Called if the connection ends before the reply."""
+    blocks_pipeline: bool = False
+    """While set, later requests of a pipelined API wait."""
+    done: bool = False
+    response: Message | None = None
+
+    @property
+    def node(self) -> NodeState:
+        """The node's settings and clock."""
+        return self.connection.node
+
+    @property
+    def api(self) -> ClientApi:
+        """The node's operations."""
+        return self.connection.node.api
+
+    @property
+    def client_host(self) -> str:
+        """The client's IP address."""
+        return self.connection.link.host
+
+    def brokers(self) -> dict[int, Endpoint]:
+        """The live nodes, with their addresses for the listener that this client came through."""
+        return live_endpoints(self.api, self.context)
+
+    def reply(self, response: Message | None) -> None:
+        """Finish the request; None sends nothing. Safe in any callback, and ignored once the call is done."""
+        if not self.done:
+            self.done, self.response, self.on_cancel = True, response, None
+            self.connection.wake()
+
+    def after(self, seconds: float, action: Callable[[], None]) -> None:
+        """Run `action` later, unless the call is done by then."""
+        self.connection.link.call_later(seconds, partial(self.connection.defer, self, action))
+
+    def then(self, action: Callable[[T], None]) -> Callable[[T], None]:
+        """Wrap a callback so that it runs outside the broker, where an exception would stop the node."""
+        return lambda result: self.connection.defer(self, partial(action, result))

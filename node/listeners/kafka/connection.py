@@ -1,0 +1,244 @@
+"""One Kafka connection, without IO: framing, dispatch, backpressure, and responses in request order."""
+
+from __future__ import annotations
+
+import logging
+import struct
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from quorumlog.node.api.context import ITEM_BYTES, RequestContext, RequestRejected, Reservation
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.listeners.kafka.call import Api, Call, NodeState
+from quorumlog.node.listeners.kafka.codec import INT32, ProtocolError, Reader, decoder, encoder
+from quorumlog.node.listeners.kafka.errors import Code, text_of
+from quorumlog.node.listeners.kafka.registry import API_VERSIONS, APIS, supported_versions
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.net.link import Link, other_protocol
+from quorumlog.proto import client_pb2 as pb
+
+log = logging.getLogger(__name__)
+
+IN_FLIGHT_MAX: Final = 256
+IN_FLIGHT_BYTES_MAX: Final = 8 << 20
+READ_AHEAD_MAX: Final = 4
+"""Requests that may wait to be started. Reading on behind a long poll is how a closed connection is noticed."""
+BASE_BYTES: Final = 4 << 10
+"""Reserved for a connection, and for each request."""
+TIME_SLICE_SECONDS: Final = 0.005
+RETRY_SECONDS: Final = 0.05
+_REQUEST_HEADER: Final = struct.Struct(">hhih")
+
+
+class Connection:
+    """The `StreamHandler` for Kafka clients."""
+
+    def __init__(self, node: NodeState, link: Link) -> None:
+        self.node = node
+        self.link = link
+        self.requests_read = 0
+        self.refused: dict[tuple[str, int], tuple[int, pb.Error]] = {}
+        """By topic and partition: `requests_read` at its latest retriable produce error, and that error."""
+        self._request_bytes_max = budgets_of(node.config).request_bytes
+        self._buffered = Reservation(node.api.pool, link.account, BASE_BYTES)
+        self._partial = bytearray()
+        self._frames: deque[bytes] = deque()
+        self._calls: deque[Call] = deque()
+        self._in_flight_bytes = 0
+        self._deferred: deque[tuple[Call, Callable[[], None]]] = deque()
+        self._scheduled = self._retrying = self._disconnected = False
+
+    @property
+    def busy(self) -> bool:
+        """See StreamHandler."""
+        return bool(self._calls)
+
+    def on_data(self, data: bytes) -> None:
+        """See StreamHandler."""
+        self._buffered.hold(len(data))
+        self._partial += data
+        self._run()
+
+    def on_writable(self) -> None:
+        """See StreamHandler."""
+        self.wake()
+
+    def on_closed(self) -> None:
+        """Pipelined requests that were read in full still run: a producer with acks=0 does not wait for them."""
+        if self._partial:
+            self.link.close(f"the client left in the middle of a request, after {len(self._partial)} bytes of it")
+        self._disconnected = True
+        self.wake()
+
+    def defer(self, call: Call, action: Callable[[], None]) -> None:
+        """Run `action` soon, unless the call is done by then."""
+        self._deferred.append((call, action))
+        self.wake()
+
+    def wake(self) -> None:
+        """Continue soon."""
+        if not self._scheduled:
+            self._scheduled = True
+            self.link.call_later(0, self._run)
+
+    def _retry(self) -> None:
+        self._retrying = False
+        self._run()
+
+    def _run(self) -> None:
+        self._scheduled = True  # what finishes during this run is sent by it
+        try:
+            self._split_frames()
+            again = self._advance()
+        except ProtocolError as error:
+            self._abort(str(error))
+        except RequestRejected as rejected:
+            self._abort(text_of(rejected.error))
+        except Exception:
+            log.exception("internal error while handling a Kafka request")
+            self._abort("internal error")
+        else:
+            self._scheduled = False
+            if again:
+                self.wake()
+
+    def _split_frames(self) -> None:
+        buffer = self._partial
+        while len(buffer) >= INT32.size:
+            (size,) = INT32.unpack_from(buffer)
+            if not _REQUEST_HEADER.size <= size <= self._request_bytes_max:
+                raise ProtocolError(
+                    other_protocol(bytes(buffer[:4]))
+                    or f"a request claims {size} bytes; allowed are {_REQUEST_HEADER.size} to "
+                    f"{self._request_bytes_max} (request_bytes_max)"
+                )
+            end = INT32.size + size
+            if len(buffer) < end:
+                return
+            self._frames.append(bytes(memoryview(buffer)[INT32.size : end]))
+            self.requests_read += 1
+            del buffer[:end]
+
+    def _advance(self) -> bool:
+        """Work for one time slice. Returns whether work is left."""
+        if self.link.account.hung_up:
+            raise ProtocolError("the node is short of memory (memory_bytes)")
+        deadline = self.node.clock.now() + TIME_SLICE_SECONDS
+        while (worked := self._step()) and self.node.clock.now() < deadline:
+            pass
+        if self._disconnected and not self._frames and not self._calls:
+            self._buffered.close()
+            return False
+        starved = self._starved()
+        self.link.set_reading(not starved and len(self._frames) < READ_AHEAD_MAX)
+        if (starved or (self._frames and not self._calls)) and not self._retrying:
+            self._retrying = True
+            self.link.call_later(RETRY_SECONDS, self._retry)
+        return worked
+
+    def _starved(self) -> bool:
+        return not self._buffered.has_room or self.link.throttled
+
+    def _step(self) -> bool:
+        first = self._calls[0] if self._calls else None
+        if first is not None and first.done:
+            self._send_responses()
+        elif self._deferred:
+            call, action = self._deferred.popleft()
+            if not call.done:
+                action()
+        elif first is not None and self._disconnected and not first.definition.pipelined:
+            _cancel(first)
+        elif self._frames and self._may_start(_api_of(self._frames[0])):
+            self._start(self._frames.popleft())
+        else:
+            return False
+        return True
+
+    def _may_start(self, api: Api) -> bool:
+        if self._calls:
+            last = self._calls[-1]
+            full = len(self._calls) >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX
+            if full or not api.pipelined or last.definition is not api or last.blocks_pipeline:
+                return False
+        # Without a socket there is nothing for the memory watch to close, so these requests must drain.
+        return self._disconnected or (self.link.writable and not self._starved())
+
+    def _start(self, frame: bytes) -> None:
+        node, link, api = self.node, self.link, _api_of(frame)
+        self._buffered.release(INT32.size + len(frame))
+        reader = Reader(frame, node.config.request_items_max)
+        _, version, correlation_id, client_id_size = reader.unpack(_REQUEST_HEADER)
+        client_id = reader.text(max(client_id_size, 0))
+        reservation = Reservation(node.api.pool, link.account, BASE_BYTES)
+        context = RequestContext(link.listener, link.principal, reservation)
+        number = self.requests_read - len(self._frames)
+        call = Call(self, context, api, version, correlation_id, client_id, {}, number, len(frame), node.clock.now())
+        self._calls.append(call)
+        self._in_flight_bytes += len(frame)
+        node.api.require_level(context, api.name, FeatureLevel.KAFKA, "the Kafka protocol")
+        lowest, highest = api.versions
+        if not lowest <= version <= highest:
+            if api is not API_VERSIONS:
+                raise ProtocolError(f"{api.name} version {version} is not supported, only {lowest} to {highest}")
+            call.version = 0  # KIP-511: the client picks a version from this and asks again
+            call.reply({"error_code": Code.UNSUPPORTED_VERSION, "api_keys": supported_versions()})
+            return
+        with node.api.working(context):
+            if flexible := api.is_flexible(version):
+                reader.skip_tags()
+            call.request = decoder(api.request, version, flexible)(reader)
+        reservation.request_bytes = 2 * len(frame) + reader.items * ITEM_BYTES
+        reservation.hold(reservation.request_bytes)
+        api.handle(call)
+
+    def _send_responses(self) -> None:
+        out: list[bytes] = []
+        while self._calls and self._calls[0].done:
+            call = self._calls.popleft()
+            self._in_flight_bytes -= call.size_bytes
+            call.context.reservation.close()
+            if call.response is not None and not self._disconnected:
+                out += _encode(call)
+            call.response = None  # a timer may keep the call alive
+            if (observer := self.node.api.observer) is not None:
+                observer.on_call(f"kafka/{call.definition.name}", "OK", call.began)
+        if out:
+            self.link.write(b"".join(out))
+
+    def _abort(self, reason: str) -> None:
+        self._disconnected = True
+        self._partial.clear()
+        self._frames.clear()
+        self._deferred.clear()
+        self._buffered.close()
+        self.link.close(reason)
+        while self._calls:
+            call = self._calls.popleft()
+            call.context.reservation.close()
+            _cancel(call)
+
+
+def _api_of(frame: bytes) -> Api:
+    key = int.from_bytes(frame[:2], signed=True)
+    if key not in APIS:
+        raise ProtocolError(f"Kafka API key {key} is not supported: see docs/kafka.md")
+    return APIS[key]
+
+
+def _cancel(call: Call) -> None:
+    on_cancel = None if call.done else call.on_cancel
+    call.reply(None)
+    if on_cancel is not None:
+        on_cancel()
+
+
+def _encode(call: Call) -> list[bytes]:
+    api = call.definition
+    flexible = api.is_flexible(call.version)
+    # The header of an ApiVersions response never has tags: the client does not know our versions yet.
+    out = [b"", INT32.pack(call.correlation_id), b"\0" if flexible and api is not API_VERSIONS else b""]
+    encoder(api.response, call.version, flexible)(out, call.response)
+    out[0] = INT32.pack(sum(map(len, out)))
+    return out

@@ -1,0 +1,181 @@
+"""Metadata: brokers, topics and leaders. It also creates topics on first use."""
+
+from __future__ import annotations
+
+import logging
+from base64 import urlsafe_b64encode
+from collections.abc import Container
+from functools import partial
+from typing import Final
+
+from quorumlog.node.api.discovery import topic_names
+from quorumlog.node.listeners.kafka.call import Api, Call
+from quorumlog.node.listeners.kafka.codec import Message
+from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
+from quorumlog.node.listeners.kafka.layout import NO_UUID
+from quorumlog.node.replica.leader_epochs import kafka_epoch
+from quorumlog.proto import client_pb2 as pb
+
+log = logging.getLogger(__name__)
+
+AUTO_CREATE_WAIT_SECONDS: Final = 2.0
+AUTO_CREATES_PER_SECOND: Final = 20
+POLL_SECONDS: Final = 0.025
+
+
+def cluster_id_text(cluster_id: bytes) -> str:
+    """The cluster id as Kafka writes it."""
+    return urlsafe_b64encode(cluster_id).rstrip(b"=").decode()
+
+
+def controller_id(call: Call, cluster: pb.MetadataResponse, brokers: Container[int]) -> int:
+    """The node to send admin requests to. Any node forwards them."""
+    return cluster.cluster_leader.node_id if cluster.cluster_leader.node_id in brokers else call.api.host.node_id
+
+
+class _Lookup:
+    """One Metadata request."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._query = pb.MetadataRequest()
+        self._unknown_ids: list[Message] = []
+        self._creating: dict[str, Code] = {}
+        """What to answer for these topics while they do not exist."""
+
+    def start(self) -> None:
+        call, topics = self._call, self._call.request["topics"]
+        self._query.no_topics = topics == [] and call.version > 0
+        self._query.topics.extend(one["name"] or "" for one in topics or () if one["topic_id"] == NO_UUID)
+        ids = [one["topic_id"] for one in topics or () if one["topic_id"] != NO_UUID]
+        topic_names(call.api, call.context, ids, call.then(self._on_names))
+
+    def _on_names(self, names: dict[bytes, str | pb.Error]) -> None:
+        for topic_id, name in names.items():
+            if isinstance(name, str):
+                self._query.topics.append(name)
+            else:
+                code = Code.LEADER_NOT_AVAILABLE if name.retriable else Code.UNKNOWN_TOPIC_ID
+                self._unknown_ids.append({"error_code": code, "topic_id": topic_id, "name": None})
+        if names:
+            self._query.no_topics = not self._query.topics
+            self._call.request["allow_auto_topic_creation"] = False
+        self._ask()
+
+    def _ask(self) -> None:
+        self._call.api.metadata(self._call.context, self._query, self._call.then(self._on_metadata))
+
+    def _on_metadata(self, found: pb.MetadataResponse) -> None:
+        call, brokers = self._call, self._call.brokers()
+        topics = [self._describe(topic, brokers) for topic in found.topics]
+        pending = any(_lacks_leader(topic) for topic in topics if topic["name"] in self._creating)
+        if pending and call.node.clock.now() < call.began + AUTO_CREATE_WAIT_SECONDS:
+            call.after(POLL_SECONDS * (1 + len(topics) / 100), self._ask)
+            return
+        call.reply(
+            {
+                "brokers": [{"node_id": node_id, **endpoint._asdict()} for node_id, endpoint in brokers.items()],
+                "cluster_id": cluster_id_text(found.cluster_id),
+                "controller_id": controller_id(call, found, brokers),
+                "topics": topics + self._unknown_ids,
+            }
+        )
+
+    def _describe(self, topic: pb.TopicMetadata, brokers: Container[int]) -> Message:
+        if topic.error.code == pb.UNKNOWN_TOPIC:
+            return {"name": topic.name, "error_code": self._auto_create(topic.name)}
+        if topic.error.code:
+            return {"name": topic.name, "error_code": Code.LEADER_NOT_AVAILABLE}
+        return {
+            "name": topic.name,
+            "topic_id": topic.topic_id,
+            "is_internal": topic.name.startswith("__"),
+            "partitions": [_describe_partition(partition, brokers) for partition in topic.partitions],
+        }
+
+    def _auto_create(self, name: str) -> Code:
+        """Start to create a missing topic, if that is allowed. Returns the error to report meanwhile."""
+        call, config = self._call, self._call.node.config
+        if not (config.kafka_auto_create_topics and call.request["allow_auto_topic_creation"]):
+            return Code.UNKNOWN_TOPIC_OR_PARTITION
+        recent, now = call.node.auto_created_at, call.node.clock.now()
+        while recent and recent[0] <= now - 1:
+            recent.popleft()
+        if name not in self._creating and len(recent) < AUTO_CREATES_PER_SECOND:
+            recent.append(now)
+            self._creating[name] = Code.LEADER_NOT_AVAILABLE
+            request = pb.CreateTopicRequest(name=name, partitions=config.kafka_auto_create_partitions)
+            call.api.create_topic(call.context, request, partial(self._on_created, name))
+        return self._creating.get(name, Code.LEADER_NOT_AVAILABLE)
+
+    def _on_created(self, name: str, response: pb.CreateTopicResponse) -> None:
+        error = response.error
+        if not error.code:
+            log.info("created topic %r on first use by the Kafka client at %s", name, self._call.client_host)
+        elif not error.retriable and error.code != pb.TOPIC_EXISTS:
+            log.warning("cannot create a topic for the Kafka client at %s: %s", self._call.client_host, text_of(error))
+            self._creating[name] = code_of(error)
+
+
+def _lacks_leader(topic: Message) -> bool:
+    return any(one.get("error_code") == Code.LEADER_NOT_AVAILABLE for one in (topic, *topic.get("partitions", ())))
+
+
+def _describe_partition(partition: pb.PartitionMetadata, brokers: Container[int]) -> Message:
+    leader, replicas = partition.leader, list(partition.replicas)
+    if leader.node_id not in brokers:
+        described: Message = {"error_code": Code.LEADER_NOT_AVAILABLE}
+    else:
+        described = {"leader_id": leader.node_id, "leader_epoch": kafka_epoch(leader.leader_epoch)}
+        if leader.node_id not in replicas:  # the partition is being moved away from it
+            replicas.append(leader.node_id)
+    return described | {
+        "partition_index": partition.partition,
+        "replica_nodes": replicas,
+        "isr_nodes": [node_id for node_id in replicas if node_id in brokers],
+        "offline_replicas": [node_id for node_id in replicas if node_id not in brokers],
+    }
+
+
+APIS: Final = (
+    Api(
+        key=3,
+        name="Metadata",
+        versions=(0, 12),
+        flexible_from=9,
+        request="""
+            topics [] null=1+
+                topic_id uuid 10+
+                name string null=10+
+            allow_auto_topic_creation bool 4+ default=true
+            include_cluster_authorized_operations bool 8-10
+            include_topic_authorized_operations bool 8+
+        """,
+        response="""
+            throttle_time_ms int32 3+
+            brokers []
+                node_id int32
+                host string
+                port int32
+                rack string 1+ null
+            cluster_id string 2+ null
+            controller_id int32 1+
+            topics []
+                error_code int16
+                name string null=12+
+                topic_id uuid 10+
+                is_internal bool 1+
+                partitions []
+                    error_code int16
+                    partition_index int32
+                    leader_id int32 default=-1
+                    leader_epoch int32 7+ default=-1
+                    replica_nodes []int32
+                    isr_nodes []int32
+                    offline_replicas []int32 5+
+                topic_authorized_operations int32 8+ default=-2147483648
+            cluster_authorized_operations int32 8-10 default=-2147483648
+        """,
+        handle=lambda call: _Lookup(call).start(),
+    ),
+)

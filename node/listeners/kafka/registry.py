@@ -1,0 +1,48 @@
+"""All Kafka APIs that a node serves, and ApiVersions, which lists them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.listeners.kafka import (
+    metadata,
+)
+from quorumlog.node.listeners.kafka.call import Api
+from quorumlog.node.listeners.kafka.codec import Message
+
+
+def supported_versions() -> list[Message]:
+    """The `api_keys` of an ApiVersions response."""
+    return [
+        {"api_key": key, "min_version": api.versions[0], "max_version": api.versions[1]}
+        for key, api in sorted(APIS.items())
+    ]
+
+
+API_VERSIONS: Final = Api(
+    key=18,
+    name="ApiVersions",
+    versions=(0, 4),
+    flexible_from=3,
+    request="""
+        client_software_name string 3+
+        client_software_version string 3+
+    """,
+    response="""
+        error_code int16
+        api_keys []
+            api_key int16
+            min_version int16
+            max_version int16
+        throttle_time_ms int32 1+
+    """,
+    handle=lambda call: call.reply({"api_keys": supported_versions()}),
+)
+
+APIS: Final[dict[int, Api]] = {
+    api.key: api
+    for api in (
+        API_VERSIONS,
+        *metadata.APIS,
+    )
+}

@@ -1,0 +1,27 @@
+"""Opens listening sockets."""
+
+import errno
+import os
+import socket
+
+
+def bind(host: str, port: int) -> list[socket.socket]:
+    """Listen on every address of `host` that this machine has; `localhost` is both loopbacks. Raises OSError."""
+    hosts = ["127.0.0.1", "::1"] if host == "localhost" else [str(one[4][0]) for one in socket.getaddrinfo(host, port)]
+    sockets: list[socket.socket] = []
+    for ip in dict.fromkeys(hosts):
+        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        both = ip == "::" and socket.has_dualstack_ipv6()
+        try:
+            sockets.append(socket.create_server((ip, port), family=family, dualstack_ipv6=both))
+            port = sockets[0].getsockname()[1]
+        except OSError as error:
+            if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                for bound in sockets:
+                    bound.close()
+                raise
+    if not sockets:
+        if host == "::":  # as gRPC does on a machine without IPv6
+            return bind("0.0.0.0", port)
+        raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+    return sockets

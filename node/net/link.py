@@ -1,0 +1,66 @@
+"""The interface between a TCP connection and the sans-IO protocol that runs on it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from quorumlog.node.broker.core.request_memory import Account
+
+
+class Link(Protocol):
+    """An accepted connection, after its TLS handshake if there is one."""
+
+    listener: str
+    host: str
+    """The client's IP address."""
+    principal: str | None
+    """The common name in the client's certificate."""
+    account: Account
+    """For reservations in `ClientApi.pool`. The link itself reserves for unsent output."""
+    writable: bool
+    """False while the client is behind with reading."""
+
+    @property
+    def throttled(self) -> bool:
+        """Whether the connection has used too much event-loop time, and must pause."""
+
+    def write(self, data: bytes) -> None:
+        """Send data. Ignored once the connection is closed."""
+
+    def set_reading(self, reading: bool) -> None:
+        """Pause or resume `on_data`."""
+
+    def call_later(self, seconds: float, action: Callable[[], None]) -> None:
+        """Run `action` on the event loop, unless the node has stopped."""
+
+    def close(self, reason: str | None = None) -> None:
+        """Close the connection. The first reason is logged."""
+
+
+class StreamHandler(Protocol):
+    """The protocol's side of a connection."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether a silent connection is waiting for the node, and so is not idle."""
+
+    def on_data(self, data: bytes) -> None:
+        """Bytes have arrived."""
+
+    def on_writable(self) -> None:
+        """`Link.writable` has become true."""
+
+    def on_closed(self) -> None:
+        """The connection has ended, from either side. Called once."""
+
+
+def other_protocol(first_bytes: bytes) -> str | None:
+    """Recognize a misdirected client by its first four bytes, and name the fix."""
+    if first_bytes.startswith(b"\x16\x03"):
+        return "the client speaks TLS, but this port is plain text: turn TLS off in the client, or set tls on the node"
+    if first_bytes == b"PRI ":
+        return "the client speaks gRPC or HTTP/2: connect it to client_address"
+    if first_bytes in (b"GET ", b"POST", b"PUT ", b"HEAD", b"OPTI", b"DELE", b"CONN", b"PATC"):
+        return "the client speaks HTTP: health checks and metrics are at http_address"
+    return None

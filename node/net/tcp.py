@@ -1,0 +1,219 @@
+"""TCP listeners for protocols other than gRPC, with the client port's TLS, connection limit and memory pool."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, cast
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.config.settings import NodeConfig, split_address
+from quorumlog.node.errors import PortTaken
+from quorumlog.node.net.binding import bind
+from quorumlog.node.net.link import Link, StreamHandler
+from quorumlog.node.net.memory_watch import MemoryWatch
+from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.tls_stream import TlsStream
+from quorumlog.node.net.transport import Transport
+
+log = logging.getLogger(__name__)
+
+BACKLOG: Final = 1024
+FLUSH_SECONDS: Final = 0.5
+"""How long a closing connection may take to send what is left."""
+WARNINGS_MAX: Final = 50
+WARNING_PERIOD_SECONDS: Final = 60.0
+
+
+@dataclass
+class TcpListeners:
+    """All such listeners of a node. Together they hold up to `connections_max` connections."""
+
+    api: ClientApi
+    config: NodeConfig
+    transport: Transport
+    throttle: Throttle
+    memory: MemoryWatch
+    connections_max: int
+    endpoints: dict[str, str] = field(default_factory=dict)
+    """The advertised address of each listener."""
+    links: set[_TcpLink] = field(default_factory=set)
+    stopped: bool = False
+    _servers: list[asyncio.Server] = field(default_factory=list)
+    _warnings: int = 0
+    _warning_period_end: float = 0.0
+
+    async def listen(self, listener: str, connect: Callable[[Link], StreamHandler]) -> None:
+        """Listen at the setting `<listener>_address`, unless it is empty. Raises PortTaken."""
+        setting = f"{listener}_address"
+        if not (address := getattr(self.config, setting)):
+            return
+        try:
+            sockets = bind(*split_address(address, setting))
+        except OSError as error:
+            cause = error.strerror if isinstance(error, socket.gaierror) else os.strerror(error.errno or 0)
+            raise PortTaken(
+                f"cannot listen on {setting} {address}: {cause}; choose another address, or stop the process using it"
+            ) from error
+        port = sockets[0].getsockname()[1]
+        advertised = getattr(self.config, f"{listener}_advertised")
+        self.endpoints[listener] = advertised or f"{address.rpartition(':')[0]}:{port}"
+        self.memory.start(port, self.api.pool)
+        accept = partial(_TcpLink, self, listener, connect)
+        for bound in sockets:
+            self._servers.append(await asyncio.get_running_loop().create_server(accept, sock=bound, backlog=BACKLOG))
+
+    async def stop(self) -> None:
+        """Close all ports and connections."""
+        for server in self._servers:
+            server.close()
+        while self.links:
+            await asyncio.sleep(0.01)  # responses that are ready go out first
+            for link in list(self.links):
+                link.close()
+        self.stopped = True
+
+    def warn(self, message: str) -> None:
+        """Log a client's fault, without letting clients fill the log."""
+        if (now := self.throttle.clock.now()) >= self._warning_period_end:
+            self._warnings, self._warning_period_end = 0, now + WARNING_PERIOD_SECONDS
+        self._warnings += 1
+        if self._warnings <= WARNINGS_MAX:
+            last = self._warnings == WARNINGS_MAX
+            log.warning("%s%s", message, " (suppressing such messages for up to a minute)" if last else "")
+
+
+class _TcpLink(asyncio.Protocol):
+    """See Link."""
+
+    def __init__(self, owner: TcpListeners, listener: str, connect: Callable[[Link], StreamHandler]) -> None:
+        self.listener = listener
+        self.principal: str | None = None
+        self.writable = True
+        self._owner = owner
+        self._connect = connect
+        self._loop = asyncio.get_running_loop()
+        self._handler: StreamHandler | None = None
+        self._tls: TlsStream | None = None
+        self._active_at = owner.throttle.clock.now()
+        self._unsent_bytes = 0
+        self._reading = True
+        self._closed = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        owner, config = self._owner, self._owner.config
+        self._socket = cast("asyncio.Transport", transport)
+        host, port, *_ = transport.get_extra_info("peername") or ("", 0)
+        self.host: str = host.removeprefix("::ffff:")
+        self._address = f"[{self.host}]:{port}" if ":" in self.host else f"{self.host}:{port}"  # as MemoryWatch has it
+        self._output = owner.api.pool.open(self._address, base_bytes=1 << 10)
+        self.account = self._output.account
+        first_check = min(config.handshake_timeout_seconds, config.connection_idle_seconds)
+        self._timer = self._loop.call_later(first_check, self._check_idle)
+        owner.links.add(self)
+        if len(owner.links) > owner.connections_max:
+            self.close(f"the node already has {owner.connections_max} connections (connections_max)")
+        elif owner.transport.files is None:
+            self._handler = self._connect(self)
+        else:
+            self._tls = TlsStream(owner.transport.files, config.tls_client_certificates)
+
+    def data_received(self, data: bytes) -> None:
+        self.account.on_read(len(data))
+        self._active_at = self._owner.throttle.clock.now()
+        if self._tls is not None:
+            data = self._decrypt(self._tls, data)
+        if data and self._handler is not None and not self._closed:
+            self._handler.on_data(data)
+        if self._tls is not None and self._tls.ended:
+            self.close()
+
+    def _decrypt(self, tls: TlsStream, data: bytes) -> bytes:
+        try:
+            data = tls.decrypt(data)
+        except ssl.SSLError as error:
+            self.write(b"")  # the alert
+            required = self._owner.config.tls_client_certificates
+            needs = "TLS and a client certificate signed by ca.crt" if required else "TLS"
+            self.close(f"TLS failed ({error.reason}): this port needs {needs}")
+            return b""
+        self.write(b"")
+        if self._handler is None and tls.established:
+            self.principal = tls.common_name()
+            self._handler = self._connect(self)
+        return data
+
+    def eof_received(self) -> None:
+        self._abort_soon()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._owner.links.discard(self)
+        self._timer.cancel()
+        self._output.close()
+        handler, self._handler = self._handler, None
+        if handler is not None:
+            handler.on_closed()
+
+    def pause_writing(self) -> None:
+        self.writable = False
+
+    def resume_writing(self) -> None:
+        self.writable = True
+        self._reserve_unsent()
+        if self._handler is not None:
+            self._handler.on_writable()
+
+    @property
+    def throttled(self) -> bool:
+        return self._owner.throttle.is_paused(self.account)
+
+    def write(self, data: bytes) -> None:
+        if not self._socket.is_closing():
+            self._active_at = self._owner.throttle.clock.now()
+            self._socket.write(data if self._tls is None else self._tls.output(data))
+            self._reserve_unsent()
+
+    def _reserve_unsent(self) -> None:
+        unsent_bytes = 0 if self.writable else self._socket.get_write_buffer_size()
+        self._output.release(self._unsent_bytes - unsent_bytes)
+        self._unsent_bytes = unsent_bytes
+
+    def set_reading(self, reading: bool) -> None:
+        if reading != self._reading and not self._socket.is_closing():
+            self._reading = reading
+            (self._socket.resume_reading if reading else self._socket.pause_reading)()
+
+    def call_later(self, seconds: float, action: Callable[[], None]) -> None:
+        self._loop.call_later(seconds, self._run, action)
+
+    def _run(self, action: Callable[[], None]) -> None:
+        if not self._owner.stopped:
+            action()
+
+    def close(self, reason: str | None = None) -> None:
+        if reason is not None and not self._closed:
+            self._owner.warn(f"closed the {self.listener} connection from {self._address}: {reason}")
+        self._closed = True
+        if not self._socket.is_closing():
+            self._abort_soon()
+            self._socket.close()
+
+    def _abort_soon(self) -> None:
+        """Closing waits for unsent output, which the client may never read."""
+        self._timer.cancel()
+        self._timer = self._loop.call_later(FLUSH_SECONDS, self._socket.abort)
+
+    def _check_idle(self) -> None:
+        limit = self._owner.config.connection_idle_seconds
+        if self._handler is None:
+            self.close("the TLS handshake took too long (handshake_timeout_seconds)")
+        elif (left := limit if self._handler.busy else self._active_at + limit - self._owner.throttle.clock.now()) > 0:
+            self._timer = self._loop.call_later(left, self._check_idle)
+        else:
+            self.close()

@@ -1,0 +1,66 @@
+"""Server-side TLS in memory. asyncio's own would hide unfinished handshakes and unsent bytes from the node's limits."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import tempfile
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from quorumlog.proto.tls import TlsFiles
+
+
+class TlsStream:
+    """One connection. After each call, send what `output` returns."""
+
+    def __init__(self, files: TlsFiles, certificates_required: bool) -> None:
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = _context(files, certificates_required).wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self.established = False
+        self.ended = False
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Return the plain text that `data` completes. Raises ssl.SSLError."""
+        self._incoming.write(data)
+        chunks = []
+        with suppress(ssl.SSLWantReadError):
+            if not self.established:
+                self._tls.do_handshake()
+                self.established = True
+            while chunk := self._tls.read(1 << 14):
+                chunks.append(chunk)
+            self.ended = True
+        return b"".join(chunks)
+
+    def output(self, plain: bytes = b"") -> bytes:
+        """Return pending handshake messages and alerts, followed by `plain` encrypted."""
+        chunks, view, step = [self._outgoing.read()], memoryview(plain), 1 << 14
+        for start in range(0, len(view), step):  # a MemoryBIO never shrinks
+            self._tls.write(view[start : start + step])
+            chunks.append(self._outgoing.read())
+        return b"".join(chunks)
+
+    def common_name(self) -> str | None:
+        """The name in the client's certificate, which may be empty; None without a certificate."""
+        certificate: Any = self._tls.getpeercert()
+        if not certificate:
+            return None
+        return next((value for part in certificate["subject"] for key, value in part if key == "commonName"), "")
+
+
+@lru_cache(maxsize=4)
+def _context(files: TlsFiles, certificates_required: bool) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    if certificates_required:
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(cadata=files.authorities.decode("ascii", "ignore"))
+    # `ssl` loads keys only from files, and those in the tls folder may have changed since they were validated.
+    in_memory = hasattr(os, "memfd_create")
+    with os.fdopen(os.memfd_create("tls"), "wb") if in_memory else tempfile.NamedTemporaryFile() as file:
+        file.write(files.certificate + b"\n" + files.key)
+        file.flush()
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}" if in_memory else file.name)
+    return context

@@ -1,0 +1,21 @@
+"""Maps Raft terms to Kafka's 32-bit leader epochs, keeping their order.
+
+After `cluster recover` the upper bits of a term hold the time, in eighths of a second, which needs 54 bits.
+"""
+
+from typing import Final
+
+from quorumlog.node.replica.replica import RECOVERED_TERMS
+
+_ERAS_PER_SECOND: Final = 8
+_FIRST_SECOND: Final = 1_600_000_000
+_EPOCH_MAX: Final = (1 << 31) - 1
+"""Reached in 2088."""
+
+
+def kafka_epoch(term: int) -> int:
+    """Return the leader epoch that Kafka clients see for a term."""
+    if term < RECOVERED_TERMS:
+        return term
+    era, elections = divmod(term, RECOVERED_TERMS)
+    return min(RECOVERED_TERMS + max(0, era // _ERAS_PER_SECOND - _FIRST_SECOND) + elections, _EPOCH_MAX)

@@ -1,0 +1,108 @@
+"""A cluster with Kafka ports, and helpers for confluent-kafka."""
+
+import logging
+import random
+import time
+import tomllib
+import uuid
+
+import confluent_kafka as ck
+from confluent_kafka.admin import AdminClient
+
+import quorumlog
+from quorumlog.testing.cluster import DevCluster
+
+WAIT = 30.0
+LOG = logging.getLogger("librdkafka")
+
+
+def fresh(kind="topic"):
+    return f"{kind}-{uuid.uuid4().hex[:12]}"
+
+
+def until(condition, what="the condition", pause=0.05):
+    deadline = time.monotonic() + WAIT
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"gave up waiting for {what}"
+        time.sleep(pause)
+    return result
+
+
+class KafkaCluster:
+    """`kafka` and `bootstrap` are the addresses for Kafka and gRPC clients. Write settings with `_` for `.`."""
+
+    def __init__(self, nodes=3):
+        self.dev = DevCluster(nodes, random.Random())
+
+    def __enter__(self):
+        self.dev.__enter__()
+        try:
+            self._connect()
+        except BaseException:
+            self.dev.stop()
+            raise
+        return self
+
+    def _connect(self):
+        self.addresses = {
+            node_id: tomllib.loads(node.config.read_text())["kafka_advertised"]
+            for node_id, node in self.dev.nodes.items()
+        }
+        self.kafka, self.bootstrap = ",".join(self.addresses.values()), self.dev.bootstrap
+        self.native = quorumlog.connect(self.bootstrap)
+        self.admin = AdminClient(self.settings(), logger=LOG)
+
+    def __exit__(self, *_):
+        del self.admin
+        self.native.close()
+        self.dev.stop()
+
+    def logs(self):
+        return "".join(path.read_text() for path in sorted(self.dev.data.glob("*/node.log")))
+
+    def settings(self, **more):
+        return {"bootstrap.servers": self.kafka} | {name.replace("_", "."): value for name, value in more.items()}
+
+    def topic(self, partitions=1, **configs):
+        """Create a topic, wait for its leaders, and return its name."""
+        name, configs = fresh(), {key.replace("_", "."): str(value) for key, value in configs.items()}
+        self.native.admin.create_topic(name, partitions=partitions, configs=configs)
+        until(lambda: sum(leader > 0 for leader in self.leaders(name)) == partitions, "leaders")
+        return name
+
+    def leaders(self, topic):
+        return [one.leader for _, one in sorted(self.admin.list_topics(topic, WAIT).topics[topic].partitions.items())]
+
+    def producer(self, **more):
+        return ck.Producer(self.settings(**more), logger=LOG)
+
+    def consumer(self, group=None, **more):
+        usual = {"group_id": group or fresh("group"), "auto_offset_reset": "earliest", "enable_auto_commit": False}
+        return ck.Consumer(self.settings(**usual | {"check_crcs": True, "fetch_wait_max_ms": 20} | more), logger=LOG)
+
+    def send(self, topic, records, partition=0, **more):
+        """Send values, or dicts of arguments of `produce`. Returns the delivered messages."""
+        client, reports = self.producer(**more), []
+        client.list_topics(topic, WAIT)  # or librdkafka may wait a second before it asks
+        for record in records:
+            fields = record if isinstance(record, dict) else {"value": record}
+            client.produce(topic, **{"partition": partition} | fields, on_delivery=lambda *one: reports.append(one))
+        assert client.flush(WAIT) == 0
+        for error, _ in reports:
+            if error is not None:
+                raise ck.KafkaException(error)
+        return [message for _, message in reports]
+
+    def read(self, topic, partition=0, offset=ck.OFFSET_BEGINNING, **more):
+        """All messages up to the end of a partition."""
+        client, messages = self.consumer(enable_partition_eof=True, **more), []
+        try:
+            client.list_topics(topic, WAIT)
+            client.assign([ck.TopicPartition(topic, partition, offset)])
+            while (message := client.poll(WAIT)).error() is None:
+                messages.append(message)
+        finally:
+            client.close()
+        if message.error().code() != ck.KafkaError._PARTITION_EOF:
+            raise ck.KafkaException(message.error())
+        return messages
