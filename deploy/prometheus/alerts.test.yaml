@@ -85,7 +85,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
             exp_annotations:
-              summary: node-1 starts again and again
+              summary: node-1 keeps restarting
               runbook: deploy/runbooks/QuorumlogNodeRestarting.md
 
   - name: a lost majority is one alert for all topics, an election is none
@@ -102,7 +102,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: quorumlog }
             exp_annotations:
-              summary: replicas of quorumlog hear no leader
+              summary: replicas of quorumlog have no leader
               runbook: deploy/runbooks/QuorumlogPartitionsOffline.md
 
   - name: the cluster is down with its last node
@@ -136,7 +136,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumlog }
             exp_annotations:
-              summary: partitions of quorumlog lack a replica
+              summary: partitions of quorumlog are under-replicated
               runbook: deploy/runbooks/QuorumlogUnderReplicated.md
 
   - name: what a peer lacks is summed over its leaders
@@ -155,7 +155,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumlog, peer: "3" }
             exp_annotations:
-              summary: node 3 stays behind its leaders
+              summary: node 3 lags behind its leaders
               runbook: deploy/runbooks/QuorumlogReplicaBehind.md
 
   - name: elections that go on alert, the many of one restart do not
@@ -227,7 +227,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
             exp_annotations:
-              summary: the database of node-1 holds producers back
+              summary: the database of node-1 is throttling producers
               runbook: deploy/runbooks/QuorumlogWritePressure.md
 
   - name: a loop that stays late alerts
@@ -244,7 +244,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
             exp_annotations:
-              summary: node-1 is short of processor time
+              summary: node-1 is short of CPU
               runbook: deploy/runbooks/QuorumlogNodeOverloaded.md
 
   - name: a disk with hours left alerts, one with days does not
@@ -314,7 +314,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
             exp_annotations:
-              summary: the certificate of node-1 ends within 14 days
+              summary: the certificate of node-1 expires within 14 days
               runbook: deploy/runbooks/QuorumlogCertificateEnding.md
 
   - name: a certificate with a day left is critical, and no warning besides
@@ -331,5 +331,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: quorumlog, instance: node-1 }
             exp_annotations:
-              summary: the certificate of node-1 ends within 2 days
+              summary: the certificate of node-1 expires within 2 days
               runbook: deploy/runbooks/QuorumlogCertificateEnding.md

@@ -35,7 +35,7 @@ groups:
         expr: resets(process_uptime_seconds{job=~"quorumlog.*"}[30m]) >= 3
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} starts again and again"
+          summary: "{{ $labels.instance }} keeps restarting"
           runbook: deploy/runbooks/QuorumlogNodeRestarting.md
 
       - alert: QuorumlogPartitionsOffline
@@ -43,7 +43,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "replicas of {{ $labels.job }} hear no leader"
+          summary: "replicas of {{ $labels.job }} have no leader"
           runbook: deploy/runbooks/QuorumlogPartitionsOffline.md
 
       - alert: QuorumlogClusterDown
@@ -61,7 +61,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "partitions of {{ $labels.job }} lack a replica"
+          summary: "partitions of {{ $labels.job }} are under-replicated"
           runbook: deploy/runbooks/QuorumlogUnderReplicated.md
 
       - alert: QuorumlogReplicaBehind
@@ -69,7 +69,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "node {{ $labels.peer }} stays behind its leaders"
+          summary: "node {{ $labels.peer }} lags behind its leaders"
           runbook: deploy/runbooks/QuorumlogReplicaBehind.md
 
       - alert: QuorumlogFrequentElections
@@ -103,7 +103,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "the database of {{ $labels.instance }} holds producers back"
+          summary: "the database of {{ $labels.instance }} is throttling producers"
           runbook: deploy/runbooks/QuorumlogWritePressure.md
 
       - alert: QuorumlogNodeOverloaded
@@ -111,7 +111,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is short of processor time"
+          summary: "{{ $labels.instance }} is short of CPU"
           runbook: deploy/runbooks/QuorumlogNodeOverloaded.md
 
       - alert: QuorumlogDiskFillingUp
@@ -145,7 +145,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "the certificate of {{ $labels.instance }} ends within 14 days"
+          summary: "the certificate of {{ $labels.instance }} expires within 14 days"
           runbook: deploy/runbooks/QuorumlogCertificateEnding.md
 
       - alert: QuorumlogCertificateEnding
@@ -153,5 +153,5 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "the certificate of {{ $labels.instance }} ends within 2 days"
+          summary: "the certificate of {{ $labels.instance }} expires within 2 days"
           runbook: deploy/runbooks/QuorumlogCertificateEnding.md
