@@ -484,7 +484,7 @@ class GroupCoordinator(UnaryCalls):
         self._propose(internal_pb2.GroupCommand(group=name, set_target=target), written)
 
     def _expire_groups(self) -> None:
-        if all(group.members for group in self.state.groups.values()):
+        if all(group.size for group in self.state.groups.values()):
             return  # nobody's time runs
         command = internal_pb2.ExpireGroups(retention_hours=math.ceil(self._settings.retention_seconds / HOUR_SECONDS))
         self._propose(internal_pb2.GroupCommand(expire_groups=command), lambda result: None)

@@ -25,6 +25,7 @@ class Member:
     member_epoch: int
     owned: dict[TopicPartition, int] = field(default_factory=dict)
     target: tuple[TopicPartition, ...] = ()
+    kafka: internal_pb2.KafkaMember | None = None
 
     def assigned(self) -> list[TopicPartition]:
         """Return what it owns and shall keep, sorted."""
@@ -43,6 +44,7 @@ class Committed:
     leader_epoch: int | None
     metadata: str
     committed_at_ms: int
+    kafka_leader_epoch: int | None = None
 
 
 @dataclass(slots=True)
@@ -63,9 +65,25 @@ class Group:
     offsets: dict[TopicPartition, Committed] = field(default_factory=dict)
     owners: dict[TopicPartition, str] = field(default_factory=dict)
     last_active_hour: int = 0
+    classic: internal_pb2.ClassicState | None = None
+    """Set while Kafka's classic protocol is the last one used. Then `members` is empty."""
+
+    @property
+    def size(self) -> int:
+        """The number of members, in whichever protocol."""
+        return len(self.members if self.classic is None else self.classic.members)
+
+    def static_member(self, instance_id: str) -> Member | None:
+        """Return the member that has this `group.instance.id`."""
+        members = self.members.values() if instance_id else ()
+        return next((one for one in members if one.kafka is not None and one.kafka.instance_id == instance_id), None)
 
     def give_free(self) -> list[str]:
         """Give partitions that nobody owns to the members whose target they are; return the ids of those members."""
+        for member in self.members.values():
+            if member.kafka is not None and member.kafka.away:  # it has stopped, and would never release
+                for partition in member.releasing():
+                    del member.owned[partition], self.owners[partition]
         gained = []
         for member_id in sorted(self.members):
             member = self.members[member_id]
@@ -81,19 +99,22 @@ class Group:
 
     def is_settled(self) -> bool:
         """Whether there is a target for the present epoch and every member has reached it."""
+        if self.classic is not None:
+            return self.classic.phase == internal_pb2.ClassicState.STABLE
         return self.group_epoch == self.target_epoch and all(
             len(member.owned) == len(member.target) and not member.releasing() for member in self.members.values()
         )
 
     def describe_state(self) -> str:
         """Return the word that clients are shown: empty, stable or assigning."""
-        if not self.members:
+        if not self.size:
             return "empty"
         return "stable" if self.is_settled() else "assigning"
 
     def check_invariants(self) -> None:
         """Assert what is promised above."""
         assert self.target_epoch <= self.group_epoch, f"{self.name}: a target for an epoch to come"
+        assert self.classic is None or not self.members, f"{self.name}: members of two protocols"
         owners: dict[TopicPartition, str] = {}
         targets: dict[TopicPartition, str] = {}
         for member_id, member in self.members.items():
@@ -117,12 +138,14 @@ class Group:
             members=[_stored_member(self.members[member_id]) for member_id in sorted(self.members)],
             offsets=[stored_offset(partition, self.offsets[partition]) for partition in sorted(self.offsets)],
             last_active_hour=self.last_active_hour,
+            classic=self.classic,
         )
 
     @classmethod
     def of(cls, state: internal_pb2.GroupState) -> Group:
         """Return the group that `stored` wrote."""
         group = cls(state.group, state.group_epoch, state.target_epoch, last_active_hour=state.last_active_hour)
+        group.classic = state.classic if state.HasField("classic") else None
         for stored in state.members:
             member = Member(
                 member_id=stored.member_id,
@@ -132,6 +155,7 @@ class Group:
                 member_epoch=stored.member_epoch,
                 owned={TopicPartition.of(owned.partition): owned.assigned_epoch for owned in stored.owned},
                 target=tuple(TopicPartition.of(partition) for partition in stored.target),
+                kafka=stored.kafka if stored.HasField("kafka") else None,
             )
             group.members[member.member_id] = member
             group.owners.update(dict.fromkeys(member.owned, member.member_id))
@@ -148,6 +172,7 @@ def stored_offset(partition: TopicPartition, committed: Committed) -> internal_p
         leader_epoch=committed.leader_epoch,
         metadata=committed.metadata,
         committed_at_ms=committed.committed_at_ms,
+        kafka_leader_epoch=committed.kafka_leader_epoch,
     )
 
 
@@ -158,6 +183,7 @@ def loaded_offset(stored: internal_pb2.CommittedOffset) -> Committed:
         leader_epoch=stored.leader_epoch if stored.HasField("leader_epoch") else None,
         metadata=stored.metadata,
         committed_at_ms=stored.committed_at_ms,
+        kafka_leader_epoch=stored.kafka_leader_epoch if stored.HasField("kafka_leader_epoch") else None,
     )
 
 
@@ -180,4 +206,5 @@ def _stored_member(member: Member) -> internal_pb2.MemberState:
             for partition in sorted(member.owned)
         ],
         target=[partition.stored() for partition in member.target],
+        kafka=member.kafka,
     )

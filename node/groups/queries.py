@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from quorumlog.node.groups.group import Committed, Group, Member
+from quorumlog.node.groups.kafka.embedded import CONSUMER, decode_assignment, decode_subscription, metadata_of
 from quorumlog.node.groups.requests import unknown_topic
 from quorumlog.node.groups.state import NO_OFFSET, GroupsState, unknown_group
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, resolve, to_wire
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import ClassicState
 
 
 def assignment(group: Group, member: Member, topics: TopicDirectory) -> pb.GroupAssignment:
@@ -68,7 +70,7 @@ def list_groups(state: GroupsState) -> pb.ListGroupsResponse:
     """Return every group of this partition of `__groups`, by name."""
     return pb.ListGroupsResponse(
         groups=[
-            pb.GroupSummary(group=name, state=group.describe_state(), members=len(group.members))
+            pb.GroupSummary(group=name, state=group.describe_state(), members=group.size)
             for name, group in sorted(state.groups.items())
         ]
     )
@@ -85,16 +87,35 @@ def describe_group(
         group=group.name,
         state=group.describe_state(),
         group_epoch=group.group_epoch,
-        members=[
-            pb.GroupMember(
-                member_id=member.member_id,
-                client_id=member.client_id,
-                member_epoch=member.member_epoch,
-                topics=member.topics,
-                owned=[to_wire(topics, partition) for partition in sorted(member.owned)],
-                releasing=[to_wire(topics, partition) for partition in member.releasing()],
-            )
-            for _, member in sorted(group.members.items())
-        ],
+        members=describe_members(group, topics),
         offsets=all_offsets(group.offsets, topics),
     )
+
+
+def describe_members(group: Group, topics: TopicDirectory) -> list[pb.GroupMember]:
+    """Return the members of a group, in whichever protocol."""
+    if group.classic is not None:
+        return [_classic_member(group.classic, member_id, topics) for member_id in sorted(group.classic.members)]
+    return [
+        pb.GroupMember(
+            member_id=member.member_id,
+            client_id=member.client_id,
+            member_epoch=member.member_epoch,
+            topics=[name for name in member.topics if member.kafka is None or topics.by_name(name) is not None],
+            owned=[to_wire(topics, partition) for partition in sorted(member.owned)],
+            releasing=[to_wire(topics, partition) for partition in member.releasing()],
+        )
+        for _, member in sorted(group.members.items())
+    ]
+
+
+def _classic_member(classic: ClassicState, member_id: str, topics: TopicDirectory) -> pb.GroupMember:
+    member = classic.members[member_id]
+    described = pb.GroupMember(member_id=member_id, client_id=member.client_id, member_epoch=classic.generation)
+    if classic.protocol_type == CONSUMER:
+        subscribed = decode_subscription(metadata_of(member, classic.protocol))
+        described.topics.extend(name for name in subscribed if topics.by_name(name) is not None)
+        for name, numbers in sorted(decode_assignment(member.assignment).items()):
+            if (topic := topics.by_name(name)) is not None:
+                described.owned.extend(to_wire(topics, TopicPartition(topic.topic_id, one)) for one in sorted(numbers))
+    return described

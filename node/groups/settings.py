@@ -38,6 +38,11 @@ class GroupSettings:
     client_id_characters_max: int = 249
     commit_partitions_max: int = 10_000
     metadata_size_bytes_max: int = 4096
+    kafka_session_timeout_seconds: float = 45.0
+    """In the consumer protocol (KIP-848) the server chooses it. This is Kafka's default."""
+    kafka_id_characters_max: int = 1024
+    classic_bytes_max: int = 4 * 1024 * 1024
+    """For the subscriptions of a classic group, and again for its assignments: one command stores both."""
 
     def __post_init__(self) -> None:
         shortest, longest = self.session_timeout_min_seconds, self.session_timeout_max_seconds

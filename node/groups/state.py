@@ -13,6 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from quorumlog.node.groups.group import Group, Member, loaded_offset
+from quorumlog.node.groups.kafka.errors import GroupError, group_error
+from quorumlog.node.groups.kafka.fencing import fence_commit
+from quorumlog.node.groups.kafka.messages import Sender
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto import client_pb2 as pb
@@ -32,16 +35,22 @@ class GroupChange:
 
     `changed` are the members (sorted) whose owned or releasing partitions are other than before: the coordinator tells
     them. `removed` are the members that are gone. `refused` says, for a commit, which partitions were not accepted and
-    why; all others were.
+    why; all others were. `fenced` says why the command of a Kafka client was refused as a whole.
     """
 
     group: str
     changed: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
     refused: tuple[tuple[TopicPartition, pb.Error], ...] = ()
+    fenced: GroupError = GroupError.NONE
 
 
 Result = GroupChange | pb.Error
+
+
+def kafka_error(result: Result) -> GroupError:
+    """Return the outcome of a command for a Kafka client."""
+    return group_error(result) if isinstance(result, pb.Error) else result.fenced
 
 
 class GroupsState:
@@ -67,6 +76,8 @@ class GroupsState:
             "commit_offsets": self._commit_offsets,
             "delete_group": self._delete_group,
             "expire_groups": self._expire_groups,
+            "set_classic": self._set_classic,
+            "kafka_commit": self._kafka_commit,
         }
 
     def decode(self, payload: bytes) -> internal_pb2.GroupCommand:
@@ -84,10 +95,10 @@ class GroupsState:
         self._changed.pop(command.group, None)
         result = self._handlers[kind](command)
         if command.group in self.groups:
-            if not isinstance(result, pb.Error):
+            if not isinstance(result, pb.Error) and not result.fenced:
                 self.groups[command.group].last_active_hour = self.hours
             self._changed[command.group] = None
-            self._encode_ahead(1 + len(command.commit_offsets.offsets))
+            self._encode_ahead(1 + len(command.commit_offsets.offsets) + len(command.kafka_commit.offsets))
         return result
 
     def _encode_ahead(self, credit: int) -> None:
@@ -97,7 +108,7 @@ class GroupsState:
         self._credit = self._credit + credit if len(self._changed) > CHANGED_GROUPS else 0
         while len(self._changed) > CHANGED_GROUPS:
             group = self.groups[next(iter(self._changed))]
-            cost = 1 + len(group.offsets) + len(group.members) + 2 * len(group.owners)  # owned, and in a target
+            cost = 1 + len(group.offsets) + group.size + 2 * len(group.owners)  # owned, and in a target
             if self._credit < cost:
                 return
             self._credit -= cost
@@ -138,17 +149,31 @@ class GroupsState:
 
     def _add_member(self, command: internal_pb2.GroupCommand) -> Result:
         add = command.add_member
-        if not add.member_id or not add.topics:
+        kafka = add.kafka if add.HasField("kafka") else None
+        if not add.member_id or (not add.topics and kafka is None):
             return _inconsistent(f"a member of group {command.group!r} has no id or subscribes to nothing")
         group = self.groups.get(command.group)
         if group is None:
             group = self.groups[command.group] = Group(command.group)
+        if group.classic is not None and group.size:
+            fenced = GroupChange(group.name, fenced=GroupError.INCONSISTENT_GROUP_PROTOCOL)
+            return _has_classic_members(group) if kafka is None else fenced
+        group.classic = None
+        replaced: tuple[str, ...] = ()
+        if (former := group.static_member(add.kafka.instance_id)) is not None and former.member_id != add.member_id:
+            if not (former.kafka and former.kafka.away) or add.member_id in group.members:
+                return GroupChange(group.name, fenced=GroupError.UNRELEASED_INSTANCE_ID)
+            # A static member has restarted: it keeps its partitions under its new id.
+            replaced = (former.member_id,)
+            group.members[add.member_id] = group.members.pop(former.member_id)
+            former.member_id = add.member_id
+            group.owners.update(dict.fromkeys(former.owned, add.member_id))
         topics = tuple(sorted(set(add.topics)))
         member = group.members.get(add.member_id)
         if member is None:
             group.group_epoch += 1
             group.members[add.member_id] = Member(
-                add.member_id, add.client_id, topics, add.session_timeout_ms, group.group_epoch
+                add.member_id, add.client_id, topics, add.session_timeout_ms, group.group_epoch, kafka=kafka
             )
             return GroupChange(command.group)
         if member.topics != topics:
@@ -156,7 +181,18 @@ class GroupsState:
             member.topics = topics
         member.client_id = add.client_id
         member.session_timeout_ms = add.session_timeout_ms
-        return GroupChange(command.group)
+        member.kafka = kafka
+        return GroupChange(command.group, changed=tuple(group.give_free()), removed=replaced)
+
+    def _set_classic(self, command: internal_pb2.GroupCommand) -> Result:
+        if command.set_classic.generation >= 2**31:
+            return _inconsistent(f"the generation of group {command.group!r} does not fit Kafka's protocol")
+        group = self.groups.setdefault(command.group, Group(command.group))
+        if group.members:
+            return GroupChange(group.name, fenced=GroupError.INCONSISTENT_GROUP_PROTOCOL)
+        group.classic = command.set_classic
+        group.group_epoch = max(group.group_epoch, group.classic.generation)
+        return GroupChange(group.name)
 
     def _remove_members(self, command: internal_pb2.GroupCommand) -> Result:
         group = self.groups.get(command.group)
@@ -192,7 +228,9 @@ class GroupsState:
         targets: dict[str, tuple[TopicPartition, ...]] = {}
         seen: set[TopicPartition] = set()
         for target in command.set_target.targets:
-            if overtaken and target.member_id not in group.members:
+            named = group.members.get(target.member_id)
+            # Kafka clients keep their ids, so this may be a later member than the one that the target means.
+            if overtaken and (named is None or (named.kafka is not None and named.member_epoch > made_for)):
                 continue  # its share waits for the next target
             partitions = tuple(sorted(TopicPartition.of(stored) for stored in target.partitions))
             if target.member_id not in group.members or target.member_id in targets:
@@ -213,6 +251,8 @@ class GroupsState:
             if member.releasing() != releasing:
                 member.member_epoch = group.target_epoch
                 changed.append(member_id)
+            if member.kafka is not None:
+                continue  # it may never hear of a revocation that is withdrawn, and commits under its old epoch
             # What it was to give back and keeps after all begins anew: a release that is still on its way must not take
             # it away later, when the member is at work on it again.
             member.owned.update(dict.fromkeys(set(releasing).intersection(member.target), member.member_epoch))
@@ -262,7 +302,7 @@ class GroupsState:
         group = self.groups.get(name)
         # Forgetting concerns topics that are gone, so it disturbs no member; the coordinator alone asks for it.
         forgets = all(stored.offset == NO_OFFSET for stored in commit.offsets)
-        if group is not None and group.members and not forgets:
+        if group is not None and group.size and not forgets:
             return group_not_empty(group)
         if group is None:
             if forgets:
@@ -276,11 +316,31 @@ class GroupsState:
                 group.offsets[partition] = loaded_offset(stored)
         return GroupChange(name)
 
+    def _kafka_commit(self, command: internal_pb2.GroupCommand) -> Result:
+        commit = command.kafka_commit
+        sender = Sender(commit.member_id, commit.instance_id, commit.generation)
+        if fenced := fence_commit(self.groups.get(command.group), sender):
+            return GroupChange(command.group, fenced=fenced)
+        group = self.groups.setdefault(command.group, Group(command.group))
+        refused = []
+        for stored in commit.offsets:
+            partition = TopicPartition.of(stored.partition)
+            owner = group.members.get(group.owners.get(partition, ""))
+            if owner is not None and (
+                owner.member_id != sender.member_id or owner.owned[partition] > sender.generation
+            ):
+                refused.append((partition, _stale(group, group.members[sender.member_id], sender.generation)))
+            elif stored.offset < 0:
+                group.offsets.pop(partition, None)
+            else:
+                group.offsets[partition] = loaded_offset(stored)
+        return GroupChange(command.group, refused=tuple(refused))
+
     def _delete_group(self, command: internal_pb2.GroupCommand) -> Result:
         group = self.groups.get(command.group)
         if group is None:
             return unknown_group(command.group)
-        if group.members:
+        if group.size:
             return group_not_empty(group)
         del self.groups[command.group]
         return GroupChange(command.group)
@@ -288,7 +348,7 @@ class GroupsState:
     def _expire_groups(self, command: internal_pb2.GroupCommand) -> Result:
         self.hours += 1
         oldest = self.hours - command.expire_groups.retention_hours
-        expired = [name for name, group in self.groups.items() if not group.members and group.last_active_hour < oldest]
+        expired = [name for name, group in self.groups.items() if not group.size and group.last_active_hour < oldest]
         for name in expired:
             del self.groups[name]
             self._stored.pop(name, None)
@@ -320,11 +380,19 @@ def unknown_member(group: str, member_id: str) -> pb.Error:
 
 def group_not_empty(group: Group) -> pb.Error:
     """Return the error for what only an empty group allows."""
-    members = len(group.members)
+    members = group.size
     return make_error(
         pb.GROUP_NOT_EMPTY,
         f"group {group.name!r} has {members} {'member' if members == 1 else 'members'}",
         hint="stop the members of the group first, or commit as one of them",
+    )
+
+
+def _has_classic_members(group: Group) -> pb.Error:
+    return make_error(
+        pb.GROUP_NOT_EMPTY,
+        f"group {group.name!r} has Kafka members that use the classic protocol",
+        hint="stop them first, or switch them to group.protocol=consumer",
     )
 
 

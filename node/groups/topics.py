@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -43,6 +44,10 @@ class TopicDirectory(Protocol):
 
     def by_id(self, topic_id: bytes) -> TopicView | None:
         """Return the topic of this id, if there is one."""
+        ...
+
+    def names(self) -> Iterable[str]:
+        """Return the names of all topics."""
         ...
 
 

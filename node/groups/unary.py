@@ -154,7 +154,9 @@ class UnaryCalls:
         once_certain(known, self._catch_up, answer)
 
     def _refuse(self, group: str) -> pb.Error | None:
-        return refuse_group_name(group) or (None if self._leading else not_coordinator(group))
+        # Kafka clients may create groups under any name.
+        invalid = None if group in self.state.groups else refuse_group_name(group)
+        return invalid or (None if self._leading else not_coordinator(group))
 
 
 def not_coordinator(group: str) -> pb.Error:

@@ -44,7 +44,7 @@ async def survey_groups(broker: Broker, times: AppendTimes, sample: Sample) -> N
     behind: list[_Behind] = []
     async for group, home, coordinated_here in paced(_hosted(broker)):
         if coordinated_here:
-            sample.add(Metric.MEMBERS, len(group.members), *groups.labels(group.name))
+            sample.add(Metric.MEMBERS, group.size, *groups.labels(group.name))
             sample.add(Metric.REBALANCES, group.group_epoch, *groups.labels(group.name))
         async for consumed in paced(group.offsets):
             committed, found = group.offsets.get(consumed), _find(broker, consumed)

@@ -41,6 +41,7 @@ NOT_FOR_CHAOS = (
 THIRD_PARTY = {
     "rocksdict": ("node/storage/",),
     "cryptography": ("node/tls/",),
+    "re2": ("node/groups/kafka/patterns.py",),
     "uvloop": ("node/commands.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/aio/telemetry/"),

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import ReplicaStopped
-from quorumlog.node.groups.coordinator import GroupCoordinator
 from quorumlog.node.groups.freshness import CatchUp
+from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.session import Session
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
@@ -42,6 +42,10 @@ class CatalogueTopics:
         """The topic of this id, if consumers may read it."""
         return _view(self._catalogue.topic_by_id(topic_id))
 
+    def names(self) -> Iterable[str]:
+        """The topics that consumers may read."""
+        return (name for name, topic in self._catalogue.topics.items() if not topic.internal)
+
 
 def _view(topic: Topic | None) -> TopicView | None:
     if topic is None or topic.internal:
@@ -55,7 +59,7 @@ class MemberStream:
     def __init__(self, send: Callable[[client_pb2.GroupResponse], None], close: Callable[[], None]) -> None:
         self.send = send
         self.close = close
-        self.coordinator: GroupCoordinator | None = None
+        self.coordinator: KafkaCoordinator | None = None
         self.session: Session | None = None
 
 
@@ -78,8 +82,8 @@ class GroupsHandler:
         self._rng = rng
         self._settings = settings
         self._catch_up = catch_up
-        self._topics = CatalogueTopics(router.catalogue)
-        self._coordinators: dict[int, GroupCoordinator] = {}
+        self.topics = CatalogueTopics(router.catalogue)
+        self._coordinators: dict[int, KafkaCoordinator] = {}
         self._hosts: dict[int, Replica] = {}
         """The replica that each of them works on: one that was removed and comes back is another one."""
 
@@ -105,14 +109,14 @@ class GroupsHandler:
         if not coordinator.is_leading:
             coordinator.on_leadership(True, self._clock.now())
 
-    def _make(self, replica: Replica) -> GroupCoordinator:
+    def _make(self, replica: Replica) -> KafkaCoordinator:
         assert isinstance(replica.machine, CommandMachine)
         state = replica.machine.state_machine
         assert isinstance(state, GroupsState)
-        return GroupCoordinator(
+        return KafkaCoordinator(
             state=state,
             propose=lambda command, on_result: self._propose(replica, command, on_result),
-            topics=self._topics,
+            topics=self.topics,
             rng=random.Random(self._rng.getrandbits(64)),
             settings=self._settings,
             wall_ms=self._clock.wall_ms,
@@ -178,7 +182,7 @@ class GroupsHandler:
                 session.send(client_pb2.GroupResponse(error=error))
                 session.close()
                 return
-            coordinator = self._coordinator(request.join.group)
+            coordinator = self.coordinator_of(request.join.group)
             if isinstance(coordinator, client_pb2.Error):
                 session.send(client_pb2.GroupResponse(error=coordinator))
                 session.close()
@@ -213,7 +217,7 @@ class GroupsHandler:
         reply: Callable[[client_pb2.CommitOffsetsResponse], None],
     ) -> None:
         """Commit without membership."""
-        coordinator = self._coordinator(request.group)
+        coordinator = self.coordinator_of(request.group)
         if isinstance(coordinator, client_pb2.Error):
             reply(client_pb2.CommitOffsetsResponse(error=coordinator))
         else:
@@ -224,32 +228,32 @@ class GroupsHandler:
     ) -> None:
         """Committed offsets, after a read-index."""
 
-        def answer(coordinator: GroupCoordinator | client_pb2.Error) -> None:
+        def answer(coordinator: KafkaCoordinator | client_pb2.Error) -> None:
             if isinstance(coordinator, client_pb2.Error):
                 reply(client_pb2.FetchOffsetsResponse(error=coordinator))
             else:
                 coordinator.fetch_offsets(request, reply)
 
-        self._confirmed(request.group, answer)
+        self.confirm(request.group, answer)
 
     def describe_group(
         self, request: client_pb2.DescribeGroupRequest, reply: Callable[[client_pb2.DescribeGroupResponse], None]
     ) -> None:
         """One group, after a read-index."""
 
-        def answer(coordinator: GroupCoordinator | client_pb2.Error) -> None:
+        def answer(coordinator: KafkaCoordinator | client_pb2.Error) -> None:
             if isinstance(coordinator, client_pb2.Error):
                 reply(client_pb2.DescribeGroupResponse(error=coordinator))
             else:
                 coordinator.describe_group(request, reply)
 
-        self._confirmed(request.group, answer)
+        self.confirm(request.group, answer)
 
     def delete_group(
         self, request: client_pb2.DeleteGroupRequest, reply: Callable[[client_pb2.DeleteGroupResponse], None]
     ) -> None:
         """Delete a group without members."""
-        coordinator = self._coordinator(request.group)
+        coordinator = self.coordinator_of(request.group)
         if isinstance(coordinator, client_pb2.Error):
             reply(client_pb2.DeleteGroupResponse(error=coordinator))
         else:
@@ -264,28 +268,39 @@ class GroupsHandler:
         if topic is None:
             reply(client_pb2.ListGroupsResponse(error=_not_founded()))
             return
-        response = client_pb2.ListGroupsResponse(partition_count=len(topic.partitions))
-        leading = [group_id for group_id, coordinator in self._coordinators.items() if coordinator.is_leading]
-        missing = len(leading)
-        if not missing:
-            reply(response)
 
-        def collect(replica: Replica, coordinator: GroupCoordinator, leads: bool) -> None:
-            nonlocal missing
-            if leads and coordinator.is_leading:
-                response.partitions.append(replica.descriptor.partition)
+        def answer(led: dict[int, KafkaCoordinator]) -> None:
+            response = client_pb2.ListGroupsResponse(partition_count=len(topic.partitions))
+            for partition, coordinator in led.items():
+                response.partitions.append(partition)
                 coordinator.list_groups(
                     client_pb2.ListGroupsRequest(), lambda part: response.groups.extend(part.groups)
                 )
+            reply(response)
+
+        self.confirm_all(answer)
+
+    # ------------------------------------------------------------------------------------------ finding coordinators
+
+    def confirm_all(self, answer: Callable[[dict[int, KafkaCoordinator]], None]) -> None:
+        """The coordinators that lead here after a read-index, by partition of `__groups`."""
+        leading = [group_id for group_id, coordinator in self._coordinators.items() if coordinator.is_leading]
+        led: dict[int, KafkaCoordinator] = {}
+        missing = len(leading)
+        if not missing:
+            answer(led)
+
+        def collect(replica: Replica, coordinator: KafkaCoordinator, leads: bool) -> None:
+            nonlocal missing
+            if leads:
+                led[replica.descriptor.partition] = coordinator
             missing -= 1
             if missing == 0:
-                reply(response)
+                answer({partition: one for partition, one in led.items() if one.is_leading})
 
         for group_id in leading:
             replica = self._multi.replicas[group_id]
             self._read(replica, partial(collect, replica, self._coordinators[group_id]))
-
-    # --------------------------------------------------------------------------------------------------------- inside
 
     def _replica_of(self, group: str) -> Replica | None:
         topic = self._router.catalogue.topic(GROUPS_TOPIC)
@@ -293,7 +308,8 @@ class GroupsHandler:
             return None
         return self._multi.replicas.get(_partition_of(topic, group).group_id)
 
-    def _coordinator(self, group: str) -> GroupCoordinator | client_pb2.Error:
+    def coordinator_of(self, group: str) -> KafkaCoordinator | client_pb2.Error:
+        """The coordinator of a group, if it leads on this node."""
         replica = self._replica_of(group)
         coordinator = self._coordinators.get(replica.group_id) if replica is not None else None
         if coordinator is None or not coordinator.is_leading:
@@ -312,8 +328,9 @@ class GroupsHandler:
             leader=leader,
         )
 
-    def _confirmed(self, group: str, answer: Callable[[GroupCoordinator | client_pb2.Error], None]) -> None:
-        coordinator = self._coordinator(group)
+    def confirm(self, group: str, answer: Callable[[KafkaCoordinator | client_pb2.Error], None]) -> None:
+        """`coordinator_of`, after a read-index."""
+        coordinator = self.coordinator_of(group)
         replica = self._replica_of(group)
         if isinstance(coordinator, client_pb2.Error) or replica is None:
             answer(coordinator)

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 
 from quorumlog.node.groups.coordinator import GroupCoordinator
+from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.session import Session
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState, Result
@@ -37,6 +38,9 @@ class Directory:
 
     def delete(self, name: str) -> bytes:
         return self.topics.pop(name).topic_id
+
+    def names(self):
+        return self.topics
 
     def by_name(self, name: str) -> TopicView | None:
         return self.topics.get(name)
@@ -69,7 +73,7 @@ class World:
         self.coordinator.on_leadership(True, self.now)
 
     def _coordinate(self, state: GroupsState) -> GroupCoordinator:
-        return GroupCoordinator(
+        return KafkaCoordinator(
             state=state,
             propose=self._propose,
             topics=self.directory,

@@ -1,0 +1,140 @@
+"""Kafka's group and offset operations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from quorumlog.node.api.client_api import ClientApi, Reply
+from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.node.groups.group import Group
+from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
+from quorumlog.node.groups.kafka.errors import GroupError, group_error
+from quorumlog.node.groups.kafka.messages import (
+    BatchResult,
+    Heartbeat,
+    HeartbeatResult,
+    Join,
+    JoinResult,
+    NamedPartition,
+    Offset,
+    OffsetsResult,
+    Sender,
+    Sync,
+    SyncResult,
+)
+from quorumlog.node.groups.topics import TopicDirectory
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.proto import client_pb2 as pb
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaGroupsApi:
+    """For one caller. The methods follow the rules of `ClientApi`."""
+
+    api: ClientApi
+    context: RequestContext
+
+    def join(self, group: str, join: Join, reply: Reply[JoinResult]) -> None:
+        """Join a classic group. Replies when all members have."""
+        self._run("join_group", group, reply, JoinResult, lambda at, now: at.classic.join(group, join, reply, now))
+
+    def sync(self, group: str, sync: Sync, reply: Reply[SyncResult]) -> None:
+        """Get an assignment. Replies when the leader's is stored."""
+        self._run("sync_group", group, reply, SyncResult, lambda at, now: at.classic.sync(group, sync, reply, now))
+
+    def heartbeat(self, group: str, sender: Sender, reply: Reply[GroupError]) -> None:
+        """Stay in a classic group."""
+        self._run(
+            "heartbeat", group, reply, GroupError, lambda at, now: reply(at.classic.heartbeat(group, sender, now))
+        )
+
+    def leave(self, group: str, leaving: Sequence[Sender], reply: Reply[BatchResult]) -> None:
+        """Remove members."""
+        self._run("leave_group", group, reply, BatchResult, lambda at, now: at.leave(group, leaving, reply, now))
+
+    def consumer_heartbeat(self, group: str, beat: Heartbeat, reply: Reply[HeartbeatResult]) -> None:
+        """Take part in a group by the consumer protocol."""
+        self._run(
+            "heartbeat", group, reply, HeartbeatResult, lambda at, now: at.consumer_heartbeat(group, beat, reply, now)
+        )
+
+    def commit_offsets(self, group: str, sender: Sender, offsets: Sequence[Offset], reply: Reply[BatchResult]) -> None:
+        """Commit, with or without membership."""
+        self._run(
+            "commit_offsets",
+            group,
+            reply,
+            BatchResult,
+            lambda at, now: at.offset_commit(group, sender, offsets, reply, now),
+        )
+
+    def fetch_offsets(self, group: str, wanted: Sequence[NamedPartition] | None, reply: Reply[OffsetsResult]) -> None:
+        """Committed offsets; None asks for all."""
+        self._run(
+            "fetch_offsets",
+            group,
+            reply,
+            OffsetsResult,
+            lambda at, _: at.offset_fetch(group, wanted, reply),
+            reads=True,
+        )
+
+    def delete_offsets(self, group: str, named: Sequence[NamedPartition], reply: Reply[BatchResult]) -> None:
+        """Remove committed offsets."""
+        self._run(
+            "delete_offsets", group, reply, BatchResult, lambda at, _: at.offset_delete(group, named, reply), reads=True
+        )
+
+    def delete(self, group: str, reply: Reply[GroupError]) -> None:
+        """Delete a group that has no members."""
+        self._run("delete_group", group, reply, GroupError, lambda at, _: at.delete(group, reply))
+
+    def describe(self, group: str, reply: Reply[Group | GroupError]) -> None:
+        """A group's state, which the caller must not change."""
+
+        def answer(coordinator: KafkaCoordinator, now: float) -> None:
+            reply(coordinator.state.groups.get(group, GroupError.GROUP_ID_NOT_FOUND))
+
+        self._run("describe_group", group, reply, GroupError, answer, reads=True)
+
+    def topics(self) -> TopicDirectory:
+        """Names the topic ids in a group's state."""
+        return self.api.admit(self.context, "describe_group").groups.topics
+
+    def list_groups(self, reply: Reply[list[Group]]) -> None:
+        """The groups that this node coordinates, as in `describe`."""
+        with self.api.serving(self.context, "list_groups") as broker:
+            broker.groups.confirm_all(
+                lambda led: reply([one for at in led.values() for one in at.state.groups.values()])
+            )
+
+    def _run(
+        self,
+        operation: str,
+        group: str,
+        reply: Reply[T],
+        failure: Callable[[GroupError], T],
+        action: Callable[[KafkaCoordinator, float], None],
+        *,
+        reads: bool = False,
+    ) -> None:
+        with self.api.serving(self.context, operation) as broker:
+            if (too_old := broker.catalogue.require(FeatureLevel.KAFKA, "a Kafka consumer group")) is not None:
+                raise RequestRejected(too_old)
+
+            def found(coordinator: KafkaCoordinator | pb.Error) -> None:
+                if isinstance(coordinator, pb.Error):
+                    reply(failure(group_error(coordinator)))
+                elif not coordinator.is_valid_id(group):
+                    reply(failure(GroupError.INVALID_GROUP_ID))
+                else:
+                    action(coordinator, broker.clock.now())
+
+            if reads:
+                broker.groups.confirm(group, found)
+            else:
+                found(broker.groups.coordinator_of(group))

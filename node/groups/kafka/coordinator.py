@@ -1,0 +1,180 @@
+"""The coordinator that a node runs: native groups, both of Kafka's group protocols, and Kafka's offset requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
+from typing import Final
+
+from quorumlog.node.groups.commits import forget_command
+from quorumlog.node.groups.group import Committed, Group, stored_offset
+from quorumlog.node.groups.kafka.classic_groups import ClassicGroups
+from quorumlog.node.groups.kafka.embedded import CONSUMER
+from quorumlog.node.groups.kafka.errors import GroupError, group_error
+from quorumlog.node.groups.kafka.heartbeats import HeartbeatCoordinator
+from quorumlog.node.groups.kafka.messages import BatchResult, NamedPartition, Offset, OffsetsResult, Sender
+from quorumlog.node.groups.queries import describe_members
+from quorumlog.node.groups.state import Result, kafka_error
+from quorumlog.node.groups.topics import TopicPartition
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import DeleteGroup, GroupCommand, KafkaCommit
+
+_UNKNOWN_PARTITION: Final = GroupError.UNKNOWN_TOPIC_OR_PARTITION
+
+
+class KafkaCoordinator(HeartbeatCoordinator):
+    """Callers check that it leads, and confirm that with a read-index before they read."""
+
+    @cached_property
+    def classic(self) -> ClassicGroups:
+        """The groups that use the classic protocol."""
+        return ClassicGroups(self.state, self._propose_raw, self._rng, self._settings)
+
+    def on_leadership(self, is_leader: bool, now: float) -> None:
+        """See `GroupCoordinator`."""
+        changed = is_leader != self._leading
+        super().on_leadership(is_leader, now)
+        if changed:
+            self.classic.on_leadership(is_leader, now)
+
+    def on_tick(self, now: float) -> None:
+        """See `GroupCoordinator`."""
+        super().on_tick(now)
+        self.classic.on_tick(now)
+
+    def is_valid_id(self, name: str) -> bool:
+        """Unlike native group names, Kafka's may contain any character."""
+        return 0 < len(name) <= self._settings.kafka_id_characters_max
+
+    def delete(self, name: str, reply: Callable[[GroupError], None]) -> None:
+        """DeleteGroups, for one group."""
+        self._write(GroupCommand(group=name, delete_group=DeleteGroup()), reply)
+
+    def leave(self, name: str, leaving: Sequence[Sender], reply: Callable[[BatchResult], None], now: float) -> None:
+        """LeaveGroup, with which administrators also remove members of the consumer protocol."""
+        group = self.state.groups.get(name)
+        if len(leaving) > self._settings.members_max:
+            reply(BatchResult(GroupError.INVALID_REQUEST))
+            return
+        if group is None or not group.members:
+            self.classic.leave(name, leaving, reply, now)
+            return
+        found = [
+            self._find(name, one.member_id) if one.member_id else group.static_member(one.instance_id)
+            for one in leaving
+        ]
+        errors = [GroupError.NONE if member else GroupError.UNKNOWN_MEMBER_ID for member in found]
+        if member_ids := [member.member_id for member in found if member]:
+            self._remove_now(name, member_ids, "removed", lambda error: reply(BatchResult(error, errors)))
+        else:
+            reply(BatchResult(GroupError.NONE, errors))
+
+    def offset_commit(
+        self, name: str, sender: Sender, offsets: Sequence[Offset], reply: Callable[[BatchResult], None], now: float
+    ) -> None:
+        """OffsetCommit. A negative offset removes the committed one."""
+        if len(offsets) > self._settings.commit_partitions_max:
+            reply(BatchResult(GroupError.INVALID_COMMIT_OFFSET_SIZE))
+            return
+        self.classic.heartbeat(name, sender, now)
+        self._commit(name, sender, offsets, reply)
+
+    def _commit(
+        self, name: str, sender: Sender, offsets: Sequence[Offset], reply: Callable[[BatchResult], None]
+    ) -> None:
+        """Proposes at once: waiting for the catalogue would let a client's next commit overtake this one."""
+        commit = KafkaCommit(member_id=sender.member_id, instance_id=sender.instance_id, generation=sender.generation)
+        checked = [self._check_offset(offset) for offset in offsets]
+        for offset, partition in zip(offsets, checked, strict=True):
+            if isinstance(partition, TopicPartition):
+                epoch = offset.leader_epoch if offset.leader_epoch >= 0 else None
+                committed = Committed(offset.offset, None, offset.metadata, self._wall_ms(), epoch)
+                commit.offsets.append(stored_offset(partition, committed))
+
+        def answer(refused: dict[TopicPartition, GroupError]) -> None:
+            errors = [one if isinstance(one, GroupError) else refused.get(one, GroupError.NONE) for one in checked]
+            self._confirm_unknown([offset[:2] for offset in offsets], errors, reply)
+
+        def applied(result: Result) -> None:
+            if isinstance(result, pb.Error) or result.fenced:
+                reply(BatchResult(kafka_error(result)))
+            else:
+                answer({partition: group_error(error) for partition, error in result.refused})
+
+        if commit.offsets:
+            self._propose_raw(GroupCommand(group=name, kafka_commit=commit), applied)
+        else:
+            answer({})
+
+    def _check_offset(self, offset: Offset) -> TopicPartition | GroupError:
+        if len(offset.metadata.encode()) > self._settings.metadata_size_bytes_max:
+            return GroupError.OFFSET_METADATA_TOO_LARGE
+        return self._resolve(offset[:2]) or _UNKNOWN_PARTITION
+
+    def _confirm_unknown(
+        self, named: Sequence[NamedPartition], errors: Sequence[GroupError], reply: Callable[[BatchResult], None]
+    ) -> None:
+        """Call partitions unknown only if they still are once the catalogue has caught up. Else the client retries."""
+        unknown = [one for one, error in zip(named, errors, strict=True) if error == _UNKNOWN_PARTITION]
+        retry = BatchResult(GroupError.COORDINATOR_NOT_AVAILABLE)
+        self._hear_of(
+            map(self._resolve, unknown),
+            lambda: reply(retry if any(map(self._resolve, unknown)) else BatchResult(GroupError.NONE, errors)),
+            lambda behind: reply(retry),
+        )
+
+    def offset_fetch(
+        self, name: str, wanted: Sequence[NamedPartition] | None, reply: Callable[[OffsetsResult], None]
+    ) -> None:
+        """OffsetFetch, of all committed partitions where `wanted` is None."""
+        if len(wanted or ()) > self._settings.commit_partitions_max:
+            reply(OffsetsResult(GroupError.INVALID_REQUEST))
+            return
+
+        def answer() -> None:
+            group = self.state.groups.get(name) or Group(name)
+            named = sorted(self._named(group.offsets)) if wanted is None else dict.fromkeys(wanted)
+            reply(OffsetsResult(GroupError.NONE, [self._committed(group, one) for one in named]))
+
+        # A stale catalogue must not turn into "nothing committed", which resets the consumer's position.
+        partitions = self._partitions_of(name) if wanted is None else map(self._resolve, wanted)
+        self._hear_of(partitions, answer, lambda behind: reply(OffsetsResult(group_error(behind))))
+
+    def _committed(self, group: Group, named: NamedPartition) -> Offset:
+        partition = self._resolve(named)
+        if partition is None or (committed := group.offsets.get(partition)) is None:
+            return Offset(*named)
+        epoch = committed.kafka_leader_epoch
+        return Offset(*named, committed.offset, -1 if epoch is None else epoch, committed.metadata)
+
+    def offset_delete(self, name: str, named: Sequence[NamedPartition], reply: Callable[[BatchResult], None]) -> None:
+        """OffsetDelete, of topics to which no member subscribes."""
+        group = self.state.groups.get(name)
+        if group is None or len(named) > self._settings.commit_partitions_max:
+            reply(BatchResult(GroupError.GROUP_ID_NOT_FOUND if group is None else GroupError.INVALID_REQUEST))
+            return
+        if group.classic is not None and group.size and group.classic.protocol_type != CONSUMER:
+            reply(BatchResult(GroupError.NON_EMPTY_GROUP))
+            return
+        subscribed = {topic for member in describe_members(group, self._topics) for topic in member.topics}
+        checked = [
+            GroupError.GROUP_SUBSCRIBED_TO_TOPIC if one[0] in subscribed else self._resolve(one) or _UNKNOWN_PARTITION
+            for one in named
+        ]
+
+        def applied(result: Result) -> None:
+            if isinstance(result, pb.Error):
+                reply(BatchResult(group_error(result)))
+            else:
+                errors = [one if isinstance(one, GroupError) else GroupError.NONE for one in checked]
+                self._confirm_unknown(named, errors, reply)
+
+        forget = forget_command([one for one in checked if isinstance(one, TopicPartition)])
+        self._propose_raw(GroupCommand(group=name, commit_offsets=forget), applied)
+
+    def _resolve(self, named: NamedPartition) -> TopicPartition | None:
+        topic = self._topics.by_name(named[0])
+        return TopicPartition(topic.topic_id, named[1]) if topic and 0 <= named[1] < topic.partitions else None
+
+    def _named(self, partitions: Iterable[TopicPartition]) -> list[NamedPartition]:
+        return [(topic.name, one.partition) for one in partitions if (topic := self._topics.by_id(one.topic_id))]

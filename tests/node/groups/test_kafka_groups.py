@@ -1,0 +1,176 @@
+"""Timeouts, fencing and limits of Kafka's group protocols, in virtual time."""
+
+import pytest
+
+from quorumlog.node.groups.kafka import patterns
+from quorumlog.node.groups.kafka.embedded import decode_assignment, encode_assignment
+from quorumlog.node.groups.kafka.errors import GroupError
+from quorumlog.node.groups.kafka.messages import Offset, Sender
+from quorumlog.proto import client_pb2 as pb
+from tests.node.groups.kafka_clients import GROUP, ClassicClient, Client, ConsumerClient, run
+from tests.node.groups.world import FakeMember
+
+both_protocols = pytest.mark.parametrize("kind", [ClassicClient, ConsumerClient])
+
+
+def outcome(replies):
+    (result,) = replies
+    return result.error or result.errors[0]
+
+
+@both_protocols
+def test_a_new_coordinator_causes_no_rebalance(world, kind):
+    clients = run(world, kind(world), kind(world))
+    before = [(client.sender, client.owned) for client in clients], len(world.log)
+    world.elect(from_snapshot=True)
+    run(world, *clients, seconds=60)
+    assert ([(client.sender, client.owned) for client in clients], len(world.log)) == before
+
+
+@pytest.mark.parametrize(("kind", "timeout"), [(ClassicClient, 10), (ConsumerClient, 45)])
+def test_a_static_member_keeps_its_partitions_for_one_session_timeout(world, kind, timeout):
+    first, other = run(world, kind(world, "a"), kind(world, "b"))
+    had, generation = first.owned, other.generation
+    first.leave()
+    again, _ = run(world, kind(world, "a"), other)
+    assert (again.owned, other.generation) == (had, generation)
+    assert outcome(first.commit(0)) in (GroupError.FENCED_INSTANCE_ID, GroupError.UNKNOWN_MEMBER_ID)
+    again.leave()
+    run(world, other, seconds=timeout - 1)
+    assert len(other.owned) == 3
+    run(world, other)
+    assert len(other.owned) == 6
+
+
+@both_protocols
+def test_an_administrator_removes_a_static_member(world, kind):
+    _, other = run(world, kind(world, "a"), kind(world, "b"))
+    (result,) = Client(world).ask(world.coordinator.leave, [Sender("", "a"), Sender("", "c")])
+    assert result.errors == [GroupError.NONE, GroupError.UNKNOWN_MEMBER_ID]
+    run(world, other)
+    assert len(other.owned) == 6
+
+
+def test_a_static_member_that_restarts_with_other_topics_starts_a_rebalance(world):
+    (first,) = run(world, ClassicClient(world, "a"))
+    (again,) = run(world, ClassicClient(world, "a", topics=("orders", "refunds")))
+    assert (again.generation, first.heartbeat()) == (first.generation + 1, GroupError.FENCED_INSTANCE_ID)
+
+
+@pytest.mark.parametrize("stuck_before", ["join", "sync"])
+def test_a_classic_member_that_only_sends_heartbeats_is_removed_by_the_rebalance_timeout(world, stuck_before):
+    (stuck,) = run(world, ClassicClient(world))
+    (waiting,) = run(world, ClassicClient(world), seconds=1)
+    assert outcome(stuck.commit(0)) == GroupError.NONE
+    if stuck_before == "sync":
+        stuck.join()
+        stuck.step()
+        assert outcome(stuck.commit(0)) == GroupError.REBALANCE_IN_PROGRESS
+        assert outcome(stuck.commit(0, generation=1)) == GroupError.ILLEGAL_GENERATION
+    for _ in range(7):
+        assert stuck.heartbeat() != GroupError.UNKNOWN_MEMBER_ID
+        run(world, waiting)
+    run(world, waiting)
+    assert (len(waiting.owned), outcome(stuck.commit(0))) == (6, GroupError.UNKNOWN_MEMBER_ID)
+
+
+def test_a_consumer_that_does_not_revoke_is_removed_by_the_rebalance_timeout(world):
+    (stuck,) = run(world, ConsumerClient(world, rebalance_timeout_ms=5000))
+    stuck.prompt = False
+    _, waiting = run(world, stuck, ConsumerClient(world))
+    assert not waiting.owned
+    assert [outcome(one.commit(5)) for one in (stuck, waiting)] == [GroupError.NONE, GroupError.STALE_MEMBER_EPOCH]
+    run(world, stuck, waiting)
+    assert stuck.errors == [GroupError.UNKNOWN_MEMBER_ID]
+    assert waiting.owned
+
+
+def test_members_vote_for_an_assignor_that_all_have(world):
+    choices = [("x", "range", "sticky"), ("sticky", "range"), ("sticky", "range"), ("x",)]
+    *members, odd = run(world, *(ClassicClient(world, assignors=one) for one in choices))
+    assert {member.joins[-1].protocol for member in members} == {"sticky"}
+    assert GroupError.INCONSISTENT_GROUP_PROTOCOL in odd.errors
+
+
+def test_classic_members_share_a_group_with_no_other_kind_but_hand_over_their_offsets(world):
+    (classic,) = run(world, ClassicClient(world))
+    classic.commit(0, 7)
+    assert FakeMember(world).join().errors[0].code == pb.GROUP_NOT_EMPTY
+    (consumer,) = run(world, ConsumerClient(world))
+    assert set(consumer.errors) == {GroupError.INCONSISTENT_GROUP_PROTOCOL}
+    classic.leave()
+    native = FakeMember(world).join()
+    run(world)
+    assert native.working[world.partitions("orders")[0]] == 7
+    run(world, consumer, classic)
+    assert sorted([*native.working, *consumer.owned]) == world.partitions("orders")
+    assert (len(consumer.owned), classic.errors[-1]) == (3, GroupError.INCONSISTENT_GROUP_PROTOCOL)
+
+
+def test_a_pattern_follows_the_topics_with_bounded_work(world, monkeypatch):
+    monkeypatch.setattr(patterns, "STEPS_PER_CALL", 1)
+    (client,) = run(world, ConsumerClient(world, topic_names=["later"], topic_regex="(a+)+b|ord.*"))
+    assert len(client.owned) == 6
+    for name in ("later", "aab", "a" * 249, "records"):
+        world.directory.create(name, 1)
+    world.directory.delete("orders")
+    world.coordinator.on_catalogue_changed(world.now)
+    run(world, client)
+    assert client.owned == set(world.partitions("later", "aab"))
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"topic_regex": "("}, GroupError.INVALID_REGULAR_EXPRESSION),
+        ({"topic_regex": ".{1000}" * 50}, GroupError.INVALID_REGULAR_EXPRESSION),
+        ({"assignor": "mine"}, GroupError.UNSUPPORTED_ASSIGNOR),
+        ({"topic_names": None}, GroupError.INVALID_REQUEST),
+        ({"topic_names": [str(number) for number in range(1001)]}, GroupError.INVALID_REQUEST),
+        ({"instance_id": "taken"}, GroupError.UNRELEASED_INSTANCE_ID),
+    ],
+)
+def test_a_refused_heartbeat_leaves_the_group_alone(world, fields, error):
+    run(world, ConsumerClient(world, "taken"))
+    before = world.state.digest()
+    (client,) = run(world, ConsumerClient(world, **fields), seconds=1)
+    assert (set(client.errors), world.state.digest()) == ({error}, before)
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"session_timeout_ms": -1}, GroupError.INVALID_SESSION_TIMEOUT),
+        ({"client_id": "x" * 2000}, GroupError.INVALID_REQUEST),
+        ({"protocols": [{"name": "big", "metadata": bytes(5 << 20)}]}, GroupError.GROUP_MAX_SIZE_REACHED),
+    ],
+)
+def test_a_refused_join_creates_no_group(world, fields, error):
+    client = ClassicClient(world, "a")
+    client.info.MergeFrom(type(client.info)(**fields))
+    run(world, client, seconds=1)
+    assert (set(client.errors), world.log) == ({error}, [])
+
+
+def test_each_partition_of_a_commit_has_its_own_outcome(world):
+    good = Offset("orders", 0, 5, 3, "note")
+    offsets = [good, Offset("orders", -1, 5), Offset("nothing", 0, 5), Offset("orders", 1, 5, metadata="x" * 5000)]
+    (result,) = Client(world).ask(world.coordinator.offset_commit, Sender(""), offsets)
+    assert result.errors == [0, 3, 3, 12]
+    world.elect(from_snapshot=True)
+    world.coordinator.offset_fetch(GROUP, None, (replies := []).append)
+    assert replies[0].offsets == [good]
+
+
+def test_a_coordinator_with_stale_metadata_makes_clients_retry(world):
+    world.up_to_date = False
+    replies = Client(world).ask(world.coordinator.offset_commit, Sender(""), [Offset("new", 0, 5)])
+    world.coordinator.offset_fetch(GROUP, [("new", 0)], replies.append)
+    assert [result.error for result in replies] == [GroupError.COORDINATOR_NOT_AVAILABLE] * 2
+
+
+def test_an_unreadable_assignment_counts_as_empty():
+    whole = encode_assignment({"orders": [1, 2]})
+    assert decode_assignment(whole) == {"orders": (1, 2)}
+    for data in [b"\xff" * 40, whole.replace(b"o", b"\xff"), *(whole[:size] for size in range(len(whole) - 4))]:
+        assert decode_assignment(data) == {}
