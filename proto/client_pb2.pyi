@@ -2107,9 +2107,12 @@ class GroupMember(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     OWNED_FIELD_NUMBER: _builtins.int
     RELEASING_FIELD_NUMBER: _builtins.int
+    KAFKA_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
     client_id: _builtins.str
     member_epoch: _builtins.int
+    kafka: _builtins.bool
+    """a Kafka client"""
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2125,10 +2128,11 @@ class GroupMember(_message.Message):
         topics: _abc.Iterable[_builtins.str] | None = ...,
         owned: _abc.Iterable[Global___TopicPartition] | None = ...,
         releasing: _abc.Iterable[Global___TopicPartition] | None = ...,
+        kafka: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "releasing", b"releasing", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "kafka", b"kafka", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "releasing", b"releasing", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

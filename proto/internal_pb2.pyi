@@ -1302,6 +1302,7 @@ class KafkaMember(_message.Message):
     TOPIC_NAMES_FIELD_NUMBER: _builtins.int
     TOPIC_REGEX_FIELD_NUMBER: _builtins.int
     AWAY_FIELD_NUMBER: _builtins.int
+    ASSIGNOR_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """empty: not a static member"""
     rack_id: _builtins.str
@@ -1310,6 +1311,8 @@ class KafkaMember(_message.Message):
     topic_regex: _builtins.str
     away: _builtins.bool
     """a static member that has left and may come back"""
+    assignor: _builtins.str
+    """empty: no preference"""
     @_builtins.property
     def topic_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the member's `topics` are these and the matches of `topic_regex`"""
@@ -1324,10 +1327,11 @@ class KafkaMember(_message.Message):
         topic_names: _abc.Iterable[_builtins.str] | None = ...,
         topic_regex: _builtins.str = ...,
         away: _builtins.bool = ...,
+        assignor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "client_host", b"client_host", "instance_id", b"instance_id", "rack_id", b"rack_id", "rebalance_timeout_ms", b"rebalance_timeout_ms", "topic_names", b"topic_names", "topic_regex", b"topic_regex"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignor", b"assignor", "away", b"away", "client_host", b"client_host", "instance_id", b"instance_id", "rack_id", b"rack_id", "rebalance_timeout_ms", b"rebalance_timeout_ms", "topic_names", b"topic_names", "topic_regex", b"topic_regex"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,6 +38,25 @@ def assign(
     return work.result()
 
 
+def assign_ranges(
+    subscriptions: Mapping[str, Iterable[bytes]], partitions: Mapping[bytes, int]
+) -> dict[str, tuple[TopicPartition, ...]]:
+    """Kafka's `range` assignor: split each topic among its subscribers, in the order of `subscriptions`.
+
+    Topics with the same subscribers and partition count are split alike, which joins by key rely on.
+    """
+    subscribers: dict[bytes, list[str]] = {}
+    for member_id, topic_ids in subscriptions.items():
+        for topic_id in topic_ids:
+            subscribers.setdefault(topic_id, []).append(member_id)
+    shares: dict[str, list[TopicPartition]] = {member_id: [] for member_id in subscriptions}
+    for topic_id, members in sorted(subscribers.items()):
+        count = partitions[topic_id]
+        for number in range(count):
+            shares[members[number * len(members) // count]].append(TopicPartition(topic_id, number))
+    return {member_id: tuple(share) for member_id, share in shares.items()}
+
+
 class _Work:
     """An assignment in the making; `kept` is what was there before.
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Final
 
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.proto import internal_pb2
+
+UNIFORM: Final = "uniform"
+RANGE: Final = "range"
 
 
 @dataclass(slots=True)
@@ -72,6 +76,11 @@ class Group:
     def size(self) -> int:
         """The number of members, in whichever protocol."""
         return len(self.members if self.classic is None else self.classic.members)
+
+    def assignor(self) -> str:
+        """Return the server-side assignor that most members ask for."""
+        votes = [member.kafka.assignor for member in self.members.values() if member.kafka is not None]
+        return RANGE if votes.count(RANGE) > votes.count(UNIFORM) else UNIFORM
 
     def static_member(self, instance_id: str) -> Member | None:
         """Return the member that has this `group.instance.id`."""

@@ -104,6 +104,7 @@ def describe_members(group: Group, topics: TopicDirectory) -> list[pb.GroupMembe
             topics=[name for name in member.topics if member.kafka is None or topics.by_name(name) is not None],
             owned=[to_wire(topics, partition) for partition in sorted(member.owned)],
             releasing=[to_wire(topics, partition) for partition in member.releasing()],
+            kafka=member.kafka is not None,
         )
         for _, member in sorted(group.members.items())
     ]
@@ -111,7 +112,9 @@ def describe_members(group: Group, topics: TopicDirectory) -> list[pb.GroupMembe
 
 def _classic_member(classic: ClassicState, member_id: str, topics: TopicDirectory) -> pb.GroupMember:
     member = classic.members[member_id]
-    described = pb.GroupMember(member_id=member_id, client_id=member.client_id, member_epoch=classic.generation)
+    described = pb.GroupMember(
+        member_id=member_id, client_id=member.client_id, member_epoch=classic.generation, kafka=True
+    )
     if classic.protocol_type == CONSUMER:
         subscribed = decode_subscription(metadata_of(member, classic.protocol))
         described.topics.extend(name for name in subscribed if topics.by_name(name) is not None)

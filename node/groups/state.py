@@ -176,7 +176,7 @@ class GroupsState:
                 add.member_id, add.client_id, topics, add.session_timeout_ms, group.group_epoch, kafka=kafka
             )
             return GroupChange(command.group)
-        if member.topics != topics:
+        if member.topics != topics or (member.kafka is not None and member.kafka.assignor != add.kafka.assignor):
             group.group_epoch += 1
             member.topics = topics
         member.client_id = add.client_id

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from quorumlog.node.groups.assignor import assign
-from quorumlog.node.groups.group import Group, stored_target
+from quorumlog.node.groups.assignor import assign, assign_ranges
+from quorumlog.node.groups.group import RANGE, Group, stored_target
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition
 from quorumlog.proto import internal_pb2
@@ -59,9 +59,12 @@ def make_target(group: Group, topics: TopicDirectory, *, up_to_date: bool) -> in
         member_id: [view.topic_id for name in member.topics if (view := topics.by_name(name)) is not None]
         for member_id, member in group.members.items()
     }
-    assignment = assign(
-        subscriptions, partitions, {member_id: member.target for member_id, member in group.members.items()}
-    )
+    if group.assignor() == RANGE:
+        # Static members keep their positions when they restart.
+        order = sorted((one.kafka.instance_id if one.kafka else "", name) for name, one in group.members.items())
+        assignment = assign_ranges({name: subscriptions[name] for _, name in order}, partitions)
+    else:
+        assignment = assign(subscriptions, partitions, {name: one.target for name, one in group.members.items()})
     targets = []
     for member_id, assigned in assignment.items():
         kept = set() if up_to_date else unheard_of(group.members[member_id].target, topics)

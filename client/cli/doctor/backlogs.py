@@ -1,6 +1,7 @@
 """Replicas and consumer groups that do not keep up. Under load all are a little behind at any moment, and no number of
 entries or records is too many for every cluster: it takes two samples to tell."""
 
+import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -14,6 +15,9 @@ from quorumlog.records import TopicPartition
 BACKLOG_SECONDS: Final = 3.0
 """Between the two samples, at least: a consumer commits within a second, and an election takes less as well."""
 
+KAFKA_BACKLOG_SECONDS: Final = 7.0
+"""Kafka clients commit every 5 s by default."""
+
 EXAMPLES_MAX: Final = 3
 
 
@@ -24,6 +28,12 @@ def has_backlog(sample: Sample) -> bool:
     return any(group.members and group.lag for group in sample.groups.values()) or any(
         partition.followers_behind(partition.latest.commit_index) for partition in sample.partitions.values()
     )
+
+
+def seconds_to_judge(sample: Sample) -> float:
+    """Return how long to wait for the later sample."""
+    kafka = any(member.kafka for group in sample.groups.values() if group.lag for member in group.members)
+    return KAFKA_BACKLOG_SECONDS if kafka else BACKLOG_SECONDS
 
 
 def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
@@ -62,7 +72,8 @@ def _abandoned_groups(sample: Sample) -> Iterator[Diagnosis]:
                 "WARNING",
                 f"group {name}",
                 f"has no members, and a lag of {group.lag}",
-                f"start its consumers before retention deletes the records; if unused: quorumlog group delete {name}",
+                "start its consumers before retention deletes the records; "
+                f"if unused: quorumlog group delete {shlex.quote(name)}",
             )
 
 
@@ -98,7 +109,8 @@ def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
 def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
     for name, group in later.groups.items():
         before = earlier.groups.get(name)
-        stuck = [one for one in group.members if before is not None and _is_stuck(one, before, group)]
+        due = [one for one in group.members if not one.kafka or later.at - earlier.at >= KAFKA_BACKLOG_SECONDS]
+        stuck = [one for one in due if before is not None and _is_stuck(one, before, group)]
         if stuck:
             waiting = [str(place) for member in stuck for place in _owned(member) if group.lags.get(place)]
             yield Diagnosis(
@@ -107,7 +119,7 @@ def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
                 f"has a lag of {group.lag}, and for {later.at - earlier.at:.0f} s nothing was committed by "
                 f"{_some([repr(member.client_id) for member in stuck])}, which owns {_some(waiting)}",
                 "none if a record takes that long to process; otherwise find where the consumer hangs, or restart it: "
-                f"quorumlog group describe {name} shows the offsets",
+                f"quorumlog group describe {shlex.quote(name)} shows the offsets",
             )
 
 

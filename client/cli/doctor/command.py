@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, add_output
-from quorumlog.cli.doctor.backlogs import BACKLOG_SECONDS, diagnoses_of, has_backlog
+from quorumlog.cli.doctor.backlogs import diagnoses_of, has_backlog, seconds_to_judge
 from quorumlog.cli.doctor.causes import Diagnosis
 from quorumlog.cli.doctor.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
 from quorumlog.cli.doctor.sample import take_sample
@@ -41,7 +41,7 @@ async def consult(
     earlier = later = await take_sample(bootstrap, tls)
     # Whoever has had to wait for a silent node has something more urgent to hear, and would wait for it again.
     if has_backlog(earlier) and monotonic() - earlier.at < ATTEMPT_SECONDS:
-        await asyncio.sleep(BACKLOG_SECONDS)
+        await asyncio.sleep(seconds_to_judge(earlier))
         later = await take_sample(bootstrap, tls)
     return later.found, diagnoses_of(earlier, later)
 

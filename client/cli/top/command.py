@@ -11,7 +11,7 @@ from typing import Final
 from quorumlog.aio.client import bootstrap_addresses
 from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, duration
-from quorumlog.cli.doctor.backlogs import BACKLOG_SECONDS, diagnoses_of, has_backlog
+from quorumlog.cli.doctor.backlogs import diagnoses_of, has_backlog, seconds_to_judge
 from quorumlog.cli.doctor.examine import Examination
 from quorumlog.cli.doctor.sample import take_sample
 from quorumlog.cli.errors import FAILED
@@ -79,7 +79,7 @@ async def watch(
             others = _others(bootstrap, sample.found)
         due_seconds = sample.at + interval_seconds - monotonic()
         if previous is sample and has_backlog(sample):  # so that the second view, which `--once` prints, can judge it
-            due_seconds = max(due_seconds, BACKLOG_SECONDS)
+            due_seconds = max(due_seconds, seconds_to_judge(sample))
         await asyncio.sleep(max(due_seconds, REST_PER_ANSWER * sample.found.answering_seconds))
         previous, sample = sample, await take_sample([*bootstrap, *others], tls)
         remembered.append(sample)

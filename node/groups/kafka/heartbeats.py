@@ -9,7 +9,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from quorumlog.node.groups.coordinator import GroupCoordinator
-from quorumlog.node.groups.group import Group, Member
+from quorumlog.node.groups.group import RANGE, UNIFORM, Group, Member
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.messages import Heartbeat, HeartbeatResult
 from quorumlog.node.groups.kafka.patterns import TopicPattern
@@ -24,7 +24,6 @@ from quorumlog.proto.names import NAME_CHARACTERS_MAX
 JOIN_EPOCH: Final = 0
 LEAVE_EPOCH: Final = -1
 STATIC_LEAVE_EPOCH: Final = -2
-ASSIGNOR: Final = "uniform"
 INTERVAL_MS: Final = 1000
 RECONCILING_INTERVAL_MS: Final = 200
 
@@ -136,8 +135,8 @@ class HeartbeatCoordinator(GroupCoordinator):
             raise _Refused(GroupError.INVALID_REQUEST, f"an id is longer than {longest} characters")
         if any(len(topic) > NAME_CHARACTERS_MAX for topic in beat.topic_names or ()):
             raise _Refused(GroupError.INVALID_REQUEST, f"a topic name is longer than {NAME_CHARACTERS_MAX} characters")
-        if beat.assignor not in (None, ASSIGNOR):
-            raise _Refused(GroupError.UNSUPPORTED_ASSIGNOR, f"set group.remote.assignor to {ASSIGNOR}")
+        if beat.assignor not in (None, UNIFORM, RANGE):
+            raise _Refused(GroupError.UNSUPPORTED_ASSIGNOR, f"set group.remote.assignor to {UNIFORM} or {RANGE}")
 
     def _identify(self, name: str, beat: Heartbeat) -> Member | None:
         """The sender, or None for a new member."""
@@ -278,6 +277,7 @@ def _updated(member: Member | None, beat: Heartbeat) -> KafkaMember:
     return KafkaMember(
         instance_id=old.instance_id,
         client_host=old.client_host,
+        assignor=beat.assignor or old.assignor,
         rack_id=old.rack_id if beat.rack_id is None else beat.rack_id,
         rebalance_timeout_ms=old.rebalance_timeout_ms if timeout_ms is None else timeout_ms,
         # A client that closes may unsubscribe first, which must not cost a static member its partitions.

@@ -8,7 +8,7 @@ from typing import Final
 from quorumlog.node.groups.group import Group, Member
 from quorumlog.node.groups.kafka.embedded import CONSUMER, encode_assignment, encode_subscription, metadata_of
 from quorumlog.node.groups.kafka.errors import GroupError
-from quorumlog.node.groups.kafka.heartbeats import ASSIGNOR, STATIC_LEAVE_EPOCH
+from quorumlog.node.groups.kafka.heartbeats import STATIC_LEAVE_EPOCH
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
@@ -104,17 +104,17 @@ def _as_classic_group(group: Group | GroupError, topics: TopicDirectory) -> Mess
 
 
 def _converted(group: Group, topics: TopicDirectory) -> ClassicState:
-    members = {}
+    members, assignor = {}, group.assignor()
     for member_id, member in group.members.items():
         kafka, owned = member.kafka or KafkaMember(), _partitions(member.owned, topics)
         members[member_id] = ClassicMember(
             instance_id=kafka.instance_id,
             client_id=member.client_id,
             client_host=kafka.client_host,
-            protocols=[ClassicMember.Protocol(name=ASSIGNOR, metadata=encode_subscription(member.topics))],
+            protocols=[ClassicMember.Protocol(name=assignor, metadata=encode_subscription(member.topics))],
             assignment=encode_assignment({one["topic_name"]: one["partitions"] for one in owned}),
         )
-    return ClassicState(protocol_type=CONSUMER, protocol=ASSIGNOR, members=members)
+    return ClassicState(protocol_type=CONSUMER, protocol=assignor, members=members)
 
 
 def _as_consumer_group(group: Group | GroupError, topics: TopicDirectory) -> Message:
@@ -126,7 +126,7 @@ def _as_consumer_group(group: Group | GroupError, topics: TopicDirectory) -> Mes
         "group_state": _state(group),
         "group_epoch": group.group_epoch,
         "assignment_epoch": group.target_epoch,
-        "assignor_name": ASSIGNOR,
+        "assignor_name": group.assignor(),
         "members": [_consumer_member(member, topics) for _, member in sorted(group.members.items())],
     }
 

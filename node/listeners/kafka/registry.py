@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from quorumlog.node.listeners.kafka import (
+    group_admin,
+    group_offsets,
+    groups,
     metadata,
 )
 from quorumlog.node.listeners.kafka.call import Api
@@ -44,5 +47,8 @@ APIS: Final[dict[int, Api]] = {
     for api in (
         API_VERSIONS,
         *metadata.APIS,
+        *groups.APIS,
+        *group_offsets.APIS,
+        *group_admin.APIS,
     )
 }

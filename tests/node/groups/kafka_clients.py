@@ -94,7 +94,7 @@ class ClassicClient(Client):
 
 
 class ConsumerClient(Client):
-    """Speaks KIP-848, and sends only what has changed. It adopts an assignment in `reconcile`, or at once if `prompt`."""
+    """Speaks KIP-848, and sends only what has changed. Adopts an assignment in `reconcile`, or at once if `prompt`."""
 
     def __init__(self, world, instance_id="", **fields):
         super().__init__(world, instance_id)

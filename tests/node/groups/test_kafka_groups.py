@@ -107,6 +107,14 @@ def test_classic_members_share_a_group_with_no_other_kind_but_hand_over_their_of
     assert (len(consumer.owned), classic.errors[-1]) == (3, GroupError.INCONSISTENT_GROUP_PROTOCOL)
 
 
+def test_the_range_assignor_splits_topics_alike(world):
+    world.directory.create("refunds", 6)
+    fields = {"assignor": "range", "topic_names": ["orders", "refunds"]}
+    clients = run(world, *(ConsumerClient(world, name, **fields) for name in "cba"))
+    numbers = [sorted(one.partition for one in client.owned) for client in clients]
+    assert numbers == [[4, 4, 5, 5], [2, 2, 3, 3], [0, 0, 1, 1]]
+
+
 def test_a_pattern_follows_the_topics_with_bounded_work(world, monkeypatch):
     monkeypatch.setattr(patterns, "STEPS_PER_CALL", 1)
     (client,) = run(world, ConsumerClient(world, topic_names=["later"], topic_regex="(a+)+b|ord.*"))
