@@ -66,7 +66,7 @@ class KafkaCluster:
     def topic(self, partitions=1, **configs):
         """Create a topic, wait for its leaders, and return its name."""
         name, configs = fresh(), {key.replace("_", "."): str(value) for key, value in configs.items()}
-        self.native.admin.create_topic(name, partitions=partitions, configs=configs)
+        self.native.topics.create(name, partitions=partitions, configs=configs)
         until(lambda: sum(leader > 0 for leader in self.leaders(name)) == partitions, "leaders")
         return name
 
