@@ -23,8 +23,11 @@ import importlib
 import os
 from typing import TYPE_CHECKING
 
+from quorumlog.util import process as _process  # noqa: F401 - notices forks from now on
+
 if TYPE_CHECKING:
     from quorumlog import aio
+    from quorumlog.codecs import JSON, Codec
     from quorumlog.descriptions import (
         ClusterStatus,
         ConfigEntry,
@@ -46,6 +49,7 @@ if TYPE_CHECKING:
         BatchCorrupt,
         Closed,
         ConnectionFailed,
+        DecodeFailed,
         DeliveryFailed,
         Diverged,
         FailedBatch,
@@ -77,6 +81,7 @@ if TYPE_CHECKING:
     from quorumlog.waiting import Wait
 
 _HOMES = {
+    "codecs": ("JSON", "Codec"),
     "descriptions": (
         "ClusterStatus",
         "ConfigEntry",
@@ -99,6 +104,7 @@ _HOMES = {
         "BatchCorrupt",
         "Closed",
         "ConnectionFailed",
+        "DecodeFailed",
         "DeliveryFailed",
         "Diverged",
         "FailedBatch",
@@ -129,8 +135,7 @@ _HOMES = {
     "sync": ("Client", "Consumer", "Producer", "connect"),
     "waiting": ("Wait",),
 }
-# gRPC reads this when it is loaded. Its own handlers of a fork now and then crash the child, and its asyncio face does
-# not work there with them either; `ForkedProcess` says so instead.
+# gRPC reads this when it is loaded. Its fork handlers sometimes crash the child, which uses `aio.http2` anyway.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 _MODULES = {name: f"quorumlog.{home}" for home, names in _HOMES.items() for name in names}
@@ -154,15 +159,18 @@ def __dir__() -> list[str]:
 
 
 __all__ = [
+    "JSON",
     "AppendedRange",
     "BatchCorrupt",
     "BulkFuture",
     "Client",
     "Closed",
     "ClusterStatus",
+    "Codec",
     "ConfigEntry",
     "ConnectionFailed",
     "Consumer",
+    "DecodeFailed",
     "DeliveryFailed",
     "Diverged",
     "FailedBatch",

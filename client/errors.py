@@ -18,6 +18,7 @@
         ├── Fenced                a newer incarnation of this producer or member has taken over
         ├── OffsetOutOfRange      the position was deleted or never existed
         ├── Diverged              the log this position came from is not the log that is there now
+        ├── DecodeFailed          a codec rejected a record
         ├── DeliveryFailed        records that were not delivered, each batch with its outcome
         ├── Closed                used after close()
         └── ForkedProcess         used in a child process after fork()
@@ -32,6 +33,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from quorumlog.proto import client_pb2
+from quorumlog.records import Record
 
 
 class Outcome(Enum):
@@ -90,6 +92,16 @@ class QuorumlogError(Exception):
 
     def __str__(self) -> str:
         return f"{self.message} ({self.hint})" if self.hint else self.message
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # The default calls the class with `args`, which lack the keyword arguments.
+        return _unpickle, (type(self), self.args), self.__dict__
+
+
+def _unpickle(cls: type[QuorumlogError], args: tuple[object, ...]) -> QuorumlogError:
+    error = OSError.__new__(cls) if issubclass(cls, OSError) else Exception.__new__(cls)
+    error.args = args
+    return error
 
 
 class Retriable(QuorumlogError):
@@ -247,6 +259,14 @@ class Diverged(Fatal):
         super().__init__(message, hint=hint, code=code)
         self.end_offset = end_offset
         self.leader_epoch = leader_epoch
+
+
+class DecodeFailed(Fatal):
+    """A codec rejected a record's value or key. `.record` holds the raw bytes; the consumer stays at that record."""
+
+    def __init__(self, message: str, *, hint: str = "", record: Record) -> None:
+        super().__init__(message, hint=hint)
+        self.record = record
 
 
 @dataclass(frozen=True, slots=True)

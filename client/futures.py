@@ -12,6 +12,7 @@ from typing import Any
 
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TimedOut
 from quorumlog.records import AppendedRange, RecordMetadata
+from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.locks import Latch, check_uninterrupted
 from quorumlog.util.process import PROCESS, check_process
@@ -25,13 +26,15 @@ class Completion:
     `error` is None unless it failed. The subclass keeps what came of it.
     """
 
-    __slots__ = ("_callbacks", "_done", "_process", "error")
+    __slots__ = ("_callbacks", "_done", "_process", "error", "loop")
 
     def __init__(self) -> None:
         self._process = PROCESS.generation
         self._done = False
         self._callbacks: list[Callable[[], None]] = []
         self.error: QuorumlogError | None = None
+        self.loop: object = None
+        """The event loop that will finish it, if known. Only that loop must not block on it."""
 
     @property
     def done(self) -> bool:
@@ -80,7 +83,7 @@ class Completion:
         """
         if self._done:
             return
-        if asyncio._get_running_loop() is not None:
+        if (running := asyncio._get_running_loop()) is not None and self.loop in (None, running):
             raise InvalidRequest(f"{what} would block a running event loop", hint="await the future instead")
         check_uninterrupted()
         latch = Latch()
@@ -220,21 +223,25 @@ class BulkFuture:
         return all(batch._done for batch, _, _ in self._parts)
 
     def result(self, timeout: Timeout = None) -> list[AppendedRange]:
-        """Wait up to `timeout` seconds (None: no limit) per batch and return where the records were appended.
+        """Wait up to `timeout` seconds (None: no limit) and return where the records were appended.
 
         Raises:
             DeliveryFailed: some were given up; the first failure is raised.
             TimedOut: not known yet; ForkedProcess: it will be in the process that forked this one.
         """
-        for batch, _, _ in self._parts:
-            batch.wait(timeout, "the delivery of records")
+        self._wait(timeout)
         return self._ranges()
 
     def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does and return the first error, or None if every record was appended."""
-        for batch, _, _ in self._parts:
-            batch.wait(timeout, "the delivery of records")
+        self._wait(timeout)
         return next((batch.error for batch, _, _ in self._pieces() if batch.error is not None), None)
+
+    def _wait(self, timeout: Timeout) -> None:
+        seconds, began = timeout if isinstance(timeout, int | float) else limit("timeout", timeout), monotonic()
+        for batch, _, _ in self._parts:
+            left = None if seconds is None else max(0.0, round(began + seconds - monotonic(), 3))
+            batch.wait(left, "the delivery of records")
 
     def _pieces(self) -> Iterator[tuple[BatchCompletion, int, int]]:
         return (piece for batch, start, count in self._parts for piece in batch.pieces(start, count))

@@ -1,7 +1,28 @@
 """What producers get back and consumers get: plain, small values."""
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from types import GenericAlias
+from typing import TYPE_CHECKING, Generic, NamedTuple
+
+# The types of values and keys. Defaults need Python 3.13 at run time, so only type checkers see them.
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    V = TypeVar("V", default=bytes)
+    K = TypeVar("K", default=bytes)
+    SentV = TypeVar("SentV", default=bytes | str)
+    SentK = TypeVar("SentK", default=bytes | str)
+else:
+    from typing import TypeVar
+
+    V, K, SentV, SentK = map(TypeVar, ("V", "K", "SentV", "SentK"))
+
+
+class Typed(Generic[V, K]):
+    """Base of classes that are generic in value and key, where the key may be left out: `Consumer[Order]`."""
+
+    def __class_getitem__(cls, types: object) -> GenericAlias:
+        return GenericAlias(cls, types)
 
 
 class TopicPartition(NamedTuple):
@@ -14,7 +35,7 @@ class TopicPartition(NamedTuple):
         return f"{self.topic}[{self.partition}]"
 
 
-class Record(NamedTuple):
+class Record(NamedTuple, Generic[V, K]):
     """One record as it was read.
 
     A named tuple, because it is made hundreds of thousands of times a second and `tuple.__new__` needs no Python frame.
@@ -28,15 +49,20 @@ class Record(NamedTuple):
     partition: int
     offset: int
     timestamp: float
-    key: bytes | None
-    value: bytes | None
+    key: K | None
+    value: V | None
     headers: tuple[tuple[str, bytes | None], ...]
     leader_epoch: int
 
     def __repr__(self) -> str:
-        key = "no key" if self.key is None else f"key {len(self.key)} B"
-        value = "no value" if self.value is None else f"value {len(self.value)} B"
+        key, value = _summary("key", self.key), _summary("value", self.value)
         return f"Record({self.topic}[{self.partition}]@{self.offset}, {key}, {value}, {len(self.headers)} headers)"
+
+
+def _summary(name: str, content: object) -> str:
+    if content is None:
+        return f"no {name}"
+    return f"{name} {len(content)} B" if isinstance(content, bytes) else f"{name} {type(content).__name__}"
 
 
 class RecordMetadata(NamedTuple):

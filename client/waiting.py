@@ -116,3 +116,12 @@ def nobody_answers(found: Mapping[str, QuorumlogError]) -> QuorumlogError:
         stage=faults[0].stage,
         refused=len(faults) == len(errors) and all(error.refused for error in faults),
     )
+
+
+def timed_out(message: str, hint: str, cause: QuorumlogError | None, outcome: Outcome = Outcome.NONE) -> TimedOut:
+    """Return a timeout that names the last error, if there was one, and its fix."""
+    if cause is not None:
+        message, hint = f"{message}; last error: {cause.message}", "; ".join(filter(None, (cause.hint, hint)))
+    error = TimedOut(message, hint=hint, outcome=outcome)
+    error.__cause__ = cause
+    return error

@@ -4,15 +4,20 @@ import asyncio
 import errno
 import re
 import socket
+from collections.abc import Collection
+from typing import cast
 
 import grpc
 from grpc import aio
 
+from quorumlog.aio.http2.channel import Channel
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.tls import ClientTls, lack_of_tls
+from quorumlog.aio.trouble import TroubleLog
 from quorumlog.errors import (
     ConnectionFailed,
     Fatal,
+    InvalidRequest,
     Outcome,
     QuorumlogError,
     Retriable,
@@ -24,11 +29,13 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import client_pb2_grpc as pb_grpc
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
-from quorumlog.util.process import before_connecting
+from quorumlog.util.clock import monotonic
+from quorumlog.util.process import PROCESS, check_process, uses_gevent
 
 PROTOCOL_VERSION = 1
 MESSAGE_BYTES_MAX = 64 << 20
-_DIAGNOSIS_SECONDS = 5.0
+# For each of two steps. They run after a call's timeout, so they must be short.
+_DIAGNOSIS_SECONDS = 1.0
 # The first answer of a node may take this long on a loaded machine, whatever the patience of whoever asks first.
 _GREETING_SECONDS = 10.0
 _IDENTIFY_SECONDS = 2.0
@@ -61,6 +68,11 @@ _OPTIONS = [
 ERROR_METADATA_KEY = "quorumlog-error-bin"
 
 
+def grpcio_can_run() -> bool:
+    """Whether this process can use grpcio's transport; see `quorumlog.aio.http2`."""
+    return not PROCESS.generation and not uses_gevent()
+
+
 class Connection:
     """One node: its channel, its stubs, and the greeting that comes before anything else.
 
@@ -68,17 +80,16 @@ class Connection:
         address: host:port.
         client_id: how this client calls itself in the node's log.
         tls: None for plain text.
-
-    Raises:
-        ForkedProcess: see `before_connecting`.
     """
 
     def __init__(self, address: str, client_id: str, tls: ClientTls | None) -> None:
         self.address = address
-        before_connecting()
         self._tls = tls
         self._files = files = None if tls is None else tls.files
-        if files is None:
+        if not grpcio_can_run():
+            channel = Channel(address, None if tls is None else tls.context, MESSAGE_BYTES_MAX)
+            self.channel = cast("aio.Channel", channel)
+        elif files is None:
             self.channel = aio.insecure_channel(address, options=_OPTIONS)
         else:
             credentials = grpc.ssl_channel_credentials(files.authorities, files.key or None, files.certificate or None)
@@ -88,7 +99,7 @@ class Connection:
         self.admin = pb_grpc.AdminStub(self.channel)
         self._client_id = client_id
         self._greeting: asyncio.Task[None] | None = None
-        self._was_greeted = False
+        self.was_greeted = False
 
     async def greet(self, cluster_id: bytes, timeout: float) -> None:
         """Say hello, once as long as the node stays connected; later calls wait for the first. It goes on when
@@ -103,6 +114,7 @@ class Connection:
         """
         if self._greeting is None or (self._greeting.done() and not (_succeeded(self._greeting) and self._connected)):
             self._greeting = asyncio.ensure_future(self._greet(cluster_id))
+            self._greeting.add_done_callback(_succeeded)  # retrieves the error if every caller has timed out
         if not self._greeting.done():
             await asyncio.wait([self._greeting], timeout=timeout)
             if not self._greeting.done():
@@ -137,12 +149,12 @@ class Connection:
             raise failed from error
         if answer.HasField("error") and answer.error.code != pb.OK:
             raise from_wire(answer.error)
-        self._was_greeted = True
+        self.was_greeted = True
 
     def _may_be_of_tls(self, error: aio.AioRpcError) -> bool:
         """Whether a handshake of our own is worth its time, which a client that looks for another leader has not:
         somebody was there, and it is not known to speak plain text."""
-        if error.code() is not grpc.StatusCode.UNAVAILABLE or (self._tls is None and self._was_greeted):
+        if error.code() is not grpc.StatusCode.UNAVAILABLE or (self._tls is None and self.was_greeted):
             return False
         return _HUNG_UP.search((error.details() or "").replace(self.address, "")) is not None
 
@@ -176,9 +188,21 @@ class Pool:
 
     Args:
         client_id, tls: as in `Connection`.
+        bootstrap: the addresses that the user gave. All others were advertised by nodes.
+        trouble: told about failures to connect.
     """
 
-    def __init__(self, client_id: str, tls: ClientTls | None = None) -> None:
+    def __init__(
+        self,
+        client_id: str,
+        tls: ClientTls | None = None,
+        bootstrap: Collection[str] = (),
+        trouble: TroubleLog | None = None,
+    ) -> None:
+        self._bootstrap = bootstrap
+        self._trouble = trouble
+        self._process = PROCESS.generation
+        self._loop: asyncio.AbstractEventLoop | None = None
         self.cluster_id = b""
         self.closed = False
         self._client_id = client_id
@@ -196,6 +220,7 @@ class Pool:
         """
         if self.closed:
             raise client_closed()
+        self.check_loop()
         connection = self._connections.get(address)
         if connection is not None and connection.is_outdated():
             self._outdated.append(connection)
@@ -206,8 +231,36 @@ class Pool:
             await connection.greet(self.cluster_id, timeout)
         except QuorumlogError as error:
             error.outcome = Outcome.NONE  # what the connection is for was not asked yet
+            self.explain(address, error)
+            if self._trouble is not None:
+                self._trouble.not_connected(address, error, monotonic())
             raise
+        if self._trouble is not None:
+            self._trouble.connected(address)
         return connection
+
+    def explain(self, address: str, error: QuorumlogError) -> None:
+        """Extend the hint if the address was advertised by a node and has never answered."""
+        connection = self._connections.get(address)
+        if connection is None or connection.was_greeted or not self._bootstrap or address in self._bootstrap:
+            return
+        if isinstance(error, (ConnectionFailed, TimedOut)) and not is_of_tls(error):
+            error.hint = (
+                f"the cluster advertises {address}: start that node if it is down, or set its client_advertised to an "
+                "address that clients can reach"
+            )
+
+    def check_loop(self) -> None:
+        """Raise unless this is the process and event loop of the first call. Anywhere else, a call would hang."""
+        check_process(self._process, "asyncio client")
+        running = asyncio.get_running_loop()
+        if self._loop is None:
+            self._loop = running
+        elif running is not self._loop:
+            raise InvalidRequest(
+                "this client belongs to another event loop",
+                hint="connect once in each loop, or share a blocking client from quorumlog.connect()",
+            )
 
     async def close(self) -> None:
         """Close them all, for good; where this is cancelled, closing again does the rest."""

@@ -1,30 +1,39 @@
 """The client's face in asyncio."""
 
 import asyncio
+import copy
 import os
 import random
+import re
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Self, SupportsIndex
+from typing import Any, Literal, Self, SupportsIndex, cast
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT, Topics
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.cluster_admin import ClusterAdmin
-from quorumlog.aio.consumer import Commit, Consumer, ConsumerSettings
+from quorumlog.aio.consumer import Consumer
+from quorumlog.aio.discovery import compile_pattern
 from quorumlog.aio.groups import Groups
+from quorumlog.aio.lifetime import Lifetime
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.subscription import Commit, ConsumerSettings
 from quorumlog.aio.telemetry.switch import make_consumer, make_producer
 from quorumlog.aio.tls import VARIABLE, ClientTls, TlsFolder
+from quorumlog.codecs import CodecLike
+from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetcher import FetchSettings, OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, one_of, text, to_start, whole_number
 from quorumlog.core.producer.core import ProducerSettings
+from quorumlog.core.producer.serializer import Serializer
 from quorumlog.errors import DeliveryFailed, FailedBatch, InvalidRequest, client_closed, leaving
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import CodecUnavailable, require_codec
 from quorumlog.proto.names import NameInvalid, check_group_name
-from quorumlog.records import TopicPartition
+from quorumlog.records import K, SentK, SentV, TopicPartition, V
 from quorumlog.util.addresses import parse_addresses
 from quorumlog.util.durations import Duration, Size, Timeout, limit, milliseconds_32, seconds, size_bytes
 from quorumlog.util.process import PROCESS, check_process
@@ -53,11 +62,15 @@ class Client:
         on_waiting: OnWaiting | None = None,
         tls: TlsFolder | None = None,
     ) -> None:
-        self._cluster = Cluster(
-            bootstrap_addresses(bootstrap), client_id, random.Random(), on_waiting, tls_of(bootstrap, tls)
-        )
+        addresses, files = bootstrap_addresses(bootstrap), tls_of(bootstrap, tls)
+        self._new_cluster = partial(Cluster, addresses, client_id, on_waiting=on_waiting, tls=files)
+        self._set_up()
+
+    def _set_up(self) -> None:
+        self._cluster = self._new_cluster(random.Random())
+        self._lifetime = Lifetime(self._cluster)
         self._process = PROCESS.generation
-        self._open: dict[Producer | Consumer, None] = {}
+        self._open: dict[Consumer, None] = {}
         self._lost: list[FailedBatch] = []
         """What producers could not deliver, until a close has told it: one that is cancelled tells nothing."""
         self.topics = Topics(self._cluster)
@@ -70,7 +83,22 @@ class Client:
         Raises:
             ConnectionFailed: it names each address, how far it came and the likely fix.
         """
+        await self._lifetime.start()
         await self._cluster.connect(limit("timeout", timeout))
+
+    def _copy_for_child(self) -> Self:
+        """Return a client of the same cluster that shares no connection, producer or random state with this one."""
+        child = copy.copy(self)
+        child._set_up()
+        known, cluster = self._cluster.cache, child._cluster
+        cluster.cache.nodes = dict(known.nodes)  # the bootstrap nodes may be gone by now
+        cluster.cache.cluster_id = cluster.pool.cluster_id = known.cluster_id
+        return child
+
+    async def _start(self) -> None:
+        """Start the background work, without waiting for a node."""
+        await self._lifetime.start()
+        self._cluster.start()
 
     def producer(
         self,
@@ -80,7 +108,10 @@ class Client:
         compression: CompressionName | None = None,
         delivery_timeout: Timeout = 120.0,
         buffer_memory: Size = 64 << 20,
-    ) -> Producer:
+        value_codec: CodecLike[SentV] | None = None,
+        key_codec: CodecLike[SentK] | None = None,
+        wait_for_topics: bool = False,
+    ) -> Producer[SentV, SentK]:
         """Return a producer; retries of it never duplicate.
 
         Args:
@@ -107,10 +138,12 @@ class Client:
             delivery_timeout=float("inf") if until is None else until,
             buffer_memory=buffer_memory,
             compression=_codec(compression),
+            wait_for_topics=wait_for_topics,
+            serializer=Serializer(value_codec, key_codec),
         )
         producer = make_producer(self._cluster, settings)
-        self._remember(producer)
-        return producer
+        self._lifetime.add(producer)
+        return cast("Producer[SentV, SentK]", producer)
 
     def consumer(
         self,
@@ -130,7 +163,12 @@ class Client:
         on_assign: Callback | None = None,
         on_revoke: Callback | None = None,
         on_lost: Callback | None = None,
-    ) -> Consumer:
+        pattern: str | re.Pattern[str] | None = None,
+        wait_for_topics: bool = False,
+        value_codec: CodecLike[V] | None = None,
+        key_codec: CodecLike[K] | None = None,
+        on_decode_error: OnDecodeError = "raise",
+    ) -> Consumer[V, K]:
         """Return a consumer of topics, or of explicit partitions.
 
         Args:
@@ -163,12 +201,14 @@ class Client:
             on_lost: told about partitions that went to others already.
         """
         self._check_usable()
-        _check_consumer(topics, group, partitions, stop)
+        _check_consumer(topics, pattern is not None, group, partitions, stop)
         first = to_start("start", start, 'partitions={"orders": {0: 5}}')
         stop_offset = whole_number("stop", stop) if isinstance(stop, SupportsIndex) else None
         settings = ConsumerSettings(
             topics=topics,
             group=group,
+            pattern=None if pattern is None else compile_pattern(pattern),
+            wait_for_topics=wait_for_topics,
             partitions=None if partitions is None else check_partitions(partitions),
             commit=one_of("commit", commit, ("after", "manual")),
             session_timeout=None if session_timeout is None else milliseconds_32("session_timeout", session_timeout),
@@ -185,13 +225,14 @@ class Client:
                 prefetch_bytes=max(1, whole_number("prefetch_bytes", size_bytes("prefetch_bytes", prefetch_bytes))),
                 max_wait=milliseconds_32("max_wait", max_wait),
                 any_replica=any_replica,
+                new_chunk=Deserializer(value_codec, key_codec, on_decode_error).chunk,
             ),
         )
         consumer = make_consumer(self._cluster, settings)
         self._remember(consumer)
-        return consumer
+        return cast("Consumer[V, K]", consumer)
 
-    def _remember(self, part: Producer | Consumer) -> None:
+    def _remember(self, part: Consumer) -> None:
         # Others may do the same just now: the face without asyncio makes them in any thread.
         self._open[part] = None
         for other in list(self._open):
@@ -226,12 +267,14 @@ class Client:
             return
         until = limit("timeout", timeout)
         deadline = release_deadline = Deadline(until)
-        if until is not None and any(isinstance(part, Producer) for part in list(self._open)):
+        lifetime = self._lifetime
+        lifetime.closing = True
+        if until is not None and lifetime.producers():
             release_deadline = Deadline(until / 2)  # a callback that hangs leaves the rest to the records
         errors: list[Exception] = []
-        while self._open:  # again for what was made meanwhile
+        while self._open or lifetime.producers():  # again for what was made meanwhile
             # Producers last: what consumers call back may still send.
-            for part in sorted(self._open, key=lambda part: isinstance(part, Producer)):
+            for part in list(self._open) or lifetime.producers():
                 left = (deadline if isinstance(part, Producer) else release_deadline).left()
                 try:
                     await (part.close() if timeout is None else part.close(timeout=left))
@@ -240,9 +283,14 @@ class Client:
                         self._lost += error.batches
                     else:
                         errors.append(error)
-                self._open.pop(part, None)
+                if isinstance(part, Producer):
+                    lifetime.remove(part)
+                else:
+                    self._open.pop(part, None)
         await self._cluster.close()
-        lost, self._lost = self._lost, []
+        await lifetime.close()
+        lost, self._lost = [*lifetime.failed, *self._lost], []
+        lifetime.failed.clear()
         if lost:
             errors.insert(0, DeliveryFailed(lost))
         if errors:
@@ -378,13 +426,13 @@ def _awaited(callback: Callback | None) -> Callable[[set[TopicPartition]], Await
 
 
 def _check_consumer(
-    topics: Sequence[str], group: str | None, partitions: Partitions | None, stop: Where | int | None
+    topics: Sequence[str], has_pattern: bool, group: str | None, partitions: Partitions | None, stop: Where | int | None
 ) -> None:
-    if isinstance(partitions, Mapping) and (topics or group is not None):
+    if isinstance(partitions, Mapping) and (topics or has_pattern or group is not None):
         raise InvalidRequest("partitions= goes without topics and without a group", hint="name either of them")
     for topic in topics:
         text("topic", topic, 'name one topic after the other: consumer("orders", "clicks")')
-    if not topics and not partitions:
+    if not topics and not partitions and not has_pattern:
         raise InvalidRequest("nothing to consume", hint="name topics, or give partitions=")
     if isinstance(stop, datetime) and stop.year < 1970:
         raise InvalidRequest(f"stop={stop!r} is before 1970", hint="give a later time")

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 import random
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from itertools import count
@@ -14,6 +15,7 @@ from grpc import aio
 from quorumlog.aio.channels import Connection, Pool, diagnose, is_of_tls, no_answer, rpc_failed
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.tls import ClientTls
+from quorumlog.aio.trouble import TroubleLog
 from quorumlog.core.consumer.positions import text
 from quorumlog.core.metadata import MetadataCache, Topic
 from quorumlog.errors import (
@@ -122,7 +124,8 @@ class Cluster:
         self.bootstrap = bootstrap
         self.client_id = client_id
         self.rng = rng
-        self.pool = Pool(client_id, tls)
+        self._trouble = TroubleLog()
+        self.pool = Pool(client_id, tls, bootstrap, self._trouble if on_waiting is None else None)
         self.cache = MetadataCache()
         self.farewell_missed_at = -math.inf
         """When a member of any group last gave up waiting for a coordinator to hear that it leaves."""
@@ -157,16 +160,28 @@ class Cluster:
                     raise
 
         await self._ask_anyone(reached, Deadline(timeout), METADATA_SECONDS)
-        if self._keeping_up is None:
-            self._keeping_up = asyncio.ensure_future(self._keep_up(call))
+        self.start()
 
-    async def _keep_up(self, call: Call[object]) -> None:
+    def start(self) -> None:
+        """Keep the list of nodes up to date, until this object is closed or dropped."""
+        if self._keeping_up is None:
+            self._keeping_up = asyncio.ensure_future(self._keep_up(weakref.ref(self)))
+
+    @staticmethod
+    async def _keep_up(reference: "weakref.ref[Cluster]") -> None:
         while True:
             await asyncio.sleep(KEEP_UP_SECONDS)
-            for address in self._candidates():
-                with contextlib.suppress(QuorumlogError):
-                    await self.ask(address, call, METADATA_SECONDS, awaited=False)
-                    break
+            if (cluster := reference()) is None:
+                return
+            await cluster._refresh_nodes()
+            del cluster
+
+    async def _refresh_nodes(self) -> None:
+        call = self._metadata_call(pb.MetadataRequest(no_topics=True))
+        for address in self._candidates():
+            with contextlib.suppress(QuorumlogError):
+                await self.ask(address, call, METADATA_SECONDS, awaited=False)
+                break
 
     async def close(self) -> None:
         """Close every connection."""
@@ -193,8 +208,9 @@ class Cluster:
         assert task is not None
         cancelled_before = task.cancelling()
         try:
+            deadline = Deadline(timeout)
             connection = await self.pool.get(address, timeout)
-            answer = await call(connection, timeout)
+            answer = await call(connection, deadline.remaining(timeout))
         except asyncio.CancelledError:
             if not self.pool.closed or task.cancelling() > cancelled_before:
                 raise
@@ -237,6 +253,8 @@ class Cluster:
 
     def mention(self, error: QuorumlogError, began: float) -> None:
         """Tell the same of work in the background, which goes on whatever the answer."""
+        if self._on_waiting is None:
+            self._trouble.waiting(error, began, monotonic())
         with contextlib.suppress(QuorumlogError):
             self._tell(error, began)
 
@@ -348,6 +366,7 @@ class Cluster:
         if starts(cause) or is_of_tls(cause):
             return cause
         found = await diagnose(address)
+        self.pool.explain(address, found)
         talks_otherwise = isinstance(cause, ConnectionFailed) and not cause.refused
         never_greeted = cause.outcome is Outcome.NONE and asked_seconds >= CERTAIN_SECONDS
         if found.stage != "protocol" or talks_otherwise or never_greeted:
@@ -582,6 +601,19 @@ class Cluster:
             if (known := self.cache.topics.get(name)) is not None and None in known.leaders:
                 self._leaderless_since[name] = monotonic() if in_turn else since
         return failed
+
+    async def list_topics(self, timeout: float | None) -> tuple[int, list[Topic]]:
+        """Return the metadata version of the node that answers, and all its topics except the internal ones."""
+
+        async def call(connection: Connection, seconds: float) -> tuple[int, list[Topic]]:
+            response = await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
+            if response.error.code != pb.OK:
+                raise from_wire(response.error)
+            self.cache.update(response, connection.address)
+            known = self.cache.topics
+            return response.catalogue_version, [known[one.name] for one in response.topics if one.name in known]
+
+        return await self.ask_anyone(call, timeout, METADATA_SECONDS)
 
     async def topic(self, name: str, timeout: float | None) -> Topic:
         """Return a topic as it is now: what is remembered under its name may have been deleted, and made again.

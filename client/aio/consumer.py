@@ -1,44 +1,30 @@
 """The consumer's face in asyncio."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping
-from dataclasses import dataclass
+import contextlib
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from functools import partial
 from types import GeneratorType, TracebackType
-from typing import Literal, Self
+from typing import Any, Self
 
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.aio.fetcher import Fetcher
-from quorumlog.aio.membership import Callback, Membership
+from quorumlog.aio.offsets import list_offsets
+from quorumlog.aio.subscription import ConsumerSettings, Subscription
 from quorumlog.aio.timeouts import within
+from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.consumer.cursor import Chunk
-from quorumlog.core.consumer.fetcher import FetchCore, FetchSettings
-from quorumlog.core.consumer.group_member import Member
-from quorumlog.core.consumer.positions import Partitions, to_offset
-from quorumlog.errors import Closed, InvalidRequest, QuorumlogError, TimedOut, UnknownPartition, leaving
-from quorumlog.records import Offset, Record, TopicPartition
+from quorumlog.core.consumer.positions import to_offset, to_partition
+from quorumlog.errors import InvalidRequest, TimedOut, UnknownPartition, leaving
+from quorumlog.records import K, Offset, Record, TopicPartition, Typed, V
 from quorumlog.util.durations import Timeout, limit
-from quorumlog.util.process import PROCESS, check_process, machine_name
+from quorumlog.util.frames import AsyncLoopIterator, detects_failed_loops
+from quorumlog.util.process import PROCESS
 
-Commit = Literal["after", "manual"]
-
-
-@dataclass(frozen=True, slots=True)
-class ConsumerSettings:
-    """Options of a consumer, in seconds and bytes; see `aio.Client.consumer` for what they mean."""
-
-    topics: tuple[str, ...]
-    fetch: FetchSettings
-    group: str | None = None
-    partitions: Partitions | None = None
-    commit: Commit = "after"
-    session_timeout: float | None = None
-    release_timeout: float | None = 30.0
-    on_assign: Callback | None = None
-    on_revoke: Callback | None = None
-    on_lost: Callback | None = None
+Pausable = TopicPartition | Iterable[TopicPartition] | None
 
 
-class Consumer:
+class Consumer(Subscription, Typed[V, K]):
     """Reads records; made by `Client.consumer`, used as a context manager and iterated over.
 
     Iterating hands out record by record. With a group, asking for the next record says that the one before is done;
@@ -50,19 +36,14 @@ class Consumer:
     """
 
     def __init__(self, cluster: Cluster, settings: ConsumerSettings) -> None:
-        self._cluster = cluster
-        self._settings = settings
-        self._process = PROCESS.generation
-        self._core = FetchCore(
-            settings.fetch, cluster.cache, cluster.rng, machine_name(), coordinated=settings.group is not None
-        )
-        self._fetcher: Fetcher | None = None
-        self._membership: Membership | None = None
-        self._member: Member | None = None
-        self._opening: asyncio.Task[None] | None = None
+        super().__init__(cluster, settings)
         self._chunk: Chunk | None = None
-        self._records: Iterator[Record] = iter(())
-        self._closed = False
+        self._records: Iterator[Record[Any, Any]] = iter(())
+        self._close_requested = False
+        self._loops = 0
+        """How many `for` loops have started."""
+        self._loop_open = False
+        """Whether the last one is running, or has ended for an unknown reason."""
         self._ended = False
         """Whether it has closed itself, at its stop."""
 
@@ -78,85 +59,11 @@ class Consumer:
         """
         self._check_usable()
         deadline = Deadline(limit("timeout", timeout))
-        if not await self._opened(deadline):
+        if not await self._opened(deadline) and not self._stopping:
             raise TimedOut(
                 f"the topics were not looked up within {deadline.timeout:g} s",
                 hint="give it more time: open() again, or see quorumlog doctor for what is slow",
             )
-
-    async def _opened(self, deadline: Deadline) -> bool:
-        """Wait until it is open; False if it is not at `deadline`, with nothing known to be wrong. Whoever asks next
-        waits for the same attempt, so that many short waits are as good as a long one."""
-        while self._fetcher is None:
-            self._check_usable()
-            opening = self._opening
-            if opening is None:
-                opening = self._opening = asyncio.ensure_future(self._open())
-            await asyncio.wait([opening], timeout=deadline.left())
-            if not opening.done():
-                return False
-            if self._opening is opening:
-                self._opening = None
-            if opening.cancelled():
-                continue
-            error = opening.exception()
-            patient = isinstance(error, QuorumlogError) and error.retriable and deadline.at is None
-            if error is not None and not patient:
-                raise error
-        return True
-
-    async def _open(self) -> None:
-        deadline = Deadline(_OPEN_SECONDS)
-        settings = self._settings
-        if settings.partitions is not None:
-            await self._take(settings.partitions, deadline)
-        else:
-            topics = [await self._cluster.topic(name, deadline.left()) for name in settings.topics]
-            if settings.group is None:
-                await self._take({topic.name: range(len(topic.leaders)) for topic in topics}, deadline)
-            else:
-                self._join(settings.group)
-        self._fetcher = Fetcher(self._cluster, self._core)
-        self._fetcher.wake()
-
-    async def _take(self, wanted: Partitions, deadline: Deadline) -> None:
-        topics = [(await self._cluster.topic(name, deadline.left()), chosen) for name, chosen in wanted.items()]
-        for topic, partitions in topics:
-            name = topic.name
-            for partition in partitions:
-                if not 0 <= partition < len(topic.leaders):
-                    raise UnknownPartition(
-                        f"topic {name} has no partition {partition}, only 0 to {len(topic.leaders) - 1}",
-                        hint="see quorumlog topic describe NAME",
-                        code="UNKNOWN_PARTITION",
-                    )
-        for topic, partitions in topics:
-            for partition in partitions:
-                position = partitions[partition] if isinstance(partitions, Mapping) else None
-                if isinstance(position, int):
-                    position = Offset(position)
-                self._core.add(TopicPartition(topic.name, partition), topic.topic_id, position)
-
-    def _join(self, group: str) -> None:
-        settings = self._settings
-        instance_id = self._cluster.rng.getrandbits(64)
-        self._member = Member(group, settings.topics, self._cluster.client_id, settings.session_timeout, instance_id)
-        self._membership = Membership(
-            self._cluster,
-            self._member,
-            self._core,
-            auto_commit=settings.commit == "after",
-            release_timeout=settings.release_timeout,
-            on_assign=settings.on_assign,
-            on_revoke=settings.on_revoke,
-            on_lost=settings.on_lost,
-            on_change=self._changed,
-        )
-
-    def _changed(self) -> None:
-        if self._fetcher is not None:
-            self._fetcher.news.set()
-            self._fetcher.wake()
 
     # -- handing out
 
@@ -176,10 +83,14 @@ class Consumer:
 
         The one before is finished: its records are done.
         """
-        if self._ended:
+        if self._ended and not self._stopping:
             return None
         self._check_usable()
+        self._cluster.pool.check_loop()
         self.hand_back()
+        if self._stopping:
+            await self._end()
+            return None
         if self._chunk is not None and self._chunk.unfinished:
             # The wait for it was interrupted just when it came, or the way of reading has changed in the middle of it.
             self._chunk.cursor.in_hand = True
@@ -188,10 +99,12 @@ class Consumer:
         if self._membership is not None:
             self._membership.handed_back()
         if self._fetcher is None and not await self._opened(deadline):
-            return None
+            return await self.next_chunk(deadline) if self._stop_requested() else None
         fetcher = self._fetcher
         assert fetcher is not None
         while True:
+            if self._watching is not None and self._watching.done():
+                self._watching.result()
             if self._membership is not None:
                 self._membership.check()
             fetcher.news.clear()
@@ -201,10 +114,8 @@ class Consumer:
                 self._chunk = chunk  # first of all: see `take`
                 chunk.cursor.in_hand = True
                 return chunk
-            if self._core.at_stop:
-                if self._membership is not None and self._settings.commit == "after":
-                    self._ended = True
-                    await self.close()
+            if self._core.at_stop or self._nothing_to_read:
+                await self._end()
                 return None
             try:
                 # Without time left this still lets the loop run, for whoever only polls.
@@ -212,14 +123,59 @@ class Consumer:
                     await fetcher.news.wait()
             except TimeoutError:
                 return None
+            if self._stop_requested():
+                await self._end()
+                return None
             self._check_usable()
+
+    async def _end(self) -> None:
+        """Iteration is over. A group member leaves, unless a manual commit may still come."""
+        if self._close_requested or (self._membership is not None and self._settings.commit == "after"):
+            self._ended = True
+            await self.close()
+
+    def stop(self) -> None:
+        """End iteration after the current record. Does not wait; safe in a signal handler and from any thread.
+
+        A group member then commits, including that record, and closes. With `commit="manual"` it stays open, so that
+        you can commit after the loop.
+        """
+        self._stopping = True
+        self._records = iter(())
+        if self._loop is not None and self._process == PROCESS.generation:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._interrupt)
+
+    @property
+    def stopped(self) -> bool:
+        """Whether `stop` was called; the condition for a loop around `poll`."""
+        return self._stopping
+
+    def _start_loop(self) -> Callable[[bool], None]:
+        """Return the `on_end` for a new `for` loop."""
+        if self._loop_open:
+            self._redeliver()
+        self._loops += 1
+        self._loop_open = True
+        return partial(self._end_loop, self._loops)
+
+    def _end_loop(self, number: int, failed: bool) -> None:
+        if number == self._loops:
+            self._loop_open = not detects_failed_loops()
+            if failed:
+                self._redeliver()
+
+    def _redeliver(self) -> None:
+        self._records = iter(())
+        if (chunk := self._chunk) is not None:
+            chunk.redeliver()
 
     @property
     def at_stop(self) -> bool:
         """Whether every partition has reached its stop."""
         return self._core.at_stop
 
-    def take_record(self) -> Record | None:
+    def take_record(self) -> Record[V, K] | None:
         """Return the next record of the present chunk; None if another chunk is needed."""
         try:
             return next(self._records, None)
@@ -236,12 +192,14 @@ class Consumer:
         """Let `take_record` go on with another chunk; False at the end or at `deadline`."""
         chunk = await self.next_chunk(deadline)
         self._records = chunk.records() if chunk is not None else iter(())
+        if self._stopping:  # checked afterwards: another thread may call `stop` at any moment
+            self._records = iter(())
         return chunk is not None
 
-    def __aiter__(self) -> AsyncIterator[Record]:
-        return self
+    def __aiter__(self) -> AsyncIterator[Record[V, K]]:
+        return AsyncLoopIterator(self.__anext__, self._start_loop(), sys._getframe(1))
 
-    async def __anext__(self) -> Record:
+    async def __anext__(self) -> Record[V, K]:
         record = self.take_record()
         while record is None:
             if not await self.next_records(_NO_DEADLINE):
@@ -249,24 +207,17 @@ class Consumer:
             record = self.take_record()
         return record
 
-    async def batches(self) -> AsyncIterator[list[Record]]:
-        """Iterate over lists of records as they were fetched: asking for the next list marks the one before as done."""
-        while True:
-            records = await self.next_list(_NO_DEADLINE, None)
-            if not records:
-                return
-            yield records
+    def batches(self) -> AsyncIterator[list[Record[V, K]]]:
+        """Iterate over lists of records, each from one partition. Asking for a list marks the previous one as done."""
+        step = partial(_unless_empty, partial(self.next_list, _NO_DEADLINE, None))
+        return AsyncLoopIterator(step, self._start_loop(), sys._getframe(1))
 
-    async def values(self) -> AsyncIterator[list[bytes | None]]:
-        """Iterate over lists of values: the fastest way to read. Asking for the next list marks the one before as
-        done."""
-        while True:
-            values = await self.next_values(_NO_DEADLINE)
-            if not values:
-                return
-            yield values
+    def values(self) -> AsyncIterator[list[V | None]]:
+        """Like `batches`, with only the values. This is the fastest way to read."""
+        step = partial(_unless_empty, partial(self.next_values, _NO_DEADLINE))
+        return AsyncLoopIterator(step, self._start_loop(), sys._getframe(1))
 
-    async def poll(self, *, max_records: int = 500, timeout: Timeout = 1.0) -> list[Record]:
+    async def poll(self, *, max_records: int = 500, timeout: Timeout = 1.0) -> list[Record[V, K]]:
         """Return up to `max_records` records of one partition; an empty list if none came within `timeout`.
 
         Calling it again marks those returned before as done.
@@ -280,35 +231,35 @@ class Consumer:
         if max_records < 1:
             raise InvalidRequest(f"max_records={max_records} is not possible", hint="give at least 1")
 
-    def take_list(self, max_records: int | None) -> list[Record]:
+    def take_list(self, max_records: int | None) -> list[Record[V, K]]:
         """Return the next list of the present chunk; empty if another chunk is needed. What was returned before is
         done."""
         self._records = iter(())
         chunk = self._chunk
-        if chunk is None or not chunk.valid:
+        if chunk is None or not chunk.valid or self._stopping:
             return []
         self.hand_back()
         chunk.cursor.in_hand = True
         return chunk.next_list(max_records)
 
-    def take_values(self) -> list[bytes | None]:
+    def take_values(self) -> list[V | None]:
         """Return the next values of the present chunk; otherwise as `take_list`."""
         self._records = iter(())
         chunk = self._chunk
-        if chunk is None or not chunk.valid:
+        if chunk is None or not chunk.valid or self._stopping:
             return []
         self.hand_back()
         chunk.cursor.in_hand = True
         return chunk.next_values()
 
-    async def next_list(self, deadline: Deadline, max_records: int | None) -> list[Record]:
+    async def next_list(self, deadline: Deadline, max_records: int | None) -> list[Record[V, K]]:
         """Return the next list of records; empty at the end or at `deadline`."""
         while not (records := self.take_list(max_records)):
             if await self.next_chunk(deadline) is None:
                 return []
         return records
 
-    async def next_values(self, deadline: Deadline) -> list[bytes | None]:
+    async def next_values(self, deadline: Deadline) -> list[V | None]:
         """Return the next list of values; empty at the end or at `deadline`."""
         while not (values := self.take_values()):
             if await self.next_chunk(deadline) is None:
@@ -317,24 +268,49 @@ class Consumer:
 
     # -- positions
 
-    async def commit(self, *, timeout: Timeout = 30.0) -> None:
-        """Commit everything handed out so far, the record in hand included, and wait until that is safe. In a callback
-        of this consumer the record in hand is left out: its handler may be at work.
+    async def commit(self, offsets: Committable | None = None, *, timeout: Timeout = 30.0) -> None:
+        """Commit, and wait until the commit is replicated.
+
+        Args:
+            offsets: the last record that was processed, a list of records, or `{TopicPartition: next offset}`. An
+                offset ahead of the consumer's position also moves it there. None commits the current position of every
+                partition: after the record being handled, or where `seek` put it. In a rebalance callback, the record
+                being handled is left out.
+            timeout: how long to wait.
 
         Raises:
-            InvalidRequest: there is no group.
-            Fenced: a partition went away with records in hand, which will be handed out again. All others are
-                committed, and the next commit is not about it any more.
+            InvalidRequest: there is no group, or an offset is beyond the end of its partition.
+            Fenced: a partition is not assigned any more. Its records are delivered again; the others are committed.
             TimedOut: no answer within `timeout`.
-            Closed: the consumer is closed, or was before the answer came.
+            Closed: the consumer is closed, or was closed before the answer came.
         """
         if self._settings.group is None:
             raise InvalidRequest("a consumer without a group has nothing to commit to", hint="give group=...")
-        # A close calls back, and is not open any more; nor is who has ended, and may want to make sure.
+        deadline = Deadline(limit("timeout", timeout))
+        positions = None if offsets is None else positions_of(offsets)
+        # A closed consumer may still commit in `on_revoke`, or to make sure after it has closed itself.
         if self._membership is None or not (self._ended or self._membership.calls_back):
             await self.open(timeout=timeout)
-        assert self._membership is not None
-        await self._membership.commit(limit("timeout", timeout))
+        if self._membership is not None:
+            await self._check_ends(positions, deadline)
+            await self._membership.commit(deadline.left(), positions)
+        elif positions:
+            raise _not_assigned(next(iter(positions)))
+
+    async def _check_ends(self, positions: Mapping[TopicPartition, Offset] | None, deadline: Deadline) -> None:
+        """Refuse to commit beyond the end of a partition: the group could not read on from there."""
+        cursors = self._core.cursors
+        if positions is None:
+            positions = {tp: cursor.reading.position for tp, cursor in cursors.items() if cursor.reading.sought}
+        for tp, position in positions.items():
+            if tp in cursors and position.offset > max(0, cursors[tp].high_watermark):
+                topic = await self._cluster.topic(tp.topic, deadline.left())
+                (end,) = (await list_offsets(self._cluster, topic, [tp.partition], "latest", deadline)).values()
+                if position.offset > end.offset:
+                    raise InvalidRequest(
+                        f"cannot commit offset {position.offset}: {tp} ends at {end.offset}",
+                        hint="commit the offset of the next record to read",
+                    )
 
     def seek(self, topic: str, partition: int, offset: int, *, leader_epoch: int | None = None) -> None:
         """Go on from another offset of a partition this consumer has; also clears an error of that partition.
@@ -346,11 +322,37 @@ class Consumer:
         self._check_usable()
         cursor = self._core.cursors.get(TopicPartition(topic, partition))
         if cursor is None:
-            raise UnknownPartition(
-                f"{topic}[{partition}] is not assigned to this consumer", hint="see consumer.assignment()"
-            )
+            raise _not_assigned(TopicPartition(topic, partition))
         cursor.move(to_offset("offset", Offset(offset, leader_epoch)))
+        cursor.reading.sought = True
         self._changed()
+
+    def pause(self, partitions: Pausable = None) -> None:
+        """Stop fetching and delivering partitions until `resume`. The consumer keeps them and stays in its group.
+
+        Args:
+            partitions: one or several. None pauses all, including those that are assigned later.
+
+        Raises:
+            UnknownPartition: one is not assigned to this consumer.
+        """
+        self._check_usable()
+        chosen = _partitions_of(partitions)
+        for tp in chosen or ():
+            if tp not in self._core.cursors:
+                raise _not_assigned(tp)
+        self._core.set_paused(chosen, True)
+        self._changed()
+
+    def resume(self, partitions: Pausable = None) -> None:
+        """Continue paused partitions from where they stopped. None resumes all."""
+        self._check_usable()
+        self._core.set_paused(_partitions_of(partitions), False)
+        self._changed()
+
+    def paused(self) -> set[TopicPartition]:
+        """Return the assigned partitions that are paused."""
+        return set(filter(self._core.is_paused, self.assignment()))
 
     def assignment(self) -> set[TopicPartition]:
         """Return the partitions this consumer has now."""
@@ -389,9 +391,8 @@ class Consumer:
         self._chunk = None
         self._records = iter(())
         try:
-            if self._opening is not None:
-                self._opening.cancel()
-                await asyncio.wait([self._opening])
+            if tasks := [task for task in (self._opening, self._watching) if task is not None and task.cancel()]:
+                await asyncio.wait(tasks)
             if self._membership is not None:
                 await self._membership.close(limit("timeout", timeout))
         finally:
@@ -408,12 +409,22 @@ class Consumer:
         with leaving("consumer", error):
             await self.close()
 
-    def _check_usable(self) -> None:
-        check_process(self._process, "consumer")
-        if self._closed:
-            raise Closed("the consumer is closed", hint="open another one: client.consumer(...)")
+
+async def _unless_empty(read: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
+    if items := await read():
+        return items
+    raise StopAsyncIteration
+
+
+def _not_assigned(tp: TopicPartition) -> UnknownPartition:
+    return UnknownPartition(f"{tp} is not assigned to this consumer", hint="see consumer.assignment()")
+
+
+def _partitions_of(given: Any) -> list[TopicPartition] | None:
+    if given is None:
+        return None
+    single = isinstance(given, (str, int)) or (isinstance(given, tuple) and any(isinstance(one, str) for one in given))
+    return [to_partition(given)] if single else list(map(to_partition, given))
 
 
 _NO_DEADLINE = Deadline(None)
-# With no answer for this long something is wrong, not slow.
-_OPEN_SECONDS = 30.0

@@ -37,7 +37,7 @@ class Dispatcher:
     def __init__(self, cluster: Cluster, core: ProducerCore) -> None:
         self._cluster = cluster
         self._core = core
-        self._loop = asyncio.get_running_loop()
+        self._loop = core.loop = asyncio.get_running_loop()
         self._streams: dict[str, ProduceStream] = {}
         self._woken_at = math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -114,11 +114,11 @@ class Dispatcher:
             self.made_room()
         for stream in list(self._streams.values()):
             stream.expire(now)
-        if self._checker is None and any(s.stalled(now, STALLED_SECONDS) for s in self._streams.values()):
+        if _idle(self._checker) and any(s.stalled(now, STALLED_SECONDS) for s in self._streams.values()):
             self._checker = asyncio.ensure_future(self._check_stalled())
         for address, attempts in core.poll(now, self._leader_of):
             self._stream(address).send(attempts)
-        if self._leaderless and self._refresher is None:
+        if self._leaderless and _idle(self._refresher):
             self._refresher = asyncio.ensure_future(self._find_leaders())
         self._arm(now)
 
@@ -289,3 +289,8 @@ class Dispatcher:
             self.made_room()
         finally:
             self._refresher = None
+
+
+def _idle(task: "asyncio.Task[None] | None") -> bool:
+    """The end of `asyncio.run` can cancel a task before it starts, and then it does not clear its own reference."""
+    return task is None or task.done()

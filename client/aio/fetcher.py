@@ -97,6 +97,7 @@ class Fetcher:
         self._cluster.mention(error, fetch.asked_at)
 
     async def _look_up(self, lookup: Lookup) -> None:
+        began = monotonic()
         try:
             connection = await self._cluster.pool.get(lookup.address, ATTEMPT_SECONDS)
             stops = await _list_offsets(connection, lookup.stops)
@@ -106,6 +107,7 @@ class Fetcher:
             self._core.failed(lookup, rpc_failed(lookup.address, error), monotonic())
         except QuorumlogError as error:
             self._core.failed(lookup, error, monotonic())
+            self._cluster.mention(error, began)
         except Exception as error:  # noqa: BLE001 - as above
             self._core.failed(lookup, unexpected(f"asking {lookup.address} for offsets", error), monotonic())
         self.news.set()

@@ -9,7 +9,7 @@ from typing import TypeVar
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline, ask_nodes
-from quorumlog.aio.membership import find_coordinator, who_coordinates
+from quorumlog.aio.coordinator import find_coordinator, who_coordinates
 from quorumlog.aio.offsets import list_offsets, parting_offset
 from quorumlog.core.consumer.positions import Where, to_start
 from quorumlog.core.metadata import Topic

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import logging
+import math
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -10,10 +12,12 @@ from typing import Any
 
 from grpc import aio
 
-from quorumlog.aio.channels import Connection, rpc_failed
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, METADATA_SECONDS, STALLED_SECONDS, Call, Cluster, Deadline
+from quorumlog.aio.channels import rpc_failed
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Cluster, Deadline
+from quorumlog.aio.coordinator import find_coordinator, who_coordinates
 from quorumlog.aio.timeouts import within
-from quorumlog.core.consumer.cursor import Cursor, Mark
+from quorumlog.core.consumer import commits
+from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.fetcher import FetchCore
 from quorumlog.core.consumer.group_member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
 from quorumlog.errors import (
@@ -24,13 +28,13 @@ from quorumlog.errors import (
     Outcome,
     QuorumlogError,
     TimedOut,
-    from_wire,
     unexpected,
 )
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.records import Offset, Record, TopicPartition
+from quorumlog.records import Offset, TopicPartition
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
+from quorumlog.waiting import timed_out
 
 COMMIT_SECONDS = 1.0
 SILENCE_SHARE = 0.6
@@ -39,6 +43,10 @@ _COMMIT_ANSWER_SECONDS = 5.0
 _PING_SHARE = 0.25
 # Enough for an election. Who goes without a word keeps its partitions from the others for a session timeout.
 LEAVE_SECONDS = 5.0
+# How long a commit or close waits for partitions to come back after this process was stalled.
+REJOIN_SECONDS = 5.0
+
+_log = logging.getLogger("quorumlog")
 
 Callback = Callable[[set[TopicPartition]], Awaitable[None]]
 GroupCall = aio.StreamStreamCall[pb.GroupRequest, pb.GroupResponse]
@@ -61,6 +69,10 @@ class _Drained:
 
     tp: TopicPartition
     holding: "asyncio.Task[None] | None"
+
+
+class _TopicsChanged(Exception):
+    """The session must be opened again, with the new topics."""
 
 
 class _Closing:
@@ -121,6 +133,15 @@ class Membership:
         self._outside_since = monotonic()
         """Since when it has been looking for a coordinator, where it has none."""
         self._closing = False
+        self._lost: dict[TopicPartition, Cursor] = {}
+        """The progress in partitions that were lost with the session, kept in case they come back."""
+        self._tick_due = math.inf
+        self._last_stall = -math.inf, 0.0
+        """When the event loop last ran late, and by how many seconds."""
+        self._rejoin = Deadline(0)
+        self._trouble: QuorumlogError | None = None
+        self._read_scope: asyncio.Timeout | None = None
+        self._joined_topics = member.topics
         works = self._run(), self._work(), self._tick()
         self._tasks = [asyncio.ensure_future(self._guarded(work)) for work in works]
 
@@ -140,13 +161,23 @@ class Membership:
 
     # -- the session
 
+    def subscribe(self, topics: Collection[str]) -> None:
+        """Change the topics. The member rejoins on a new stream, and keeps its partitions meanwhile."""
+        self._member.topics = sorted(topics)
+        if self._read_scope is not None and not self._read_scope.expired():
+            self._read_scope.reschedule(-math.inf)
+
     async def _run(self) -> None:
         failures = 0
         while self._member.may_be_member or not self._member.leaving:
             try:
                 await self._session()
                 return
+            except _TopicsChanged:
+                self._hang_up()
+                continue
             except QuorumlogError as error:
+                self._trouble = error
                 heard = self._joined.is_set()
                 self._hang_up()
                 if not error.may_pass and error.code not in ("UNKNOWN_MEMBER", "STALE_MEMBER_EPOCH"):
@@ -186,6 +217,7 @@ class Membership:
         connection = await self._cluster.pool.get(address, ATTEMPT_SECONDS)
         call = connection.groups.GroupSession()
         self._member.connected()
+        self._joined_topics = self._member.topics
         self._out.set()
         writer = asyncio.ensure_future(self._write(call))
         try:
@@ -200,14 +232,20 @@ class Membership:
 
     async def _read(self, call: GroupCall, address: str) -> None:
         while True:
+            if self._member.topics is not self._joined_topics:
+                raise _TopicsChanged
             # A stream may outlive its coordinator. Pings come several times per session timeout; after more than half
             # of one without any, there is still time to come back to a new coordinator before it gives up on this
             # member.
             try:
-                async with within(self._member.session_timeout * SILENCE_SHARE):
+                async with within(self._member.session_timeout * SILENCE_SHARE) as self._read_scope:
                     response = await call.read()
             except TimeoutError:
+                if self._member.topics is not self._joined_topics:
+                    continue
                 raise TimedOut(f"the coordinator {address} has fallen silent", hint="it may be paused") from None
+            finally:
+                self._read_scope = None
             if response is aio.EOF:
                 if self._member.leaving:
                     return
@@ -222,6 +260,7 @@ class Membership:
                     await self._enqueue(event)
             if self._member.joined:
                 self._joined.set()
+                self._trouble = None
             if self._member.outbox:
                 self._out.set()
 
@@ -239,10 +278,39 @@ class Membership:
     async def _tick(self) -> None:
         """Commit what is done, and notice when the session has expired on this side."""
         while True:
-            await asyncio.sleep(min(COMMIT_SECONDS, self._member.session_timeout / 4))
-            for event in self._member.expire(monotonic()):
-                await self._enqueue(event)
+            pause = min(COMMIT_SECONDS, self._member.session_timeout / 4)
+            self._tick_due = monotonic() + pause
+            await asyncio.sleep(pause)
+            await self._expire()
             self._send_commit(self._to_commit())
+
+    async def _expire(self) -> None:
+        now = monotonic()
+        if now - self._tick_due > self._member.session_timeout / 4:
+            self._last_stall = now, now - self._tick_due
+        for event in self._member.expire(now):
+            await self._enqueue(event)
+
+    def _report_loss(self, lost: Lost) -> None:
+        member = self._member
+        stalled_at, stalled_seconds = self._last_stall
+        cause = str(self._trouble or "the coordinator removed this member")
+        if monotonic() - stalled_at < member.session_timeout:
+            self._rejoin = Deadline(REJOIN_SECONDS)
+            cause = (
+                f"the client could not run for at least {stalled_seconds:.1f} s, because a handler held the GIL or "
+                "blocked the event loop, or the process was suspended "
+                f"(raise session_timeout, now {member.session_timeout:g} s, or move the work to another process)"
+            )
+        names = ", ".join(map(str, lost.partitions[:3])) + (", ..." if len(lost.partitions) > 3 else "")
+        _log.warning("the session in group %s expired and %s may go to other members: %s", member.group, names, cause)
+
+    async def _await_rejoin(self) -> None:
+        """After a stall, give lost partitions a moment to come back, so that their progress can be committed."""
+        if monotonic() - self._tick_due > self._member.session_timeout / 4:
+            await self._expire()
+        while self._lost and not self._rejoin.passed and not self.calls_back:  # noqa: ASYNC110 - rare and short
+            await asyncio.sleep(0.02)
 
     # -- partitions
 
@@ -304,8 +372,15 @@ class Membership:
             if tp in self._draining:
                 self._fetch.take_back(self._draining.pop(tp))
             elif tp not in self._fetch.cursors:
-                cursor = self._fetch.add(tp, topic_id, position)
-                cursor.committed, cursor.committed_epoch = position or Offset(-1)
+                committed = position or Offset(-1)
+                cursor = self._lost.pop(tp, None)
+                if cursor is not None and cursor.topic_id == topic_id and committed.offset in cursor.own_commits:
+                    self._fetch.take_back(cursor)  # nobody else has made progress in it
+                    self._gone.pop(tp, None)
+                else:
+                    cursor = self._fetch.add(tp, topic_id, position)
+                cursor.committed, cursor.committed_epoch = committed
+                cursor.own_commits = {committed.offset}
         taken = self._fetch.cursors.keys() - self._told
         self._told |= taken
         await self._call_back(self._on_assign, taken)
@@ -361,6 +436,11 @@ class Membership:
         self._out.set()
 
     def _drop(self, lost: Lost) -> None:
+        if not lost.deleted:
+            self._report_loss(lost)
+            # With manual commits, a callback may discard unsaved work and rely on getting those records again.
+            if self._auto_commit or (self._on_lost is None and self._on_assign is None):
+                self._lost.update(self._fetch.cursors)
         for tp in lost.partitions:
             self._forget(tp, deleted=lost.deleted)
             self._told.discard(tp)
@@ -380,15 +460,11 @@ class Membership:
         return [*self._fetch.cursors.values(), *self._draining.values()]
 
     def _to_commit(self) -> dict[TopicPartition, tuple[bytes, Offset]]:
-        positions = {}
-        for cursor in self._cursors():
-            position = _after(cursor.done if self._auto_commit else cursor.told)
-            if position is None and cursor.reading.looked_up:
-                position = cursor.reading.position
-            # With its epoch: in a log that was recovered, the same offset is another position.
-            if position is not None and position != (cursor.committed, cursor.committed_epoch):
-                positions[cursor.tp] = cursor.topic_id, position
-        return positions
+        return {
+            cursor.tp: (cursor.topic_id, position)
+            for cursor in self._cursors()
+            if (position := commits.due(cursor, auto_commit=self._auto_commit)) is not None
+        }
 
     def _send_commit(self, positions: Positions) -> "asyncio.Future[Committed] | None":
         commit_id = self._member.commit(positions) if positions else None
@@ -399,6 +475,7 @@ class Membership:
         for cursor in self._cursors():
             if cursor.tp in positions:
                 cursor.committed, cursor.committed_epoch = -1, positions[cursor.tp][1].leader_epoch
+                cursor.own_commits.add(positions[cursor.tp][1].offset)
         answer: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
         self._commits[commit_id] = answer
         return answer
@@ -415,6 +492,7 @@ class Membership:
             cursor = self._fetch.cursors.get(tp) or self._draining.get(tp)
             if cursor is not None:
                 cursor.committed = offset
+                cursor.own_commits = {offset}
 
     async def _commit_done(self) -> None:
         """Commit what is done before it is given away, or it would be handed out again. Should the coordinator change,
@@ -459,52 +537,65 @@ class Membership:
             async with within(COMMIT_SECONDS):
                 await self._joined.wait()
 
-    async def commit(self, timeout: float | None) -> None:
-        """Commit everything handed out so far and wait until that is replicated. In a callback, what is done: the user
-        may be at work on what is in hand.
-
-        Raises:
-            Fenced: a partition went away with records in hand, which will be handed out again. All others are
-                committed, and the next commit is not about it any more.
-            TimedOut: no answer within `timeout`; it may be committed all the same.
-            Closed: no answer before the consumer was closed; likewise.
-        """
-        # Whoever has asked for more since knows by `on_revoke` and `on_lost` what went away in between.
-        self._gone = {tp: cursor for tp, cursor in self._gone.items() if cursor.in_hand}
-        in_callback = self.calls_back
-        session = self._tasks[0]
-        for cursor in self._cursors():
-            if cursor.handed is not None and not in_callback:
-                cursor.done = cursor.handed
-            if cursor.done is not None:
-                cursor.told = cursor.done
+    async def commit(self, timeout: float | None, positions: Mapping[TopicPartition, Offset] | None = None) -> None:
+        """Commit `positions`, or the current ones, and wait until that is replicated; see `Consumer.commit`."""
         try:
             async with within(timeout):
-                for failures in count(1):
-                    if await self._try_commit(failures):
-                        break
-                    if session.done():
-                        self.check()
-                        raise Closed(
-                            f"the consumer was closed before its commit in group {self._member.group} was answered",
-                            hint="it may have been made: see quorumlog group describe NAME",
-                            outcome=Outcome.UNKNOWN,
-                        )
+                await self._await_rejoin()
+                gone = await (self._commit_current() if positions is None else self._commit_chosen(positions))
         except TimeoutError:
-            raise TimedOut(
-                f"the commit of group {self._member.group} was not answered within {timeout} s",
-                hint="it may have been made: commit again, or see quorumlog doctor",
-                outcome=Outcome.UNKNOWN,
+            raise timed_out(
+                f"the commit of group {self._member.group} was not answered within {timeout:.3g} s",
+                "it may have succeeded: commit again, or run quorumlog doctor",
+                self._trouble,
+                Outcome.UNKNOWN,
             ) from None
-        if in_callback:
-            return  # whoever has the records in hand is to hear of what went away with them
-        gone = [str(tp) for tp, cursor in self._gone.items() if _is_uncommitted(cursor)]
-        self._gone.clear()
+        for tp in gone:
+            self._lost.pop(tp, None)  # the caller now expects these records again
+            self._gone.pop(tp, None)
         if gone:
             raise Fenced(
-                f"{', '.join(gone)} went away before the records in hand were committed",
-                hint="they come again, to whoever has it now: see release_timeout, and session_timeout",
+                f"cannot commit {', '.join(map(str, gone))}: not assigned to this consumer any more",
+                hint="the next owner gets the records again; see release_timeout and session_timeout",
             )
+
+    async def _commit_current(self) -> list[TopicPartition]:
+        """Returns the partitions that were lost with records in progress."""
+        # A caller that has read on since was told of the others by `on_revoke` or `on_lost`.
+        self._gone = {tp: cursor for tp, cursor in self._gone.items() if cursor.in_hand}
+        in_callback = self.calls_back
+        for cursor in self._cursors():
+            commits.choose_current(cursor, include_in_hand=not in_callback)
+        await self._commit_until_answered()
+        if in_callback:
+            return []  # it is for the reading thread to hear of them
+        return [tp for tp, cursor in self._gone.items() if commits.is_uncommitted(cursor)]
+
+    async def _commit_chosen(self, positions: Mapping[TopicPartition, Offset]) -> list[TopicPartition]:
+        """Returns the partitions that this member does not have."""
+        cursors = [cursor for cursor in self._cursors() if cursor.tp in positions]
+        for cursor in cursors:
+            commits.choose(cursor, positions[cursor.tp])
+        self._on_change()
+        await self._commit_until_answered()
+        held = set(self._cursors())
+        made = {cursor.tp for cursor in cursors if cursor in held or cursor.committed >= positions[cursor.tp].offset}
+        return [tp for tp in positions if tp not in made]
+
+    async def _commit_until_answered(self) -> None:
+        for failures in count(1):
+            settled = await self._try_commit(failures)
+            if self._lost and not self._rejoin.passed and not self.calls_back:  # lost while this was under way
+                await self._await_rejoin()
+            elif settled:
+                return
+            if self._tasks[0].done():
+                self.check()
+                raise Closed(
+                    f"the consumer was closed before its commit in group {self._member.group} was answered",
+                    hint="it may have succeeded: see quorumlog group describe NAME",
+                    outcome=Outcome.UNKNOWN,
+                )
 
     # -- the end
 
@@ -524,6 +615,7 @@ class Membership:
                         if self.calls_back:
                             await self._revoke_all()
                         else:
+                            await self._await_rejoin()
                             await self._events.put(_Closing())
                             await asyncio.wait([work])
                         await self._commit_done()
@@ -555,15 +647,6 @@ class Membership:
         return 0.0 if in_vain else deadline.remaining(LEAVE_SECONDS)
 
 
-def _after(record: Record | Mark | None) -> Offset | None:
-    return None if record is None else Offset(record.offset + 1, record.leader_epoch)
-
-
-def _is_uncommitted(cursor: Cursor) -> bool:
-    position = _after(cursor.handed)
-    return position is not None and position.offset != cursor.committed
-
-
 def callback_failed(error: BaseException) -> QuorumlogError:
     """Return what tells the user of something that his callback has raised."""
     if isinstance(error, QuorumlogError):
@@ -572,36 +655,3 @@ def callback_failed(error: BaseException) -> QuorumlogError:
     failed = Fatal(f"a callback of the consumer raised {what}", hint="see its cause")
     failed.__cause__ = error
     return failed
-
-
-async def _ask_for_coordinator(group: str, connection: Connection, seconds: float) -> pb.FindCoordinatorResponse:
-    return await connection.groups.FindCoordinator(pb.FindCoordinatorRequest(group=group), timeout=seconds)
-
-
-def who_coordinates(group: str) -> Call[str]:
-    """Return the question for the address of a group's coordinator; its answer is empty where none is known."""
-
-    async def call(connection: Connection, seconds: float) -> str:
-        return (await _ask_for_coordinator(group, connection, seconds)).coordinator.address
-
-    return call
-
-
-async def find_coordinator(cluster: Cluster, group: str, timeout: float | None) -> str:
-    """Return the address of the node that coordinates a group.
-
-    Raises:
-        QuorumlogError: nobody knows within `timeout` seconds.
-    """
-
-    async def call(connection: Connection, seconds: float) -> str:
-        answer = await _ask_for_coordinator(group, connection, seconds)
-        if answer.HasField("error") and answer.error.code != pb.OK:
-            raise from_wire(answer.error)
-        if answer.coordinator.address:
-            return answer.coordinator.address
-        if answer.replicas:
-            return str(cluster.rng.choice(list(answer.replicas)))
-        raise NotCoordinator(f"no node coordinates group {group} just now", hint="see quorumlog doctor")
-
-    return await cluster.ask_anyone(call, timeout, METADATA_SECONDS)

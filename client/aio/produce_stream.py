@@ -73,6 +73,8 @@ class ProduceStream:
             f"{address} did not answer in time", hint="see quorumlog doctor for what is slow"
         )
         self._task = asyncio.ensure_future(self._run())
+        # `_run` handles a cancellation itself, unless that comes before it starts.
+        self._task.add_done_callback(lambda task: self._end() if task.cancelled() else None)
 
     def send(self, attempts: list[Attempt]) -> None:
         """Queue a request; its results, or the end of the stream, will tell what became of it."""
@@ -142,10 +144,13 @@ class ProduceStream:
                 writer.cancel()
             if call is not None:
                 call.cancel()
-            lost = list(self._in_flight.values())
-            self._in_flight.clear()
-            self._outgoing.clear()
-            self._on_end(self, lost, self._cause)
+            self._end()
+
+    def _end(self) -> None:
+        lost = list(self._in_flight.values())
+        self._in_flight.clear()
+        self._outgoing.clear()
+        self._on_end(self, lost, self._cause)
 
     def _fail(self, error: Exception) -> None:
         """Something went wrong that nobody has foreseen. What is in flight is lost, and may be sent again."""

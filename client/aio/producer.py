@@ -3,10 +3,9 @@
 import asyncio
 import contextlib
 import math
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
-from typing import Protocol, Self
+from typing import Any, Protocol, Self
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
@@ -20,26 +19,29 @@ from quorumlog.core.producer.send_plan import (
     Column,
     HeadersLike,
     check_record,
-    column_of,
     headers_of,
     plan_chunks,
 )
 from quorumlog.errors import (
     Closed,
     DeliveryFailed,
+    FailedBatch,
     InvalidRequest,
     Outcome,
     QuorumlogError,
     RecordTooLarge,
     TimedOut,
     UnknownPartition,
+    UnknownTopic,
     leaving,
 )
 from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import SentK, SentV, Typed
 from quorumlog.util.clock import monotonic, wall_ms
 from quorumlog.util.durations import Timeout, When, limit, timestamp_ms
 from quorumlog.util.process import PROCESS, check_process
+from quorumlog.waiting import timed_out
 
 # A limit that refuses records is asked for again at most this often: not for every record.
 LIMIT_SECONDS = 1.0
@@ -48,6 +50,8 @@ FAILURE_SECONDS = 60.0
 # What was sent before gets this long to leave where nothing else in the program waits. The next record is not in the
 # buffer yet: whoever is cancelled meanwhile can be sure of that.
 LEAVING_SECONDS = 0.001
+# With `wait_for_topics`: half of this is the pause, and half is left for the next answer.
+TOPIC_POLL_SECONDS = 0.5
 
 
 Follow = Callable[[BatchCompletion, int, int], None]
@@ -90,7 +94,7 @@ class _Route:
         return True
 
 
-class Producer:
+class Producer(Typed[SentV, SentK]):
     """Sends records; made by `Client.producer`, used as a context manager.
 
     `send` returns as soon as the record is in the buffer. It is acknowledged when its future says so, and `flush()` or
@@ -101,6 +105,8 @@ class Producer:
         self._tracer = tracer
         self._cluster = cluster
         self._settings = settings
+        self._serializer = settings.serializer
+        self._on_dropped: Callable[[Producer[Any, Any]], None] | None = None
         self._process = PROCESS.generation
         self._routes: dict[str, _Route] = {}
         self._core: ProducerCore | None = None
@@ -116,9 +122,9 @@ class Producer:
     async def send(
         self,
         topic: str,
-        value: bytes | None,
+        value: SentV | None,
         *,
-        key: bytes | None = None,
+        key: SentK | None = None,
         headers: HeadersLike | None = None,
         partition: int | None = None,
         timestamp: When | None = None,
@@ -145,6 +151,8 @@ class Producer:
         """
         deadline = Deadline(limit("timeout", timeout))
         pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
+        if self._serializer.has_codec:
+            value, key = self._serializer.record(value, key)
         if self._dispatcher is not None and self._dispatcher.starved(deadline.began):
             await asyncio.sleep(LEAVING_SECONDS)
         while True:
@@ -157,9 +165,9 @@ class Producer:
     def try_send(
         self,
         topic: str,
-        value: bytes | None,
+        value: Any,
         *,
-        key: bytes | None = None,
+        key: Any = None,
         headers: Headers = (),
         partition: int | None = None,
         timestamp: When | None = None,
@@ -201,9 +209,9 @@ class Producer:
     async def send_many(
         self,
         topic: str,
-        values: Iterable[bytes | None],
+        values: Iterable[SentV | None],
         *,
-        keys: Iterable[bytes | None] | None = None,
+        keys: Iterable[SentK | None] | None = None,
         partition: int | None = None,
         timestamp: When | None = None,
         timeout: Timeout = None,
@@ -223,11 +231,11 @@ class Producer:
             UnknownTopic, and everything else `send` raises. After TimedOut the records before are on their way.
         """
         deadline = Deadline(limit("timeout", timeout))
-        values, keys = column_of(values), None if keys is None else column_of(keys)
+        columns = self._serializer.columns(values, keys)
         if self._dispatcher is not None and self._dispatcher.starved(deadline.began):
             await asyncio.sleep(LEAVING_SECONDS)
         seen = self.progress(topic)
-        while (chunks := self.try_plan(topic, values, keys, partition)) is None:
+        while (chunks := self.try_plan(topic, *columns, partition)) is None:
             await self.ready(topic, deadline, seen)
             seen = self.progress(topic)
         parts = []
@@ -311,19 +319,27 @@ class Producer:
             TimedOut: not before `deadline`; other errors as the cluster says.
         """
         self._check_usable()
+        self._cluster.pool.check_loop()
         route, dispatcher = self._routes.get(topic), self._dispatcher
         if route is None or dispatcher is None:
-            await self._look_up(topic, deadline)
+            try:
+                await self._look_up(topic, deadline)
+            except UnknownTopic as error:
+                if not self._settings.wait_for_topics or deadline.remaining(TOPIC_POLL_SECONDS) < TOPIC_POLL_SECONDS:
+                    raise
+                self._cluster.mention(error, deadline.began)
+                await asyncio.sleep(TOPIC_POLL_SECONDS / 2)
             return
         if route.limit_doubted:
             await self._ask_for_limit(topic, route, deadline)
             dispatcher.made_room()  # also for those who have seen that it is asked for
             return
         if deadline.passed:
-            raise TimedOut(
+            raise timed_out(
                 f"no room for topic {topic} within {deadline.timeout} s: {self._settings.buffer_memory} bytes are "
                 "waiting to be acknowledged",
-                hint="send slower, raise buffer_memory, or see quorumlog doctor for what is slow",
+                "send slower, raise buffer_memory, or run quorumlog doctor",
+                None if self._core is None else self._core.trouble(),
             )
         try:
             async with within(deadline.left()):
@@ -398,12 +414,10 @@ class Producer:
         answer = await self._cluster.ask_anyone(call, deadline.left())
         core = ProducerCore(self._settings, answer.producer_id, answer.producer_epoch, self._cluster.rng)
         self._dispatcher = Dispatcher(self._cluster, core)
-        core.on_topic_gone = self._forget
+        routes = self._routes  # the core must not keep a dropped producer alive
+        core.on_topic_gone = lambda topic: routes.pop(topic, None)
         core.on_settled = None if self._tracer is None else self._tracer.count
         return core
-
-    def _forget(self, topic: str) -> None:
-        self._routes.pop(topic, None)
 
     async def flush(self, *, timeout: Timeout = None) -> None:
         """Wait until everything sent so far is acknowledged or given up.
@@ -416,6 +430,7 @@ class Producer:
         core, dispatcher = self._core, self._dispatcher
         if core is None or dispatcher is None:
             return
+        self._cluster.pool.check_loop()
         deadline = Deadline(limit("timeout", timeout))
         with core.flush() as failed:
             for batch in core.unsettled_batches():
@@ -424,10 +439,11 @@ class Producer:
                     async with within(deadline.left()):
                         await batch.wait_async()
                 except TimeoutError:
-                    raise TimedOut(
-                        f"records were not acknowledged within {deadline.timeout} s",
-                        hint="they may still be: flush() again, or see quorumlog doctor for what is slow",
-                        outcome=Outcome.UNKNOWN,
+                    raise timed_out(
+                        f"records were not acknowledged within {deadline.timeout:.4g} s",
+                        "they may still arrive: flush() again, or run quorumlog doctor",
+                        core.trouble(),
+                        Outcome.UNKNOWN,
                     ) from None
         if failed:
             raise DeliveryFailed(failed)
@@ -454,8 +470,7 @@ class Producer:
             if self._core is not None:
                 self._core.closed = True
             await self._shut()
-        failed = self._core.take_failed() if self._core is not None else []
-        if failed:
+        if failed := self._take_failed():
             raise DeliveryFailed(failed)
 
     async def _shut(self) -> None:
@@ -481,14 +496,20 @@ class Producer:
 
     def __del__(self) -> None:
         core = getattr(self, "_core", None)
-        if core is not None and not self._closed and core.unsettled and self._process == PROCESS.generation:
-            warnings.warn(
-                f"a producer was dropped with {sum(b.count for b in core.unsettled_batches())} records that are not "
-                "acknowledged: use it as a context manager, or call flush() and close()",
-                ResourceWarning,
-                stacklevel=2,
-                source=self,
-            )
+        if core is not None and self._on_dropped is not None and (not self._closed or core.has_failures):
+            self._on_dropped(self)
+
+    async def _drain(self) -> None:
+        """Wait for the outcome of every record, and leave failures for `flush` or `close` to report."""
+        for batch in self._core.unsettled_batches() if self._core is not None else ():
+            await batch.wait_async()
+
+    def _take_failed(self) -> list[FailedBatch]:
+        return [] if self._core is None else self._core.take_failed()
+
+    def _undelivered(self) -> int:
+        waiting = [] if self._core is None else self._core.unsettled_batches()
+        return sum(batch.count for batch in waiting) + sum(batch.count for batch in self._take_failed())
 
     def _check_usable(self) -> None:
         self._check_fork()

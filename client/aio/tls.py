@@ -34,7 +34,7 @@ class ClientTls:
         self._folder = user_path(folder).absolute()
         try:
             self.files = read_tls(self._folder)
-            self._context = self._context_of(self.files)
+            self.context = self._context_of(self.files)
         except (ssl.SSLError, ValueError) as error:
             raise InvalidRequest(
                 f"{self._folder}: {AUTHORITIES_NAME} has to hold certificates in PEM, {CERTIFICATE_NAME} one, and "
@@ -48,7 +48,7 @@ class ClientTls:
         """Take what the folder has now, unless it is half written or gone: certificates end before programs do."""
         with contextlib.suppress(OSError, ValueError):
             if (files := read_tls(self._folder)) != self.files:
-                self._context, self.files = self._context_of(files), files
+                self.context, self.files = self._context_of(files), files
 
     def _context_of(self, files: TlsFiles) -> ssl.SSLContext:
         context = _context()
@@ -66,7 +66,7 @@ class ClientTls:
     async def failure(self, address: str) -> ConnectionFailed | None:
         """Return what TLS has against a connection to `address`; None where that is nothing, or not certain."""
         try:
-            welcome = await _shake_hands(address, self._context)
+            welcome = await _shake_hands(address, self.context)
         except ssl.SSLCertVerificationError as error:
             hint = f"{self._folder / AUTHORITIES_NAME} must hold the cluster's authority, and both clocks be right"
             if error.verify_code in _WRONG_NAME_CODES:

@@ -1,16 +1,32 @@
 """A bridge from threads to one event loop that runs in a thread of its own."""
 
 import asyncio
+import contextlib
+import sys
 import threading
+import traceback
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
-from quorumlog.errors import InvalidRequest, Outcome, client_closed
+from quorumlog.errors import InvalidRequest, Outcome, TimedOut, client_closed
+from quorumlog.sync.log_relay import LogRelay
 from quorumlog.util.clock import SIGNAL_SECONDS
+from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.locks import Latch, check_uninterrupted
-from quorumlog.util.process import PROCESS, check_process
+from quorumlog.util.process import PROCESS, check_process, uses_gevent
 
 _T = TypeVar("_T")
+
+
+BLOCKED_SECONDS = 2.0
+
+
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
+    if uses_gevent():
+        from quorumlog.sync.greenlets import new_event_loop
+
+        return new_event_loop
+    return asyncio.new_event_loop
 
 
 class Portal:
@@ -22,15 +38,35 @@ class Portal:
 
     def __init__(self) -> None:
         self._process = PROCESS.generation
-        self.loop = asyncio.new_event_loop()
+        patcher = sys.modules.get("eventlet.patcher")
+        if patcher is not None and patcher.is_monkey_patched("thread"):
+            raise InvalidRequest("the blocking client does not support eventlet", hint="use gevent or threads")
+        self._started = Latch()
+        self._start_error: Exception | None = None
+        self._on_ended: Callable[[], None] = lambda: None
         self._closed = False
         self._ended = False
         self._calls: set[_Call[Any]] = set()
-        self._thread = threading.Thread(target=self._run, name="quorumlog", daemon=True)
+        new_loop = _loop_factory()
+        self._thread = threading.Thread(target=self._main, args=(new_loop,), name="quorumlog", daemon=True)
         self._thread.start()
+        self._started.wait(None)
+        if self._start_error is not None:
+            raise self._start_error
+
+    def _main(self, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+        with contextlib.closing(LogRelay()):
+            try:
+                self.loop = new_loop()  # which logs, so it is not for the calling thread
+            except OSError as error:
+                self._start_error = error
+                return
+            finally:
+                self._started.open()
+            self._run()
+        self._on_ended()
 
     def _run(self) -> None:
-        asyncio.set_event_loop(self.loop)
         try:
             self.loop.run_forever()
         finally:
@@ -55,11 +91,13 @@ class Portal:
                 task.cancel()
             self.loop.run_until_complete(asyncio.gather(*pending, return_exceptions=True))
 
-    def call(self, work: Coroutine[Any, Any, _T], *, patience_seconds: float | None = None) -> _T:
+    def call(self, work: Coroutine[Any, Any, _T], timeout: Timeout = None) -> _T:
         """Run `work` in the loop and return its result; whatever it raises is raised here.
 
+        `work` must keep its own `timeout`. It is given here too, for the case that the loop cannot run at all.
+
         Raises:
-            TimeoutError: not within `patience_seconds`, whatever the loop is held by; None waits without limit.
+            TimedOut: `timeout` has passed and a callback blocks the loop.
             ForkedProcess: the loop belongs to the process that forked this one.
             Closed: the portal is, or was before the work ended.
             InvalidRequest: called from the loop's own thread, which would then wait for itself, or by a signal handler
@@ -67,6 +105,7 @@ class Portal:
         """
         call = _Call(work)
         try:
+            seconds = limit("timeout", timeout)
             self.check_thread()
             if self._closed:
                 raise client_closed()
@@ -75,17 +114,38 @@ class Portal:
             raise
         self._calls.add(call)
         try:
-            self._hand_over(call.begin)
-            if not self._ended and not call.ended.wait(patience_seconds):
-                raise TimeoutError
+            self.hand_over(call.begin)
+            if not self._ended and not call.ended.wait(seconds) and not self._wait_while_running(call.ended.wait):
+                raise self._blocked_error()
         except BaseException:
-            self._hand_over(call.give_up)
+            self.hand_over(call.give_up)
             raise
         finally:
             self._calls.discard(call)
         return call.result()
 
-    def _hand_over(self, step: Callable[[], None]) -> None:
+    def _wait_while_running(self, wait: Callable[[float], bool]) -> bool:
+        """Call `wait` until it returns True. Returns False once the loop has not run for BLOCKED_SECONDS."""
+        # Counts waits and not time: while some other thread holds the GIL, this one does not run either.
+        unanswered: list[None] = []
+        while not wait(SIGNAL_SECONDS):
+            if len(unanswered) * SIGNAL_SECONDS >= BLOCKED_SECONDS:
+                return False
+            unanswered.append(None)
+            self.hand_over(unanswered.clear)
+        return True
+
+    def _blocked_error(self) -> TimedOut:
+        error = TimedOut(
+            "a callback blocks the client's background thread",
+            hint="functions given to add_done_callback and on_waiting must return quickly",
+            outcome=Outcome.UNKNOWN,
+        )
+        if (frame := sys._current_frames().get(self._thread.ident or 0)) is not None:
+            error.add_note("The thread is at:\n" + "".join(traceback.format_stack(frame, limit=5)))
+        return error
+
+    def hand_over(self, step: Callable[[], None]) -> None:
         """Let the loop take a step, unless it is closed."""
         try:
             self.loop.call_soon_threadsafe(step)
@@ -95,7 +155,7 @@ class Portal:
 
     def check_thread(self) -> None:
         """Raise unless this thread may wait for the loop: ForkedProcess and InvalidRequest, as `call` does."""
-        check_process(self._process, "client")
+        check_process(self._process, "object")
         if threading.current_thread() is self._thread:
             raise InvalidRequest(
                 "a callback of the client's own thread cannot wait for the client",
@@ -107,9 +167,17 @@ class Portal:
         """Stop the loop and end its thread; calls that are under way raise Closed."""
         if self._process != PROCESS.generation:
             return
-        self._hand_over(self._stop)
-        while self._thread.is_alive():
-            self._thread.join(SIGNAL_SECONDS)
+        self.hand_over(self._stop)
+        self._wait_while_running(self._join)
+
+    def _join(self, seconds: float) -> bool:
+        self._thread.join(seconds)
+        return not self._thread.is_alive()
+
+    def stop(self, then: Callable[[], None]) -> None:
+        """Like `close`, without waiting. The thread calls `then` last."""
+        self._on_ended = then
+        self.hand_over(self._stop)
 
     def _stop(self) -> None:
         if not self._closed:  # a second stop would end what the first has begun

@@ -7,12 +7,14 @@ client's own thread comes to wait for it, so that a handler that waits for that 
 import contextlib
 import threading
 import weakref
+from collections import defaultdict
 from contextlib import AbstractContextManager
 from math import inf
 from typing import Protocol, cast
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.clock import SIGNAL_SECONDS, monotonic
+from quorumlog.util.process import PROCESS
 
 
 class Lock(AbstractContextManager[bool], Protocol):
@@ -21,19 +23,20 @@ class Lock(AbstractContextManager[bool], Protocol):
     def _is_owned(self) -> bool: ...
 
 
-_LOCKS: "weakref.WeakValueDictionary[int, Lock]" = weakref.WeakValueDictionary()
+# By process: a thread of a forked child can get the id of a thread that held a lock in the parent.
+_LOCKS: "defaultdict[int, weakref.WeakValueDictionary[int, Lock]]" = defaultdict(weakref.WeakValueDictionary)
 
 
 def new_lock() -> Lock:
     """Return a lock that `check_uninterrupted` looks at."""
     lock = cast("Lock", threading.RLock())
-    _LOCKS[id(lock)] = lock
+    _LOCKS[PROCESS.generation][id(lock)] = lock
     return lock
 
 
 def check_uninterrupted() -> None:
     """Raise InvalidRequest in a signal handler that has interrupted this thread while it held one of the locks."""
-    for reference in _LOCKS.valuerefs():
+    for reference in _LOCKS[PROCESS.generation].valuerefs():
         lock = reference()
         if lock is not None and lock._is_owned():
             raise interrupted()

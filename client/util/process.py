@@ -1,54 +1,128 @@
-"""Which process this is, and on which machine: connections, threads and sequences of a parent are not for its forked
-child."""
+"""The process that the client runs in: fork detection, gevent detection and exit hooks.
 
+`quorumlog` imports this module, so that it sees every later fork. Keep its own imports cheap.
+"""
+
+import atexit
 import os
-import socket
-
-from quorumlog.errors import ForkedProcess
+import sys
+from collections.abc import Callable
+from typing import NoReturn
 
 
 class _Process:
-    """Counts the forks that led here, because asking the system for the process id costs more on every record."""
+    """`generation` is 0 in the process that imported the package, and changes with each fork.
 
-    __slots__ = ("connected", "generation", "orphaned")
+    A counter is cheaper than `os.getpid()` on every send.
+    """
 
-    def __init__(self) -> None:
-        self.generation = 0
-        self.connected = False
-        self.orphaned = False
+    generation = 0
 
 
-PROCESS = _Process()
+class _ProcessWithoutHooks:
+    """For Windows, which has no fork hooks, and uWSGI, which by default does not call them."""
+
+    _first_pid = os.getpid()
+
+    @property
+    def generation(self) -> int:
+        return os.getpid() - self._first_pid
 
 
-def _forked() -> None:
-    PROCESS.generation += 1
-    PROCESS.orphaned = PROCESS.connected
+def _watch_forks() -> _Process | _ProcessWithoutHooks:
+    if "uwsgi" in sys.modules or not hasattr(os, "register_at_fork"):
+        return _ProcessWithoutHooks()
+    process = _Process()
+
+    def forked() -> None:
+        process.generation += 1
+
+    os.register_at_fork(after_in_child=forked)
+    return process
 
 
-os.register_at_fork(after_in_child=_forked)
+PROCESS = _watch_forks()
 
 
 def check_process(generation: int, what: str) -> None:
-    """Raise ForkedProcess unless `what` was made in this process, when `PROCESS.generation` was `generation`."""
+    """Raise ForkedProcess unless `what`, created at `generation`, belongs to this process."""
     if generation != PROCESS.generation:
-        raise ForkedProcess(f"this {what} belongs to the process that forked this one", hint=_FORK_HINT)
+        from quorumlog.errors import ForkedProcess
+
+        raise ForkedProcess(
+            f"this {what} belongs to the process that forked this one",
+            hint="create a new one after the fork; only blocking clients and their producers can be inherited",
+        )
 
 
-def before_connecting() -> None:
-    """Note that this process uses gRPC, whose threads do not survive a fork.
-
-    Raises:
-        ForkedProcess: the parent was connected when it forked this one, so nothing asked here would ever be answered.
-    """
-    if PROCESS.orphaned:
-        raise ForkedProcess("the process that forked this one was connected already", hint=_FORK_HINT)
-    PROCESS.connected = True
-
-
-_FORK_HINT = "connect after the fork only, or start children by spawn: multiprocessing.get_context('spawn')"
+def uses_gevent() -> bool:
+    """Whether gevent has replaced threads with greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def machine_name() -> str:
-    """Return the name of this machine, the one a node on it gives as its host unless its configuration says another."""
+    """Return the host name, which is also the default `host` of a node on this machine."""
+    import socket
+
     return socket.gethostname()
+
+
+# -- exit
+
+_EXIT_HOOKS: list[Callable[[], None]] = []
+_os_exit: Callable[[int], NoReturn] | None = None
+
+
+def on_exit(hook: Callable[[], None]) -> Callable[[], None]:
+    """Call `hook` when the process ends. Hooks that were added later run first."""
+    _EXIT_HOOKS.append(hook)
+    return hook
+
+
+@atexit.register
+def _run_exit_hooks() -> None:
+    for hook in reversed(_EXIT_HOOKS):
+        hook()
+
+
+def watch_worker_exit() -> None:
+    """Make the exit hooks run in a worker process too, which ends without calling `atexit` functions.
+
+    multiprocessing, Celery and other forking libraries have no common hook, but all end with `os._exit`.
+    """
+    global _os_exit  # noqa: PLW0603
+    if _os_exit is None and (PROCESS.generation or _worker_name()):
+        original = _os_exit = os._exit
+
+        def exit_after_hooks(status: int) -> NoReturn:
+            try:
+                _run_exit_hooks()
+            finally:
+                original(status)
+
+        os._exit = exit_after_hooks
+
+
+def watch_pool_termination() -> None:
+    """Make the exit hooks run when `with multiprocessing.Pool()` ends, which stops its workers with SIGTERM."""
+    import contextlib
+    import signal
+
+    def terminate(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        try:
+            _run_exit_hooks()
+        finally:
+            signal.raise_signal(signal.SIGTERM)
+
+    if "PoolWorker" in _worker_name() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        with contextlib.suppress(ValueError):  # not the main thread
+            signal.signal(signal.SIGTERM, terminate)
+
+
+def _worker_name() -> str:
+    """Return the name that multiprocessing or Celery gave this process; empty in a main process."""
+    modules = (sys.modules.get(name) for name in ("multiprocessing.process", "billiard.process"))
+    names = (str(module.current_process().name) for module in modules if module is not None)
+    return next((name for name in names if name != "MainProcess"), "")

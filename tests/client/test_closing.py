@@ -18,7 +18,7 @@ import quorumlog.aio
 from quorumlog.aio.cluster import Cluster
 from quorumlog.errors import Outcome
 from quorumlog.records import TopicPartition
-from quorumlog.sync.client import leave_all
+from quorumlog.sync.session import leave_all
 from quorumlog.util.process import PROCESS
 from tests.client.fake_cluster import FakeCluster
 from tests.client.test_consuming import fill, until
@@ -349,18 +349,18 @@ def test_a_client_closes_what_several_threads_have_made_at_once(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with quorumlog.connect(cluster.bootstrap) as client:
-        made = [client.producer()]
-        others = [client.producer]
+        made = [client.consumer("orders")]
+        others = [lambda: client.consumer("orders")]
 
-        def closed(producer: quorumlog.aio.Producer) -> bool:
+        def closed(consumer: quorumlog.aio.Consumer) -> bool:
             while others:  # as a second thread does, while the first one looks at what there is
                 made.append(others.pop()())
-            return producer._closed
+            return consumer._closed
 
         with monkeypatch.context() as meanwhile:
-            meanwhile.setattr(quorumlog.aio.Producer, "closed", property(closed))
-            made.append(client.producer())
-    assert [producer._producer.closed for producer in made] == [True] * 3
+            meanwhile.setattr(quorumlog.aio.Consumer, "closed", property(closed))
+            made.append(client.consumer("orders"))
+    assert [consumer._consumer.closed for consumer in made] == [True] * 3
 
 
 def test_a_close_in_a_callback_is_refused_and_closes_nothing(cluster: FakeCluster) -> None:
@@ -409,8 +409,8 @@ def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: Fake
     cluster.create("orders", 1)
     cluster.hold_acks = asyncio.Event()
     ended = run(f"""
-        import quorumlog, quorumlog.sync.client
-        quorumlog.sync.client.EXIT_SECONDS = 0.1
+        import quorumlog, quorumlog.aio.lifetime
+        quorumlog.aio.lifetime.EXIT_SECONDS = 0.1
         client = quorumlog.connect({cluster.bootstrap!r})
         client.producer().send("orders", b"v")
     """)
@@ -420,8 +420,8 @@ def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: Fake
 def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
     ended = run(f"""
-        import threading, quorumlog, quorumlog.sync.client
-        quorumlog.sync.client.EXIT_SECONDS = 0.1
+        import threading, quorumlog, quorumlog.aio.lifetime
+        quorumlog.aio.lifetime.EXIT_SECONDS = 0.1
         held = threading.Event()
         client = quorumlog.connect({cluster.bootstrap!r})
         producer = client.producer()
@@ -434,7 +434,7 @@ def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(clust
         while not held.wait(0.01):
             producer.send("orders", b"v").add_done_callback(hold)
     """)
-    assert "ended without closing its client: a callback holds its thread" in ended.stderr
+    assert "ended without closing its client: a callback blocks the client's background thread" in ended.stderr
 
 
 def test_a_program_that_ends_without_a_close_tells_what_its_consumers_give_back(cluster: FakeCluster) -> None:

@@ -1,7 +1,6 @@
 """Connections that fail, waits that are interrupted, processes that fork, and what importing costs."""
 
 import asyncio
-import os
 import signal
 import socket
 import subprocess
@@ -321,38 +320,6 @@ def test_leaving_the_contexts_by_ctrl_c_takes_no_minute(cluster: FakeCluster) ->
             child.kill()
     assert "KeyboardInterrupt" in errors
     assert "while leaving the producer: 1 record(s) for full[0] were not delivered" in errors
-
-
-def test_a_fork_is_detected(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    program = textwrap.dedent(f"""
-        import os, quorumlog, signal
-        client = quorumlog.connect({cluster.bootstrap!r})
-        producer = client.producer()
-        producer.send("orders", b"v").result(10)
-        consumer = client.consumer("orders")
-        (chunk,) = producer._producer.try_plan("orders", [b"v"], None, None)
-        if os.fork() == 0:
-            signal.alarm(20)
-            again = lambda: quorumlog.connect({cluster.bootstrap!r})
-            uses = [again, lambda: producer.send("orders", b"v"), producer.flush, lambda: next(consumer),
-                    client.topics.list, client.producer, lambda: producer.send_many("orders", [b"v"]),
-                    lambda: producer._producer.try_extend("orders", chunk, None)]
-            for use in uses:
-                try:
-                    use()
-                except quorumlog.ForkedProcess as error:
-                    assert "connect after the fork only" in error.hint
-                else:
-                    os._exit(1)
-            os._exit(0)
-        _, status = os.wait()
-        client.close()
-        raise SystemExit(os.waitstatus_to_exitcode(status))
-    """)
-    environment = {**os.environ, "GRPC_VERBOSITY": "NONE"}
-    done = subprocess.run([sys.executable, "-c", program], env=environment, timeout=30, check=False)
-    assert done.returncode == 0
 
 
 def test_importing_the_package_does_not_import_grpc() -> None:

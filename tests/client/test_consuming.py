@@ -13,7 +13,7 @@ import pytest
 
 import quorumlog
 from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.consumer import Commit
+from quorumlog.aio.subscription import Commit
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.group_member import Member
 from quorumlog.errors import Fatal, QuorumlogError

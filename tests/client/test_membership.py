@@ -445,7 +445,7 @@ def test_the_time_of_a_commit_is_up_in_the_usual_way_for_a_task_that_tidies_up_a
             with pytest.raises(asyncio.CancelledError):
                 await asyncio.Event().wait()
             with pytest.raises(
-                TimedOut, match=r"commit of group billing was not answered.*may have been made"
+                TimedOut, match=r"commit of group billing was not answered.*may have succeeded"
             ) as caught:
                 await scene.membership.commit(0.01)
             assert caught.value.outcome is Outcome.UNKNOWN

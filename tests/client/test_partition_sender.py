@@ -395,8 +395,8 @@ def test_what_is_given_up_says_what_was_heard_last(script: Script) -> None:
     sent = script.send()
     script.sender.refused(sent["a"], ConnectionFailed("cannot reach h:1", hint="", address="h:1", stage="tcp"), 0.0)
     script.wait(10)
-    assert str(script.batches["a"].error).count("every attempt failed; last heard: cannot reach h:1") == 1
-    assert "no answer came; last heard: cannot reach h:1" in str(script.batches["b"].error)
+    assert str(script.batches["a"].error).count("every attempt failed; last error: cannot reach h:1") == 1
+    assert "no answer came; last error: cannot reach h:1" in str(script.batches["b"].error)
 
 
 def test_what_was_heard_before_a_success_explains_nothing(script: Script) -> None:
@@ -408,4 +408,4 @@ def test_what_was_heard_before_a_success_explains_nothing(script: Script) -> Non
     script.send()
     script.wait(10)
     assert "no answer came" in str(script.batches["b"].error)
-    assert "last heard" not in str(script.batches["b"].error)
+    assert "last error" not in str(script.batches["b"].error)

@@ -82,7 +82,8 @@ def test_what_an_interrupt_finds_not_begun_never_begins(
     assert begun == []
 
 
-def test_a_signal_handler_can_wait_for_the_loop_at_any_moment_of_a_call(portal: Portal) -> None:
+def test_a_signal_handler_can_wait_for_the_loop_at_any_moment_of_a_call(portal, monkeypatch):
+    monkeypatch.setattr(portal, "_wait_while_running", lambda wait: False)
     held_up: set[Future[Any]] = set()
     for moment in range(100):
         gate = threading.Event()
@@ -93,7 +94,7 @@ def test_a_signal_handler_can_wait_for_the_loop_at_any_moment_of_a_call(portal: 
             held_up.update(wait([in_a_thread(portal, asyncio.sleep(0))], timeout=10).not_done)
 
         with signal_at(moment, handle), contextlib.suppress(TimeoutError):
-            portal.call(asyncio.sleep(0), patience_seconds=0)
+            portal.call(asyncio.sleep(0), 0)
         gate.set()
         assert not held_up
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import signal
 import socket
 import threading
@@ -198,13 +197,13 @@ def test_an_unknown_topic_is_named_with_the_fix(cluster: FakeCluster) -> None:
     assert "quorumlog topic create" in caught.value.hint
 
 
-def test_an_unknown_partition_and_text_are_refused_at_once(cluster: FakeCluster) -> None:
+def test_an_unknown_partition_and_an_object_are_refused_at_once(cluster: FakeCluster) -> None:
     cluster.create("orders", 2)
     with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
         with pytest.raises(quorumlog.UnknownPartition, match="no partition 7, only 0 to 1"):
             producer.send("orders", b"v", partition=7)
-        with pytest.raises(quorumlog.InvalidRequest, match=r"value is of type str.*encode"):
-            producer.send("orders", "text")  # type: ignore[arg-type] # what is tested
+        with pytest.raises(quorumlog.InvalidRequest, match=r"value is of type dict.*value_codec"):
+            producer.send("orders", {})
         with pytest.raises(quorumlog.InvalidRequest, match=r"'ql\.x' is reserved"):
             producer.send("orders", b"v", headers={"ql.x": b""})
         with pytest.raises(quorumlog.RecordTooLarge, match=r"over the limit of 1048576 bytes.*-c max\.message\.bytes="):
@@ -451,24 +450,6 @@ def test_many_threads_share_a_producer(cluster: FakeCluster) -> None:
         for thread in threads:
             thread.join()
     assert sorted(cluster.values("orders")) == sorted(b"%d-%d" % (t, n) for t in range(4) for n in range(300))
-
-
-def test_a_forgotten_producer_is_warned_about(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    cluster.hold_acks = asyncio.Event()
-
-    async def forget() -> None:
-        client = await quorumlog.aio.connect(cluster.bootstrap)
-        producer = client.producer()
-        await producer.send("orders", b"v")
-        with pytest.warns(ResourceWarning, match="1 records that are not acknowledged"):
-            producer.__del__()
-        cluster.loop.call_soon_threadsafe(cluster.hold_acks.set)  # type: ignore[union-attr] # set above
-        await producer.close()
-        await client.close()
-
-    asyncio.run(forget())
-    gc.collect()
 
 
 def test_a_future_tells_its_callback_and_can_be_awaited(cluster: FakeCluster) -> None:

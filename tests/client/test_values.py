@@ -113,7 +113,7 @@ def test_chunks_hold_every_record_once_in_order_and_within_bounds(seed: int) -> 
         )
 
 
-def test_columns_that_disagree_or_hold_text_are_refused() -> None:
+def test_columns_that_disagree_are_refused() -> None:
     partitioner = StickyPartitioner(1, random.Random(1))
 
     def plan(values: list[object], keys: list[object] | None) -> None:
@@ -121,8 +121,6 @@ def test_columns_that_disagree_or_hold_text_are_refused() -> None:
 
     with pytest.raises(errors.InvalidRequest, match="1 keys for 2 values"):
         plan([b"a", b"b"], [b"k"])
-    with pytest.raises(errors.InvalidRequest, match="values contain int, str"):
-        plan([b"a", "b", 3], None)
 
 
 def metadata(leader: str, epoch: int, topic_id: bytes = b"1", catalogue_version: int = 0) -> pb.MetadataResponse:

@@ -42,6 +42,9 @@ THIRD_PARTY = {
     "rocksdict": ("node/storage/",),
     "cryptography": ("node/tls/",),
     "re2": ("node/groups/kafka/patterns.py",),
+    "gevent": ("client/sync/greenlets.py",),
+    "greenlet": ("client/sync/greenlets.py",),
+    "typing_extensions": ("client/records.py",),  # for type checkers only
     "uvloop": ("node/commands.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/aio/telemetry/"),

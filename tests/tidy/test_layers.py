@@ -15,7 +15,7 @@ LAYERS = {
     " < dev dev_ports commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < broker",
-    "client": "errors records descriptions < util < waiting futures < core < aio < sync < testing < cli"
+    "client": "errors records descriptions < util < waiting futures codecs < core < aio < sync < testing < cli"
     " < demo __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"
     " < sim < outages",

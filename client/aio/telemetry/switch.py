@@ -6,8 +6,9 @@ import sys
 from typing import TYPE_CHECKING
 
 from quorumlog.aio.cluster import Cluster
-from quorumlog.aio.consumer import Consumer, ConsumerSettings
+from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.subscription import ConsumerSettings
 from quorumlog.core.producer.core import ProducerSettings
 from quorumlog.proto.telemetry import SIGNALS, is_disabled, is_exported
 

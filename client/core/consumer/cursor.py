@@ -4,7 +4,7 @@ import math
 from collections import deque
 from collections.abc import Iterator
 from itertools import repeat
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
@@ -24,7 +24,7 @@ class Mark(NamedTuple):
     """The last record of something that was handed out whole; has what is needed of a `Record` to commit it."""
 
     offset: int
-    leader_epoch: int
+    leader_epoch: int | None
 
 
 class Reading:
@@ -38,11 +38,14 @@ class Reading:
     asked again would be told another one, and skip what is between them.
     """
 
-    __slots__ = ("done", "handed", "looked_up", "position")
+    __slots__ = ("chosen", "done", "handed", "looked_up", "position", "sought")
 
     def __init__(self, position: Offset, *, looked_up: bool = False) -> None:
         self.position = position
         self.looked_up = looked_up
+        self.sought = False
+        self.chosen: tuple[Offset, Record | Mark | None] | None = None
+        """A position that was committed explicitly, and `done` at that time. It stands until `done` changes."""
         self.handed: Record | Mark | None = None
         self.done: Record | Mark | None = None
 
@@ -79,6 +82,7 @@ class Cursor:
         "high_watermark",
         "in_doubt",
         "in_hand",
+        "own_commits",
         "reading",
         "retry_at",
         "start",
@@ -98,6 +102,8 @@ class Cursor:
         self.active = True
         self.committed = -1
         self.committed_epoch: int | None = None
+        self.own_commits: set[int] = set()
+        """What the group's committed offset can be, as long as nobody else commits."""
         self.told: Record | Mark | None = None
         self.high_watermark = -1
         self.error: QuorumlogError | None = None
@@ -218,7 +224,7 @@ class Chunk:
                 yield record
                 reading.done = record
 
-    def next_list(self, max_records: int | None = None) -> list[Record]:
+    def next_list(self, max_records: int | None = None) -> list[Record[Any, Any]]:
         """Hand out the next records, at most a batch of them; an empty list at the end; `mark_done` when they are."""
         if not self._fill():
             return []
@@ -226,7 +232,7 @@ class Chunk:
         self._reading.handed = records[-1]
         return records
 
-    def next_values(self) -> list[bytes | None]:
+    def next_values(self) -> list[Any]:
         """Hand out the values of the next batch; an empty list at the end; `mark_done` when they are."""
         if self._unhanded():
             return [record.value for record in self.next_list()]
@@ -252,6 +258,16 @@ class Chunk:
         """The user never got what was handed out last."""
         self._reading.handed = self._reading.done
 
+    def redeliver(self) -> None:
+        """Fetch and deliver again what was delivered and is not done."""
+        reading = self._reading
+        if reading is self.cursor.reading and (handed := reading.handed) is not None:
+            if reading.done is not None and reading.done.offset >= handed.offset:
+                return
+            self._records = []
+            self._give_up()
+            self.take_back()
+
     def _unhanded(self) -> bool:
         """Keep of the opened batch what was not handed out, and return whether that is anything."""
         records = self._records
@@ -263,17 +279,21 @@ class Chunk:
         return False
 
     def _fill(self) -> bool:
-        if self._unhanded():
-            return True
+        return self._unhanded() or self._open_next()
+
+    def _keep(self, records: list[Record]) -> None:
+        self._records = records
+
+    def _open_next(self) -> bool:
         while self.valid and self.batches:
             batch = self.batches[0]
             columns, first, last = self._open(batch)
             if first < last:
-                self._records = _records(self.cursor.tp, batch, columns, first, last)
+                self._keep(_records(self.cursor.tp, batch, columns, first, last))
             # Not before its records are kept: a signal handler may raise in the middle, or memory run out, and whoever
             # reads on then would pass over the batch.
             del self.batches[0]
-            if self._records:
+            if first < last:
                 return True
         return False
 

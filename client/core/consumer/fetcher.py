@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter, deque
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Literal
 
@@ -40,6 +41,7 @@ class FetchSettings:
     partition_bytes: int = 1 << 20
     max_wait: float = 0.5
     any_replica: bool = False
+    new_chunk: Callable[[Cursor], Chunk] = Chunk
 
 
 @dataclass(slots=True, eq=False)
@@ -132,13 +134,20 @@ class FetchCore:
         """The fetches in flight for whose partitions no further records are known."""
         self._slowness: dict[str, int] = {}
         self._turns: deque[Cursor] = deque()
+        self._all_paused = False
+        self._paused: dict[TopicPartition, bool] = {}
+        self.first_topics: set[bytes] | None = None
+        """Ids of the topics that existed at the start, if more can come. "latest" skips nothing in a later one."""
 
     # -- partitions
 
     def add(self, tp: TopicPartition, topic_id: bytes, position: Offset | None) -> Cursor:
         """Consume a partition from `position`, or from where `start` says."""
         assert tp not in self.cursors, f"{tp} is consumed already"
-        cursor = Cursor(tp, topic_id, position, self.settings.start)
+        start = self.settings.start
+        if start == "latest" and self.first_topics is not None and topic_id not in self.first_topics:
+            start = "earliest"
+        cursor = Cursor(tp, topic_id, position, start)
         cursor.stop = self.settings.stop_offset
         self._add(cursor)
         return cursor
@@ -162,6 +171,21 @@ class FetchCore:
         cursor.active = True
         cursor.rewind()
         self._add(cursor)
+
+    def is_paused(self, tp: TopicPartition) -> bool:
+        """Whether fetching and delivery are suspended for a partition."""
+        return self._paused.get(tp, self._all_paused)
+
+    def set_paused(self, partitions: Collection[TopicPartition] | None, paused: bool) -> None:
+        """Pause or resume partitions. None means all, including those that are assigned later."""
+        running = [cursor for tp, cursor in self.cursors.items() if not self.is_paused(tp)]
+        if partitions is None:
+            self._all_paused, self._paused = paused, {}
+        else:
+            self._paused.update(dict.fromkeys(partitions, paused))
+        for cursor in running:
+            if self.is_paused(cursor.tp) and cursor.resolved:
+                cursor.rewind()  # leaves its share of `prefetch_bytes` to the others
 
     # -- asking
 
@@ -286,6 +310,8 @@ class FetchCore:
 
     def _wants(self, cursor: Cursor, now: float) -> bool:
         if not cursor.resolved or cursor.fetching or cursor.error is not None or now < cursor.retry_at:
+            return False
+        if self.is_paused(cursor.tp):
             return False
         if cursor.in_doubt:
             return True
@@ -469,7 +495,7 @@ class FetchCore:
             if cursor.unreadable:
                 cursor.rewind()
             if cursor.buffered:
-                chunk = Chunk(cursor)
+                chunk = self.settings.new_chunk(cursor)
                 # No call from here on, until the caller has kept it: a signal handler may raise after any, and the next
                 # fetch begins behind these batches.
                 chunk.batches, cursor.buffered = cursor.buffered, chunk.batches

@@ -7,7 +7,7 @@ from typing import Literal, SupportsIndex, TypeAlias, TypeVar
 
 from quorumlog.core.consumer.cursor import Start
 from quorumlog.errors import InvalidRequest
-from quorumlog.records import Offset
+from quorumlog.records import Offset, TopicPartition
 from quorumlog.util.durations import timestamp_ms
 
 OFFSET_MAX = (1 << 63) - 1
@@ -78,6 +78,14 @@ def to_offset(name: str, given: int | Offset) -> Offset:
     """Return an offset with or without its leader epoch, checked as by `whole_number`."""
     offset, epoch = given if isinstance(given, Offset) else (given, None)
     return Offset(whole_number(name, offset), None if epoch is None else whole_number(f"leader_epoch of {name}", epoch))
+
+
+def to_partition(given: object) -> TopicPartition:
+    """Return a `(topic, partition)` pair, checked. Raises InvalidRequest."""
+    hint = "use TopicPartition(topic, partition)"
+    if not isinstance(given, tuple) or len(given) != 2:
+        raise InvalidRequest(f"{given!r} is not a partition", hint=hint)
+    return TopicPartition(text("topic", given[0], hint), whole_number("partition", given[1], PARTITION_MAX))
 
 
 def check_partitions(given: Partitions) -> dict[str, list[int] | dict[int, Offset]]:

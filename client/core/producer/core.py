@@ -9,12 +9,13 @@ import contextlib
 import math
 import random
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, PendingBatch, headers_size_bytes
 from quorumlog.core.producer.partition_sender import MAX_IN_FLIGHT, Attempt, PartitionSender
 from quorumlog.core.producer.send_plan import too_large
+from quorumlog.core.producer.serializer import Serializer
 from quorumlog.errors import Closed, DeliveryFailed, FailedBatch, Outcome, QuorumlogError, Retriable
 from quorumlog.futures import SendFuture
 from quorumlog.util.locks import interrupted, new_lock
@@ -40,6 +41,8 @@ class ProducerSettings:
     delivery_timeout: float = math.inf
     buffer_memory: int = 64 << 20
     compression: int = 0
+    wait_for_topics: bool = False
+    serializer: Serializer = field(default_factory=Serializer)
 
 
 class ProducerCore:
@@ -57,7 +60,9 @@ class ProducerCore:
         self.lock = new_lock()
         self.buffered_bytes = 0
         self.closed = False
-        self.on_topic_gone: Callable[[str], None] | None = None
+        self.loop: object = None
+        """Passed on to each batch; see `Completion.loop`."""
+        self.on_topic_gone: Callable[[str], object] | None = None
         self.on_settled: Callable[[PendingBatch], None] | None = None
         # A batch is given up when the time of its last record is over, so it may not stay open for long. But what comes
         # while MAX_IN_FLIGHT of them wait for answers, for up to half that time, has to fit into as many.
@@ -204,6 +209,7 @@ class ProducerCore:
 
     def _begin(self, sender: PartitionSender, batch: PendingBatch) -> None:
         """Let a batch be the open one, now that it has records: a signal handler that raises leaves none without."""
+        batch.loop = self.loop
         sender.seal()
         sender.open = batch
         self._busy[sender] = None
@@ -399,6 +405,16 @@ class ProducerCore:
     def unsettled(self) -> bool:
         """Whether any record waits for its outcome."""
         return bool(self._busy)
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether `take_failed` would return anything."""
+        return bool(self._failed)
+
+    def trouble(self) -> QuorumlogError | None:
+        """Return the last error of a partition whose records are waiting."""
+        with self.lock:
+            return next((sender.trouble for sender in self._busy if sender.trouble is not None), None)
 
     def unsettled_batches(self) -> list[PendingBatch]:
         """Return every batch that waits for its outcome now."""

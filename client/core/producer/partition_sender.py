@@ -33,6 +33,7 @@ from quorumlog.core.producer.batch import PendingBatch
 from quorumlog.core.producer.send_plan import TOO_LARGE_HINT
 from quorumlog.errors import Fenced, Outcome, QuorumlogError, RecordTooLarge, TimedOut
 from quorumlog.util.backoff import full_jitter
+from quorumlog.waiting import timed_out
 
 MAX_IN_FLIGHT = 5
 SEQUENCES = 1 << 31
@@ -419,12 +420,8 @@ class PartitionSender:
 
 
 def _too_late(why: str, trouble: QuorumlogError | None) -> TimedOut:
-    late = TimedOut(
-        f"not delivered within delivery_timeout: {why}" + (f"; last heard: {trouble.message}" if trouble else ""),
-        hint="see quorumlog doctor for what is slow; raise delivery_timeout to wait longer",
-    )
-    late.__cause__ = trouble
-    return late
+    hint = "run quorumlog doctor, or raise delivery_timeout to wait longer"
+    return timed_out(f"not delivered within delivery_timeout: {why}", hint, trouble)
 
 
 def record_too_large(refusal: QuorumlogError) -> RecordTooLarge:

@@ -1,14 +1,14 @@
 """What users hand to a producer, checked and cut to size."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers
 from quorumlog.core.producer.partitioner import StickyPartitioner
 from quorumlog.errors import InvalidRequest, Outcome, RecordTooLarge
 from quorumlog.proto.columns import RESERVED_HEADER_PREFIX, TRACE_HEADER
 
-HeadersLike: TypeAlias = Mapping[str, bytes | None] | Iterable[tuple[str, bytes | None]]
+HeadersLike: TypeAlias = Mapping[str, bytes | str | None] | Iterable[tuple[str, bytes | str | None]]
 Column: TypeAlias = Sequence[bytes | None]
 
 TOO_LARGE_HINT = (
@@ -30,7 +30,7 @@ def check_record(value: object, key: object) -> tuple[bytes | None, bytes | None
     """Return value and key as bytes.
 
     Raises:
-        InvalidRequest: they are something else; nothing is encoded for the user here.
+        InvalidRequest: they are neither bytes nor str.
     """
     return _as_bytes("value", value), _as_bytes("key", key)
 
@@ -40,8 +40,15 @@ def _as_bytes(name: str, given: object) -> bytes | None:
         return given
     if isinstance(given, (bytes, bytearray, memoryview)):
         return bytes(given)
-    hint = "encode it first, for example with .encode()" if isinstance(given, str) else "turn it into bytes first"
-    raise InvalidRequest(f"{name} is of type {type(given).__name__}, not bytes", hint=hint)
+    if isinstance(given, str):
+        try:
+            return given.encode()
+        except UnicodeEncodeError:
+            raise InvalidRequest(
+                f"{name} is not valid Unicode: it contains a lone surrogate", hint="send it as bytes"
+            ) from None
+    codec = f", or use client.producer({name}_codec=quorumlog.JSON)" if name in ("value", "key") else ""
+    raise InvalidRequest(f"{name} is of type {type(given).__name__}, not bytes or str", hint=f"convert it{codec}")
 
 
 def headers_of(headers: HeadersLike) -> Headers:
@@ -54,7 +61,7 @@ def headers_of(headers: HeadersLike) -> Headers:
     checked = []
     for name, value in pairs:
         if not isinstance(name, str):
-            raise InvalidRequest(f"header name {name!r} is not a string", hint="use str names and bytes values")
+            raise InvalidRequest(f"header name {name!r} is not a string", hint="use str for header names")
         try:
             name.encode()
         except UnicodeEncodeError:
@@ -81,9 +88,10 @@ def too_large(topic: str, size_bytes: int, size_bytes_max: int) -> RecordTooLarg
     )
 
 
-def column_of(given: Iterable[bytes | None]) -> Column:
-    """Return `given` as something that can be read again and cut, which a generator cannot."""
-    return given if isinstance(given, (list, tuple)) else list(given)
+def column_of(name: str, given: Iterable[Any]) -> Column:
+    """Return the values or keys of a `send_many` as a sequence of bytes. Raises InvalidRequest."""
+    column = given if isinstance(given, (list, tuple)) else list(given)
+    return column if set(map(type, column)) <= {bytes, type(None)} else [_as_bytes(name, one) for one in column]
 
 
 def plan_chunks(
@@ -100,7 +108,7 @@ def plan_chunks(
     partition.
 
     Raises:
-        InvalidRequest: the columns have different lengths, or hold something else than bytes.
+        InvalidRequest: the columns have different lengths.
         RecordTooLarge: a record is over `record_bytes_max`.
     """
     if keys is not None and len(keys) != len(values):
@@ -136,12 +144,7 @@ def _chunks(
 
 
 def _sizes(values: Column, keys: Column | None) -> list[int]:
-    """Return the size of every record in bytes; also the place where everything is found to be bytes."""
-    for name, column in (("values", values), ("keys", keys or ())):
-        types = set(map(type, column)) - {bytes, type(None)}
-        if types:
-            names = ", ".join(sorted(t.__name__ for t in types))
-            raise InvalidRequest(f"{name} contain {names}, not only bytes", hint="encode them first")
+    """Return the size of every record in bytes."""
     if keys is None and None not in values:
         lengths = map(len, values)  # type: ignore[arg-type] # no None among them
         return [RECORD_OVERHEAD_BYTES + length for length in lengths]

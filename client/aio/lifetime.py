@@ -1,0 +1,152 @@
+"""Cleanup for programs that do not call `close()`: buffered records are delivered, or their loss is logged."""
+
+import asyncio
+import contextlib
+import logging
+import sys
+import weakref
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from quorumlog.aio.channels import Pool
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.producer import Producer
+from quorumlog.errors import DeliveryFailed, FailedBatch
+from quorumlog.util.process import PROCESS, on_exit, watch_pool_termination, watch_worker_exit
+
+EXIT_SECONDS = 5.0
+"""How long the end of a program or event loop waits for each client that is still open."""
+_FAILED_BATCHES_MAX = 100
+
+_log = logging.getLogger("quorumlog")
+
+
+class Lifetime:
+    """Tracks the producers and connections of one client, without keeping the client or its producers alive."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.failed: deque[FailedBatch] = deque(maxlen=_FAILED_BATCHES_MAX)
+        """The latest failures of dropped producers. They are logged, and `Client.close` raises them too."""
+        self.closing = False
+        """Whether the client is closing, and reports the failures itself."""
+        self._pool: Pool = cluster.pool
+        self._process = PROCESS.generation
+        self._producers: weakref.WeakValueDictionary[int, Producer[Any, Any]] = weakref.WeakValueDictionary()
+        self._dropped: dict[int, Producer[Any, Any]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._shutdown_hook = self._until_loop_ends()
+        weakref.finalize(cluster, self._spawn, self.close).atexit = False
+
+    async def start(self) -> None:
+        """Attach to the running loop."""
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+            _OPEN.add(self)
+            watch_worker_exit()
+            await anext(self._shutdown_hook)
+
+    async def close(self) -> None:
+        """Close the connections and detach from the loop."""
+        await self._pool.close()
+        _OPEN.discard(self)
+        if not getattr(self._shutdown_hook, "ag_running", False):
+            await self._shutdown_hook.aclose()
+
+    # -- producers
+
+    def add(self, producer: Producer[Any, Any]) -> None:
+        """Track a new producer. Thread-safe."""
+        self._producers[id(producer)] = producer
+        producer._on_dropped = self._on_dropped
+        watch_pool_termination()
+
+    def remove(self, producer: Producer[Any, Any]) -> None:
+        """Stop tracking a producer that is closed."""
+        self._producers.pop(id(producer), None)
+        self._dropped.pop(id(producer), None)
+
+    def producers(self) -> list[Producer[Any, Any]]:
+        """Return all tracked producers, dropped ones included."""
+        held = (reference() for reference in self._producers.valuerefs())
+        return list(dict.fromkeys([*self._dropped.values(), *(one for one in held if one is not None)]))
+
+    def _on_dropped(self, producer: Producer[Any, Any]) -> None:
+        self._dropped[id(producer)] = producer
+        self._spawn(partial(self._release, producer))
+
+    async def _release(self, producer: Producer[Any, Any]) -> None:
+        await producer._drain()
+        if self.closing:
+            return
+        if failed := producer._take_failed():
+            self.failed += failed
+            _log.error("a producer was dropped without close(): %s", DeliveryFailed(failed))
+        await producer.close()
+        self.remove(producer)
+
+    def _spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start a task from a finalizer, which can run in any thread."""
+
+        def start() -> None:
+            if self in _OPEN and not self.closing:
+                task = asyncio.ensure_future(work())
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+
+        if self._loop is not None and self._process == PROCESS.generation:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(start)
+
+    # -- the end of the loop or the program
+
+    async def _until_loop_ends(self) -> AsyncGenerator[None, None]:
+        """`asyncio.run` closes asynchronous generators last, after the program's own tasks have cleaned up."""
+        try:
+            yield
+        finally:
+            if self in _OPEN and asyncio._get_running_loop() is self._loop and self._process == PROCESS.generation:
+                # Otherwise the loop warns of each generator that starts from now on. It restores the hooks itself.
+                sys.set_asyncgen_hooks(firstiter=None)
+                await self._finish()
+
+    async def _finish(self) -> None:
+        self.closing = True
+        deadline = Deadline(EXIT_SECONDS)
+        for producer in self.producers():
+            try:
+                await producer.close(timeout=deadline.left())
+            except DeliveryFailed as error:
+                _log.error("the event loop ended without closing its client: %s", error)
+        await self.close()
+
+    def finish_at_exit(self) -> None:
+        """Handle a loop that was never shut down, as after `run_until_complete`."""
+        loop = self._loop
+        if loop is None or self._process != PROCESS.generation:
+            return
+        if not loop.is_closed() and asyncio._get_running_loop() is None:
+            if not loop.is_running():
+                loop.run_until_complete(self._finish())
+            elif not self.closing:
+                with contextlib.suppress(TimeoutError):
+                    asyncio.run_coroutine_threadsafe(self._finish(), loop).result(EXIT_SECONDS + 1)
+        for producer in self.producers():
+            if count := producer._undelivered():
+                _log.error("the program ended without closing its client: %d record(s) may be lost", count)
+
+
+# A forked child keeps its parent's entries: collecting their gRPC objects there could hang.
+_OPEN: set[Lifetime] = set()
+
+
+@on_exit
+def _finish_all() -> None:
+    for lifetime in list(_OPEN):
+        lifetime.finish_at_exit()
+        if lifetime._process != PROCESS.generation:
+            import ctypes
+
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(lifetime))  # nor may the interpreter's teardown collect them

@@ -1,0 +1,31 @@
+"""Runs blocking functions outside the event loop."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import copy_context
+from typing import TypeVar
+
+_T = TypeVar("_T")
+
+
+async def in_thread(function: Callable[[], _T]) -> _T:
+    """Call `function` in a new daemon thread, with the current context variables.
+
+    An executor would refuse work once the main thread has ended, and a function that hangs in it would block the exit.
+    """
+    returned: Future[_T] = Future()
+    returned.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            returned.set_result(function())
+        except Exception as error:  # noqa: BLE001 - raised in the caller
+            returned.set_exception(error)
+
+    try:
+        threading.Thread(target=copy_context().run, args=(run,), name="quorumlog-call", daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no thread at exit
+        return function()
+    return await asyncio.wrap_future(returned)

@@ -1,0 +1,41 @@
+"""Warnings about failures that the client has been retrying for a long time."""
+
+import logging
+import math
+
+from quorumlog.errors import QuorumlogError
+
+LASTING_SECONDS = 5.0
+"""Longer than an election."""
+REPEAT_SECONDS = 60.0
+_FORGET_SECONDS = 15.0
+
+_log = logging.getLogger("quorumlog")
+
+
+class TroubleLog:
+    """Logs a failure once it has lasted, and then once a minute."""
+
+    def __init__(self) -> None:
+        self._failing: dict[str, tuple[float, float]] = {}
+        """By address: the times of the first and the latest failure in a row."""
+        self._logged_at: dict[str, float] = {}
+
+    def connected(self, address: str) -> None:
+        """Record that a node has answered."""
+        self._failing.pop(address, None)
+
+    def not_connected(self, address: str, error: QuorumlogError, now: float) -> None:
+        """Record a failed attempt to connect."""
+        first, latest = self._failing.get(address, (now, now))
+        if now - latest > _FORGET_SECONDS:
+            first = now
+        self._failing[address] = first, now
+        self.waiting(error, first, now, address)
+
+    def waiting(self, error: QuorumlogError, began: float, now: float, subject: str = "") -> None:
+        """Record why background work that began at `began` is still waiting."""
+        subject = subject or getattr(error, "address", "") or type(error).__name__
+        if now - began >= LASTING_SECONDS and now - self._logged_at.get(subject, -math.inf) >= REPEAT_SECONDS:
+            self._logged_at[subject] = now
+            _log.warning("still retrying after %.0f s: %s", now - began, error)

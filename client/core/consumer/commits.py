@@ -1,0 +1,75 @@
+"""Which position of a partition is to be committed."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, TypeAlias
+
+from quorumlog.core.consumer.cursor import Cursor, Mark
+from quorumlog.core.consumer.positions import to_offset, to_partition
+from quorumlog.errors import InvalidRequest
+from quorumlog.records import Offset, Record, TopicPartition
+
+Committable: TypeAlias = Record[Any, Any] | Iterable[Record[Any, Any]] | Mapping[TopicPartition, int | Offset]
+"""Records that were processed, or the next offset to read in each partition."""
+
+
+def positions_of(given: Committable) -> dict[TopicPartition, Offset]:
+    """Return the argument of `commit` as positions. Raises InvalidRequest."""
+    if isinstance(given, Mapping):
+        return {to_partition(tp): to_offset(f"offset of {tp}", offset) for tp, offset in given.items()}
+    unchecked: object = [given] if isinstance(given, Record) else given
+    positions: dict[TopicPartition, Offset] = {}
+    for record in unchecked if isinstance(unchecked, Iterable) else [unchecked]:
+        if not isinstance(record, Record):
+            raise InvalidRequest(
+                f"cannot commit a value of type {type(record).__name__}",
+                hint="pass a record, a list of records, or {TopicPartition(topic, partition): next_offset}",
+            )
+        tp = TopicPartition(record.topic, record.partition)
+        if tp not in positions or positions[tp].offset <= record.offset:
+            positions[tp] = Offset(record.offset + 1, record.leader_epoch)
+    return positions
+
+
+def choose(cursor: Cursor, position: Offset) -> None:
+    """Make `position` the one to commit. The records before it count as processed, and unread ones are skipped."""
+    if position.offset > cursor.next_offset():
+        cursor.move(position)
+    reading = cursor.reading
+    cursor.told = Mark(position.offset - 1, position.leader_epoch)
+    if position.offset > (_after(reading.done) or reading.position).offset:
+        reading.done = cursor.told
+    reading.chosen = position, reading.done
+
+
+def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
+    """Make the consumer's current position the one to commit."""
+    reading = cursor.reading
+    reading.chosen = None
+    if reading.handed is not None and include_in_hand:
+        reading.done = reading.handed
+    if reading.done is not None:
+        cursor.told = reading.done
+    elif reading.sought:
+        choose(cursor, reading.position)
+
+
+def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
+    """Return the position to commit; None if there is none, or if it is committed already."""
+    reading = cursor.reading
+    position = _after(reading.done if auto_commit else cursor.told)
+    if reading.chosen is not None and reading.chosen[1] is reading.done:
+        position = reading.chosen[0]
+    if position is None and reading.looked_up:
+        position = reading.position
+    # The epoch counts: in a recovered log, the same offset is another position.
+    return None if position == (cursor.committed, cursor.committed_epoch) else position
+
+
+def is_uncommitted(cursor: Cursor) -> bool:
+    """Whether records were delivered beyond the committed position."""
+    position = _after(cursor.handed)
+    return position is not None and position.offset != cursor.committed
+
+
+def _after(record: Record | Mark | None) -> Offset | None:
+    return None if record is None else Offset(record.offset + 1, record.leader_epoch)

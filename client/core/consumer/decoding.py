@@ -1,0 +1,115 @@
+"""Applies a consumer's `value_codec` and `key_codec`, in the thread that reads."""
+
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any, Literal, TypeAlias
+
+from quorumlog.codecs import Codec, CodecLike, codec_for
+from quorumlog.core.consumer.cursor import Chunk, Cursor
+from quorumlog.core.consumer.positions import one_of
+from quorumlog.errors import DecodeFailed, InvalidRequest
+from quorumlog.proto.text import printable
+from quorumlog.records import Record
+
+OnDecodeError: TypeAlias = Literal["raise", "skip"] | Callable[[DecodeFailed], object]
+
+_log = logging.getLogger("quorumlog")
+
+
+class Deserializer:
+    """The codecs of one consumer, and what it does with a record that they reject."""
+
+    def __init__(
+        self, value_codec: CodecLike[Any] | None, key_codec: CodecLike[Any] | None, on_error: OnDecodeError
+    ) -> None:
+        self._value = None if value_codec is None else codec_for(value_codec, "value_codec")
+        self._key = None if key_codec is None else codec_for(key_codec, "key_codec")
+        self._on_error = on_error if callable(on_error) else one_of("on_decode_error", on_error, ("raise", "skip"))
+
+    def chunk(self, cursor: Cursor) -> Chunk:
+        """Return an empty chunk that decodes its records, if there is a codec."""
+        return Chunk(cursor) if self._value is None and self._key is None else _DecodingChunk(cursor, self)
+
+    def decode(self, raw: Record) -> Record[Any, Any]:
+        """Return the decoded record. Raises DecodeFailed."""
+        key, value = _decode("key", self._key, raw.key, raw), _decode("value", self._value, raw.value, raw)
+        return raw._replace(key=key, value=value)
+
+    def reject(self, error: DecodeFailed) -> None:
+        """Return if the record is to be skipped; raise otherwise."""
+        if callable(self._on_error):
+            if isinstance(result := self._on_error(error), Coroutine):
+                result.close()
+                raise InvalidRequest(
+                    "on_decode_error cannot be a coroutine function", hint="catch DecodeFailed and seek() instead"
+                ) from error
+        elif self._on_error == "skip":
+            _log.warning("skipped a record: %s", error.message)
+        else:
+            raise error
+
+
+def _decode(name: str, codec: Codec[Any] | None, data: bytes | None, raw: Record) -> Any:
+    if codec is None or data is None:
+        return data
+    try:
+        return codec.decode(data)
+    except Exception as error:
+        cause = printable(" ".join(str(error).split())[:300])
+        raise DecodeFailed(
+            f"cannot decode the {name} of {raw.topic}[{raw.partition}] at offset {raw.offset}: {cause}",
+            hint=f"skip it with consumer.seek({raw.topic!r}, {raw.partition}, {raw.offset + 1}), "
+            "or set on_decode_error",
+            record=raw,
+        ) from error
+
+
+class _DecodingChunk(Chunk):
+    """Delivers the records before a bad one first, so that the failure comes at its place in the partition."""
+
+    __slots__ = ("_deserializer", "_raw")
+
+    def __init__(self, cursor: Cursor, deserializer: Deserializer) -> None:
+        super().__init__(cursor)
+        self._deserializer = deserializer
+        self._raw: deque[Record] = deque()
+
+    @property
+    def unfinished(self) -> bool:
+        return super().unfinished or self._has_raw()
+
+    def next_values(self) -> list[Any]:
+        if not self._fill():
+            return []
+        values = [record.value for record in self._records]
+        self._reading.handed = self._records[-1]
+        return values
+
+    def _keep(self, records: list[Record]) -> None:
+        self._raw = deque(records)
+
+    def _give_up(self) -> None:
+        self._raw.clear()
+        super()._give_up()
+
+    def _has_raw(self) -> bool:
+        position = self._reading.next_offset()
+        while self._raw and self._raw[0].offset < position:
+            self._raw.popleft()
+        return self.valid and bool(self._raw)
+
+    def _fill(self) -> bool:
+        while not self._unhanded():
+            if not self._has_raw() and not self._open_next():
+                return False
+            decoded = []
+            try:
+                for raw in self._raw:
+                    decoded.append(self._deserializer.decode(raw))  # noqa: PERF401 - kept when a later one fails
+            except DecodeFailed as error:
+                if not decoded:
+                    self._deserializer.reject(error)
+                    self._reading.handed = self._reading.done = error.record
+            self._records = decoded
+        return True

@@ -1,0 +1,47 @@
+"""Applies a producer's `value_codec` and `key_codec`."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from quorumlog.codecs import Codec, CodecLike, codec_for
+from quorumlog.core.producer.send_plan import Column, column_of
+from quorumlog.errors import InvalidRequest, Outcome
+
+
+class Serializer:
+    """Encodes values and keys. What has no codec passes unchanged."""
+
+    def __init__(self, value_codec: CodecLike[Any] | None = None, key_codec: CodecLike[Any] | None = None) -> None:
+        self._value = None if value_codec is None else codec_for(value_codec, "value_codec")
+        self._key = None if key_codec is None else codec_for(key_codec, "key_codec")
+        self.has_codec = value_codec is not None or key_codec is not None
+
+    def record(self, value: object, key: object) -> tuple[Any, Any]:
+        """Return the encoded value and key. Raises InvalidRequest."""
+        return _encode("value", self._value, value), _encode("key", self._key, key)
+
+    def columns(self, values: Iterable[object], keys: Iterable[object] | None) -> tuple[Column, Column | None]:
+        """Return the encoded values and keys of a `send_many`. Raises InvalidRequest."""
+        return _column("value", self._value, values), None if keys is None else _column("key", self._key, keys)
+
+
+def _column(name: str, codec: Codec[Any] | None, given: Iterable[Any]) -> Column:
+    if isinstance(given, str) or (isinstance(given, dict) and any(isinstance(one, str) for one in given)):
+        raise InvalidRequest(f"{name}s is a single {type(given).__name__}", hint="put it in a list, or use send()")
+    return column_of(name, given if codec is None else [_encode(name, codec, one) for one in given])
+
+
+def _encode(name: str, codec: Codec[Any] | None, given: object) -> Any:
+    if codec is None or given is None:
+        return given
+    try:
+        encoded: object = codec.encode(given)
+        if encoded is None:  # it would be stored as a tombstone
+            raise TypeError("encode() returned None")
+    except Exception as error:
+        raise InvalidRequest(
+            f"cannot encode the {name}: {error}",
+            hint=f"check that it matches {name}_codec",
+            outcome=Outcome.NOT_APPENDED,
+        ) from error
+    return encoded

@@ -1,0 +1,155 @@
+"""The blocking consumer. Batches are decompressed and decoded in the thread that iterates."""
+
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from types import TracebackType
+from typing import Self, TypeVar
+
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.consumer import Consumer as AsyncConsumer
+from quorumlog.aio.consumer import Pausable
+from quorumlog.core.consumer.commits import Committable, positions_of
+from quorumlog.errors import leaving
+from quorumlog.records import K, Record, TopicPartition, Typed, V
+from quorumlog.sync.session import Session
+from quorumlog.util.durations import Timeout, limit
+from quorumlog.util.frames import LoopIterator, in_signal_handler
+from quorumlog.util.process import PROCESS, check_process
+
+_T = TypeVar("_T")
+_NO_DEADLINE = Deadline(None)
+
+
+class Consumer(Typed[V, K]):
+    """Reads records; see `quorumlog.aio.Consumer`. One thread at a time iterates. The others may seek and close; a
+    `commit()` of theirs includes what that one has in hand."""
+
+    def __init__(self, session: Session, consumer: AsyncConsumer[V, K]) -> None:
+        self._session = session  # keeps the connection open
+        self._portal = session.portal
+        self._consumer = consumer
+        self._take_record = consumer.take_record
+
+    def open(self, *, timeout: Timeout = None) -> None:
+        """Look up topics and join the group; the first record asked for does this as well."""
+        self._portal.call(self._consumer.open(timeout=timeout), timeout)
+
+    def __iter__(self) -> Iterator[Record[V, K]]:
+        return self._loop(self.__next__)
+
+    def _loop(self, step: Callable[[], _T]) -> Iterator[_T]:
+        check_process(self._consumer._process, "consumer")
+        return LoopIterator(step, self._consumer._start_loop(), sys._getframe(2))
+
+    def __next__(self) -> Record[V, K]:
+        record = self._take_record()
+        while record is None:
+            if not self._portal.call(self._consumer.next_records(_NO_DEADLINE)):
+                raise StopIteration
+            record = self._take_record()
+        return record
+
+    def batches(self) -> Iterator[list[Record[V, K]]]:
+        """Iterate over lists of records as they were fetched; see `quorumlog.aio.Consumer.batches`."""
+        return self._loop(self._next_batch)
+
+    def _next_batch(self) -> list[Record[V, K]]:
+        if records := self._list(_NO_DEADLINE, None):
+            return records
+        raise StopIteration
+
+    def values(self) -> Iterator[list[V | None]]:
+        """Iterate over lists of values: the fastest way to read; see `quorumlog.aio.Consumer.values`."""
+        return self._loop(self._next_values)
+
+    def _next_values(self) -> list[V | None]:
+        while not (values := self._consumer.take_values()):
+            if self._portal.call(self._consumer.next_chunk(_NO_DEADLINE)) is None:
+                raise StopIteration
+        return values
+
+    def poll(self, *, max_records: int = 500, timeout: Timeout = 1.0) -> list[Record[V, K]]:
+        """Return up to `max_records` records, an empty list if none came; see `quorumlog.aio.Consumer.poll`."""
+        AsyncConsumer.check_max_records(max_records)
+        return self._list(Deadline(limit("timeout", timeout)), max_records)
+
+    def _list(self, deadline: Deadline, max_records: int | None) -> list[Record[V, K]]:
+        consumer = self._consumer
+        records = consumer.take_list(max_records)
+        while not records:
+            if self._portal.call(consumer.next_chunk(deadline), deadline.left()) is None:
+                return []
+            records = consumer.take_list(max_records)
+        return records
+
+    def commit(self, offsets: Committable | None = None, *, timeout: Timeout = 30.0) -> None:
+        """Commit everything handed out so far; see `quorumlog.aio.Consumer.commit`."""
+        positions = None if offsets is None else positions_of(offsets)
+        self._portal.call(self._consumer.commit(positions, timeout=timeout), timeout)
+
+    def seek(self, topic: str, partition: int, offset: int, *, leader_epoch: int | None = None) -> None:
+        """Go on from another offset; see `quorumlog.aio.Consumer.seek`."""
+        self._portal.call(_run(partial(self._consumer.seek, topic, partition, offset, leader_epoch=leader_epoch)))
+
+    def pause(self, partitions: Pausable = None) -> None:
+        """Stop fetching and delivering these partitions, or all; see `quorumlog.aio.Consumer.pause`."""
+        self._portal.call(_run(partial(self._consumer.pause, partitions)))
+
+    def resume(self, partitions: Pausable = None) -> None:
+        """Continue paused partitions from where they stopped. None resumes all."""
+        self._portal.call(_run(partial(self._consumer.resume, partitions)))
+
+    def paused(self) -> set[TopicPartition]:
+        """Return the assigned partitions that are paused."""
+        return self._consumer.paused()
+
+    def stop(self) -> None:
+        """End iteration after the current record. Safe in a signal handler; see `quorumlog.aio.Consumer.stop`."""
+        self._consumer.stop()
+
+    @property
+    def stopped(self) -> bool:
+        """Whether `stop` was called; the condition for a loop around `poll`."""
+        return self._consumer.stopped
+
+    def assignment(self) -> set[TopicPartition]:
+        """Return the partitions this consumer has now."""
+        return self._consumer.assignment()
+
+    def positions(self) -> dict[TopicPartition, int]:
+        """Return, per partition, the offset of the next record to hand out; -1 where that is not known yet."""
+        return self._consumer.positions()
+
+    def lag(self) -> dict[TopicPartition, int]:
+        """Return, per partition, the records between position and high watermark as last heard."""
+        return self._consumer.lag()
+
+    def close(self, *, timeout: Timeout = 10.0) -> None:
+        """Commit what is done and leave the group; see `quorumlog.aio.Consumer.close`.
+
+        In a signal handler that interrupts the reading, it acts like `stop`: the current record is finished first.
+        """
+        consumer = self._consumer
+        if consumer._process != PROCESS.generation:
+            return
+        if (consumer._loop_open or consumer._chunk is not None) and in_signal_handler():
+            consumer._close_requested = True
+            consumer.stop()
+            return
+        self._consumer.end_handling()
+        self._portal.call(self._consumer.close(timeout=timeout), timeout)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with leaving("consumer", error):
+            self._consumer.end_handling(error)
+            self.close()
+
+
+async def _run(function: Callable[[], None]) -> None:
+    function()

@@ -1,0 +1,62 @@
+"""Runs the client's event loop under gevent, where its thread is a greenlet."""
+
+import asyncio
+import sys
+from functools import cache
+from typing import Any
+
+import greenlet
+from gevent import get_hub
+from gevent.selectors import GeventSelector
+
+from quorumlog.util.process import PROCESS
+
+_OUTSIDE = "_quorumlog_other_state"
+
+
+class _Selector(GeventSelector):  # type: ignore[misc]
+    """Greenlets survive a fork. The copy of the loop in the child must not touch the parent's sockets."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._process = PROCESS.generation
+
+    def select(self, timeout: float | None = None) -> Any:
+        events = super().select(timeout)
+        while self._process != PROCESS.generation:
+            get_hub().switch()
+        return events
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Return a loop that only the current greenlet sees.
+
+    asyncio keeps the running loop per OS thread. If other greenlets saw it, a second client could not start, and Django
+    would refuse every database query as running "in an async context".
+    """
+    _trace_switches(get_hub())
+    current = greenlet.getcurrent()
+    setattr(current, _OUTSIDE, (None, (None, None)))
+    _swap_state(current)
+    return asyncio.SelectorEventLoop(_Selector())
+
+
+def _swap_state(owner: object) -> None:
+    other = getattr(owner, _OUTSIDE, None)
+    if other is not None:
+        setattr(owner, _OUTSIDE, (asyncio._get_running_loop(), sys.get_asyncgen_hooks()))
+        asyncio._set_running_loop(other[0])
+        sys.set_asyncgen_hooks(*other[1])
+
+
+@cache
+def _trace_switches(_hub: object) -> None:
+    """Swap asyncio's state on each switch from or to a loop's greenlet. Installed once per hub, that is, per thread."""
+
+    def trace(event: str, origin_and_target: Any) -> None:
+        for one in origin_and_target:
+            _swap_state(one)
+        if previous is not None:
+            previous(event, origin_and_target)
+
+    previous = greenlet.settrace(trace)

@@ -1,0 +1,63 @@
+"""Keeps the program's logging handlers out of the client's background thread.
+
+A handler may be slow, or may itself send to quorumlog while holding its lock. The background thread would then wait for
+the handler, and the handler for the thread.
+"""
+
+import logging
+import threading
+from collections import deque
+from contextvars import Context, copy_context
+
+from quorumlog.util.process import PROCESS
+
+_LOGGERS = ("quorumlog", "asyncio", "grpc._cython.cygrpc", "grpc.aio._call", "grpc._common")
+_RECORDS_MAX = 10_000
+_DRAIN_SECONDS = 1.0
+
+
+class LogRelay(logging.Filter):
+    """Passes the records that the creating thread logs to another thread, which runs only while there are any."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._owner = threading.get_ident(), PROCESS.generation
+        self._records: deque[tuple[Context, logging.LogRecord]] = deque(maxlen=_RECORDS_MAX)
+        self._running = threading.Lock()
+        self._thread: threading.Thread | None = None
+        for name in _LOGGERS:
+            logging.getLogger(name).addFilter(self)
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Take a record of the creating thread, and let all others through."""
+        if (threading.get_ident(), PROCESS.generation) != self._owner:
+            return True
+        self._records.append((copy_context(), record))
+        if self._running.acquire(blocking=False):
+            thread = threading.Thread(target=self._emit, name="quorumlog-log", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError:  # Python 3.12 starts no thread at exit
+                self._records.pop()
+                self._running.release()
+                return True
+            self._thread = thread
+        return False
+
+    def _emit(self) -> None:
+        while True:
+            try:
+                while self._records:
+                    context, record = self._records.popleft()
+                    context.run(logging.getLogger(record.name).handle, record)
+            finally:
+                self._running.release()
+            if not (self._records and self._running.acquire(blocking=False)):
+                return
+
+    def close(self) -> None:
+        """Stop relaying, and give the remaining records a moment to be written."""
+        for name in _LOGGERS:
+            logging.getLogger(name).removeFilter(self)
+        if self._thread is not None:
+            self._thread.join(_DRAIN_SECONDS)

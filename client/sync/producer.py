@@ -1,0 +1,116 @@
+"""The blocking producer. Records go into the buffer from the calling thread."""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from types import TracebackType
+from typing import Self, TypeVar
+
+from quorumlog.aio.client import Client as AsyncClient
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.producer import Producer as AsyncProducer
+from quorumlog.core.producer.send_plan import HeadersLike, headers_of
+from quorumlog.errors import Closed, ForkedProcess, leaving
+from quorumlog.futures import BulkFuture, SendFuture
+from quorumlog.records import SentK, SentV, Typed
+from quorumlog.sync.session import Session
+from quorumlog.util.durations import Timeout, When, limit
+from quorumlog.util.process import PROCESS
+
+_T = TypeVar("_T")
+
+
+class Producer(Typed[SentV, SentK]):
+    """Sends records; see `quorumlog.aio.Producer`. Safe to share between threads.
+
+    It keeps working in a forked child, with a new producer id and an empty buffer.
+    """
+
+    def __init__(self, session: Session, create: Callable[[AsyncClient], AsyncProducer[SentV, SentK]]) -> None:
+        self._session = session
+        self._create = create
+        self._latest = create(session.client)
+        self._by_process = {PROCESS.generation: self._latest}
+        self._try_send = self._latest.try_send
+        self._serializer = self._latest._serializer
+
+    @property
+    def _producer(self) -> AsyncProducer[SentV, SentK]:
+        """The asyncio producer of this process."""
+        producer = self._by_process.get(PROCESS.generation)
+        if producer is None:
+            if self._latest.closed:
+                raise Closed("the producer is closed", hint="open another one: client.producer()")
+            producer = self._by_process.setdefault(PROCESS.generation, self._create(self._session.client))
+            self._latest, self._try_send = producer, producer.try_send
+        return producer
+
+    def send(
+        self,
+        topic: str,
+        value: SentV | None,
+        *,
+        key: SentK | None = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        timestamp: When | None = None,
+        timeout: Timeout = None,
+    ) -> SendFuture:
+        """Put one record into the buffer and return its future; see `quorumlog.aio.Producer.send`."""
+        pairs = headers_of(headers) if headers is not None else ()
+        if self._serializer.has_codec:
+            value, key = self._serializer.record(value, key)
+        try:
+            future = self._try_send(topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp)
+            if future is not None:
+                return future
+        except ForkedProcess:
+            pass
+        attempt = partial(
+            self._producer.try_send, topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp
+        )
+        return self._retry(attempt, topic, Deadline(limit("timeout", timeout)))
+
+    def send_many(
+        self,
+        topic: str,
+        values: Iterable[SentV | None],
+        *,
+        keys: Iterable[SentK | None] | None = None,
+        partition: int | None = None,
+        timestamp: When | None = None,
+        timeout: Timeout = None,
+    ) -> BulkFuture:
+        """Put many records into the buffer, column by column; see `quorumlog.aio.Producer.send_many`."""
+        deadline = Deadline(limit("timeout", timeout))
+        columns = self._serializer.columns(values, keys)
+        producer = self._producer
+        chunks = self._retry(partial(producer.try_plan, topic, *columns, partition), topic, deadline)
+        return BulkFuture(
+            [self._retry(partial(producer.try_extend, topic, chunk, timestamp), topic, deadline) for chunk in chunks]
+        )
+
+    def _retry(self, attempt: Callable[[], _T | None], topic: str, deadline: Deadline) -> _T:
+        """Repeat `attempt` until the topic is known and the buffer has room."""
+        producer = self._producer
+        while True:
+            seen = producer.progress(topic)
+            if (result := attempt()) is not None:
+                return result
+            self._session.call(producer.ready(topic, deadline, seen), deadline.left())
+
+    def flush(self, *, timeout: Timeout = None) -> None:
+        """Wait until everything sent so far is acknowledged or given up; see `quorumlog.aio.Producer.flush`."""
+        self._session.call(self._producer.flush(timeout=timeout), timeout)
+
+    def close(self, *, timeout: Timeout = None) -> None:
+        """Flush and let go of everything; see `quorumlog.aio.Producer.close`."""
+        self._session.call(self._producer.close(timeout=timeout), timeout)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with leaving("producer", error):
+            self._session.call(self._producer.__aexit__(kind, error, trace))

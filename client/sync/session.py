@@ -1,0 +1,146 @@
+"""The connection behind a blocking client: replaced after a fork, closed when dropped and at exit."""
+
+import asyncio
+import contextlib
+import logging
+import weakref
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from quorumlog.aio import lifetime
+from quorumlog.aio.client import Client as AsyncClient
+from quorumlog.errors import Closed, QuorumlogError, client_closed
+from quorumlog.sync.portal import Portal
+from quorumlog.util.durations import Timeout
+from quorumlog.util.process import PROCESS, on_exit
+
+_T = TypeVar("_T")
+_log = logging.getLogger("quorumlog")
+
+
+class _Backend:
+    """An asyncio client and its thread, in one process."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self.client = client
+        self.portal = Portal()
+        self.process = PROCESS.generation
+        self._releasing: asyncio.Task[None] | None = None
+        _OPEN.add(self)
+
+    def close(self, timeout: Timeout) -> None:
+        try:
+            with contextlib.suppress(Closed):  # by another thread
+                self.portal.call(self.client.close(timeout=timeout), timeout)
+        finally:
+            _OPEN.discard(self)
+            self.portal.close()
+
+    def release(self) -> None:
+        """Close in the background: a finalizer must not wait."""
+
+        def start() -> None:
+            self._releasing = asyncio.ensure_future(self._release())
+
+        if self in _OPEN and self.process == PROCESS.generation:
+            self.portal.hand_over(start)
+
+    async def _release(self) -> None:
+        for producer in self.client._lifetime.producers():
+            await producer._drain()
+        if self.client._lifetime.closing:  # the program is ending
+            return
+        try:
+            self.client._lifetime.failed.clear()  # already logged
+            await self.client.close()
+        except QuorumlogError as error:
+            _log.error("a client was dropped without close(): %s", error)
+        self.portal.stop(then=lambda: _OPEN.discard(self))
+
+    async def _close_at_exit(self) -> None:
+        if self._releasing is not None and self.client._lifetime.closing:
+            await asyncio.wait([self._releasing], timeout=lifetime.EXIT_SECONDS)
+        else:
+            self.client._lifetime.failed.clear()
+            await self.client.close(timeout=lifetime.EXIT_SECONDS)
+
+    def close_at_exit(self) -> None:
+        try:
+            with contextlib.suppress(Closed):
+                self.portal.call(self._close_at_exit(), lifetime.EXIT_SECONDS)
+        except QuorumlogError as error:
+            self.client._lifetime.closing = True
+            _log.error("the program ended without closing its client: %s", error)
+        with contextlib.suppress(QuorumlogError):
+            self.portal.check_thread()
+            self.portal.close()
+        _OPEN.discard(self)
+
+
+class Session:
+    """Shared by a blocking client and everything created from it. The connection closes when nothing refers to it."""
+
+    def __init__(self, client: AsyncClient, timeout: Timeout) -> None:
+        self._closed = False
+        self._backends: dict[int, _Backend] = {}
+        self._latest = backend = self._add_backend(client)
+        try:
+            backend.portal.call(client.connect(timeout=timeout), timeout)
+        except BaseException:
+            backend.close(0)
+            raise
+
+    @property
+    def client(self) -> AsyncClient:
+        """The asyncio client of this process."""
+        return self._backend().client
+
+    @property
+    def portal(self) -> Portal:
+        """The portal of this process."""
+        return self._backend().portal
+
+    def call(self, work: Coroutine[Any, Any, _T], timeout: Timeout = None) -> _T:
+        """Run a coroutine of `client`; see `Portal.call`."""
+        return self._backend().portal.call(work, timeout)
+
+    def close(self, timeout: Timeout) -> None:
+        """Close the connection of this process."""
+        backend = self._backends.get(PROCESS.generation)
+        if backend is None or self._closed:
+            self._closed = True
+            return
+        backend.portal.check_thread()
+        try:
+            backend.close(timeout)
+        finally:
+            self._closed = True
+
+    def _backend(self) -> _Backend:
+        backend = self._backends.get(PROCESS.generation)
+        if backend is None:
+            if self._closed:
+                raise client_closed()
+            backend = self._latest = self._add_backend(self._latest.client._copy_for_child())
+        return backend
+
+    def _add_backend(self, client: AsyncClient) -> _Backend:
+        new = _Backend(client)
+        weakref.finalize(self, new.release).atexit = False
+        new.portal.call(client._start())
+        # No lock, which a fork or a signal handler could find held: of two threads, the first wins.
+        backend = self._backends.setdefault(new.process, new)
+        if backend is not new:
+            new.release()
+        return backend
+
+
+_OPEN: set[_Backend] = set()
+
+
+@on_exit
+def leave_all() -> None:
+    """Close the clients that this process has left open."""
+    for backend in list(_OPEN):
+        if backend.process == PROCESS.generation:
+            backend.close_at_exit()
