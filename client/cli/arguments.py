@@ -7,13 +7,13 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from pathlib import Path
 from typing import Any, Literal
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.tls import VARIABLE
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.waiting import Waiting
+from quorumlog.proto.paths import user_path
 from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size
 from quorumlog.sync import Client, connect
 from quorumlog.util.clock import wall_seconds
@@ -95,11 +95,6 @@ def byte_size(text: str) -> int:
         return parse_size(text)
     except UnitInvalid as error:
         raise argparse.ArgumentTypeError(str(error)) from None
-
-
-def user_path(text: str) -> Path:
-    """Return a path with `~` expanded, which shells leave alone in `--option=~/x` and in quotes."""
-    return Path(text if os.path.exists(text) else os.path.expanduser(text))
 
 
 def utf8(given: str) -> str:

@@ -3,8 +3,8 @@
 import argparse
 from pathlib import Path
 
-from quorumlog.cli.arguments import user_path
 from quorumlog.cli.errors import UsageError
+from quorumlog.proto.paths import user_path
 
 
 def completion(parser: argparse.ArgumentParser) -> None:

@@ -16,13 +16,13 @@ from quorumlog.cli.arguments import (
     position,
     positive,
     positive_32,
-    user_path,
     whole_32,
 )
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.formats import FORMAT_HELP, formatter, record_json
 from quorumlog.cli.output import Progress, counted, note
 from quorumlog.cli.streams import reason
+from quorumlog.proto.paths import user_path
 from quorumlog.records import Record
 from quorumlog.sync import Client, Consumer
 from quorumlog.util.arrow import parquet_writer

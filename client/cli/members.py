@@ -10,13 +10,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from quorumlog.cli.arguments import add_common, open_client, positive_32, user_path, whole_32
+from quorumlog.cli.arguments import add_common, open_client, positive_32, whole_32
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.plans import Placements, read_plan
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
 from quorumlog.descriptions import MovingPartition, PlacementChange, Recovery
 from quorumlog.errors import NotYetAvailable, QuorumlogError
+from quorumlog.proto.paths import user_path
 from quorumlog.proto.text import printable
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client

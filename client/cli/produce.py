@@ -8,13 +8,14 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from quorumlog.cli.arguments import add_bootstrap, duration, open_client, pair, user_path, whole_32
+from quorumlog.cli.arguments import add_bootstrap, duration, open_client, pair, whole_32
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.input_files import STDIN, add_input_options, format_of, located, read_records
 from quorumlog.cli.input_formats import InputRecord
 from quorumlog.cli.output import Progress, counted, note
 from quorumlog.errors import DeliveryFailed, QuorumlogError, UnknownPartition
 from quorumlog.futures import SendFuture
+from quorumlog.proto.paths import user_path
 from quorumlog.sync import Producer
 
 _REPARTITION_HINT = "use --repartition to choose partitions by key, or a topic with more partitions"

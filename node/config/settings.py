@@ -417,6 +417,7 @@ def split_address(address: str, name: str) -> tuple[str, int]:
 
 def address_problem(address: str) -> str | None:
     """Why `address` is not one `host:port`, or None. gRPC itself would wrap a port above 65535 around."""
+    address = re.sub(r"^(dns:///|(dns|ipv[46]):(?=.*:))", "", address)  # gRPC's name resolvers
     host, _, port = address.rpartition(":")
     if "://" in address:
         return f"leave out {address.partition('://')[0] + '://'!r}"
