@@ -58,7 +58,7 @@ class EntryDamaged(StorageCorrupt):
 
 
 class LogLost(StorageCorrupt):
-    """Nothing says any more where the log of a group begins and ends. The replica has to begin anew, in REPAIR; the
+    """Nothing says any more where the log of a group begins and ends. The replica must be reset, in REPAIR; the
     other groups of the node go on.
     """
 

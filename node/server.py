@@ -153,7 +153,7 @@ class NodeServer:
             log.info(
                 "node %d is uninitialized: run `quorumlog cluster init` or `quorumlog cluster add`", config.node_id
             )
-        # Last, because the first caller may already hand over a founding record, or ask who this is.
+        # Last, because the first caller may already hand over a bootstrap record, or ask who this is.
         await self._servers.serve()
         if self._rotation is not None:
             self._tasks.append(asyncio.create_task(self._rotation.watch()))
@@ -332,7 +332,7 @@ class NodeServer:
     async def found(
         self, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
     ) -> peer_pb2.FoundResponse:
-        """Take the founding record, if it names this node as it is now, or if it was admitted later."""
+        """Take the bootstrap record, if it names this node as it is now, or if it was admitted later."""
         return await self._bootstrap.take(founding, admitted)
 
     async def add_node(self, request: client_pb2.AddNodeRequest) -> client_pb2.AddNodeResponse:
@@ -352,7 +352,7 @@ class NodeServer:
     # ----------------------------------------------------------------------------------------------------------- peers
 
     def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
-        """Why a peer's stream is turned away; None when it is welcome."""
+        """Why a peer's stream is rejected; None when it is welcome."""
         if self._broker is None and hello.to_node_id == self.node_id:
             self._bootstrap.greeted_by[hello.node_id] = hello
         refusal = self._handshake.refuse(hello, self._broker)
@@ -416,7 +416,7 @@ class NodeServer:
     # ---------------------------------------------------------------------------------------------------- coordination
 
     def _renew_plane(self, peers: Sequence[int]) -> None:
-        """Begin anew with a plane of other members when nodes came or left; what it knew is said again in seconds."""
+        """Restart with a plane of other members when nodes came or left; what it knew is said again in seconds."""
         if self._plane is None or self._coordination_driver is None or self._broker is None:
             return
         if self._plane.member_ids != {self.node_id, *peers}:

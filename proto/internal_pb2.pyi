@@ -219,7 +219,7 @@ class Lineage(_message.Message):
     session_id: _builtins.int
     """of one more, as long as no other process has seen what it left behind"""
     repair_id: _builtins.bytes
-    """with another one the lineage begins anew"""
+    """with another one the lineage is reset"""
     forgotten: _builtins.int
     """how many came before the ancestors named here"""
     @_builtins.property
@@ -726,7 +726,7 @@ Global___DrainNode: _TypeAlias = DrainNode  # noqa: Y015
 
 @_typing.final
 class ChangePlacement(_message.Message):
-    """New wishes where replicas shall be. All of them or none: refused when one of the groups has moved on."""
+    """New target assignments. All of them or none: refused when one of the groups has moved on."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -781,9 +781,9 @@ Global___GroupPlacement: _TypeAlias = GroupPlacement  # noqa: Y015
 
 @_typing.final
 class ReportPlacement(_message.Message):
-    """The leaders of groups have committed under configurations that are the wish: whoever is in one no more may forget the group.
+    """The leaders of groups have committed under configurations that are the target assignment: whoever is in one no more may forget the group.
     Of version 0 it says that a group has committed for the first time: only from there on may its placement change. A group
-    whose wish has changed since is passed over.
+    whose target assignment has changed since is passed over.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -833,7 +833,7 @@ Global___SettledGroup: _TypeAlias = SettledGroup  # noqa: Y015
 @_typing.final
 class InheritReplica(_message.Message):
     """A group was recovered from a replica that the catalogue does not know, as from quarantine. The node takes the place of its
-    earlier incarnation; where there is none, it is among those that are leaving, until the group has settled anew.
+    earlier incarnation; where there is none, it is among those that are leaving, until the group has settled again.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -865,7 +865,7 @@ Global___InheritReplica: _TypeAlias = InheritReplica  # noqa: Y015
 
 @_typing.final
 class ChangeVoters(_message.Message):
-    """The wish who votes in __cluster; every other node learns."""
+    """The target voters of __cluster; every other node learns."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -904,7 +904,7 @@ class SkipIds(_message.Message):
     """of group ids, and of producer ids"""
     catalogue_versions: _builtins.int
     doubt_placements: _builtins.bool
-    """it may have forgotten moves as well: every group has to settle anew"""
+    """it may have forgotten moves as well: every group has to settle again"""
     def __init__(
         self,
         *,
@@ -951,7 +951,7 @@ class ClusterSnapshot(_message.Message):
     def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicState]: ...
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """wish for __cluster"""
+        """target assignment for __cluster"""
 
     @_builtins.property
     def draining(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -1055,9 +1055,9 @@ class PartitionState(_message.Message):
     partition: _builtins.int
     group_id: _builtins.int
     placement_version: _builtins.int
-    """raised with each change of the wish"""
+    """raised with each change of the target assignment"""
     settled: _builtins.bool
-    """the group's leader has reported that its configuration is the wish"""
+    """the group's leader has reported that its configuration is the target assignment"""
     replicas_wanted: _builtins.int
     """more than there are replicas while nodes are missing"""
     in_doubt: _builtins.bool
@@ -1070,11 +1070,11 @@ class PartitionState(_message.Message):
     """preferred until it lost its data folder, while a replica is missing; 0: none"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacedReplica]:
-        """the wish, preferred leader first"""
+        """the target assignment, preferred leader first"""
 
     @_builtins.property
     def leaving(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacedReplica]:
-        """out of the wish, and perhaps still in the group's configuration"""
+        """out of the target assignment, and perhaps still in the group's configuration"""
 
     def __init__(
         self,
@@ -1807,7 +1807,7 @@ Global___OwnedPartition: _TypeAlias = OwnedPartition  # noqa: Y015
 @_typing.final
 class ReplicaDescriptor(_message.Message):
     """---------------------------------------------------------------------------------------------------------------------------
-    A replica on its node: written when it is born, in the same batch as the index of __cluster that bore it
+    A replica on its node: written when it is created, in the same batch as the index of __cluster that created it
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1830,7 +1830,7 @@ class ReplicaDescriptor(_message.Message):
     """from quarantine, and not all there yet: a start deletes it"""
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """at birth; empty for a replica that learns from the log who votes"""
+        """at creation; empty for a replica that learns from the log who votes"""
 
     @_builtins.property
     def learners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1869,8 +1869,8 @@ class GroupConfiguration(_message.Message):
     OUTGOING_FIELD_NUMBER: _builtins.int
     PLACEMENT_VERSION_FIELD_NUMBER: _builtins.int
     placement_version: _builtins.int
-    """Of the wish that the leader went towards (Partition.placement_version, in `__cluster` its voters_version); 0 for
-    the configuration of a birth.
+    """Of the target assignment that the leader went towards (Partition.placement_version, in `__cluster` its voters_version); 0 for
+    the initial configuration.
     """
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -1897,7 +1897,7 @@ Global___GroupConfiguration: _TypeAlias = GroupConfiguration  # noqa: Y015
 @_typing.final
 class ConfigurationHistory(_message.Message):
     """The configurations that a group's log holds, written with the entries they stand in, oldest first. The first one is in
-    force at the beginning of the log, or was when the replica was born.
+    force at the beginning of the log, or was when the replica was created.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2070,7 +2070,7 @@ Global___Recovered: _TypeAlias = Recovered  # noqa: Y015
 
 @_typing.final
 class PartitionSnapshot(_message.Message):
-    """The fold over the log of a user partition."""
+    """The state of a user partition."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2090,7 +2090,7 @@ class PartitionSnapshot(_message.Message):
     """set once the partition has a Kafka batch"""
     @_builtins.property
     def producers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """a ProducerState each: most pass from fold to fold as they are"""
+        """a ProducerState each: most pass from snapshot to snapshot as they are"""
 
     @_builtins.property
     def queues(self) -> Global___QueuesSnapshot: ...

@@ -70,7 +70,7 @@ class Hello(_message.Message):
     peer_address: _builtins.str
     """of the sender, for whoever does not know it yet"""
     lineage: _builtins.bytes
-    """internal.Lineage of the sender's data folder, see node/broker/witness.py"""
+    """internal.Lineage of the sender's data folder, see node/broker/repair/rollback_detection.py"""
     @_builtins.property
     def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"level=N": the highest cluster feature level that the sender supports"""
@@ -131,7 +131,7 @@ Global___HelloAnswer: _TypeAlias = HelloAnswer  # noqa: Y015
 
 @_typing.final
 class Receipt(_message.Message):
-    """Without these the sender slows down, and puts more into each frame: see node/rpc/window.py."""
+    """Without these the sender slows down, and puts more into each frame: see node/peer/flow_control.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -402,7 +402,7 @@ class SnapshotAnswer(_message.Message):
     position: _builtins.int
     """this much of the whole is here"""
     refused: _builtins.bool
-    """it did not fit its checksum, or cannot be read: begin anew"""
+    """it did not fit its checksum, or cannot be read: start over"""
     serial: _builtins.int
     """of the chunk that this answers"""
     def __init__(

@@ -61,7 +61,7 @@ class PeerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Identify(self, request, context):
-        """Hands the founding record to a node that waits; and asks a node who it is.
+        """Hands the bootstrap record to a node that waits; and asks a node who it is.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -1,4 +1,4 @@
-"""Which nodes a cluster is founded from where the operator names none: those that wait at `peers`."""
+"""Discovers uninitialized nodes through the `peers` setting, for `cluster init --expect`."""
 
 from __future__ import annotations
 

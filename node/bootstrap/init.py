@@ -57,7 +57,7 @@ def _refuse_claimed(
 
 
 class ClusterBootstrap:
-    """Takes one founding record in the life of a data folder; every other one is refused.
+    """Takes one bootstrap record in the life of a data folder; every other one is refused.
 
     Args:
         opened: the data folder.
@@ -86,11 +86,11 @@ class ClusterBootstrap:
         self._begin = begin
         self._stopping = stopping
         self._node_id = descriptor.node_id
-        # A peer may hand the founding record over on both of its lanes at once.
+        # A peer may hand the bootstrap record over on both of its lanes at once.
         self._taking = asyncio.Lock()
         self._takers: set[asyncio.Task[peer_pb2.FoundResponse]] = set()
         self.record: internal_pb2.Founding | None = None
-        """The founding record, once the node is a member."""
+        """The bootstrap record, once the node is a member."""
         self.wiped: str | None = None
         """Set while the node waits although a cluster knows it: that it does so under another incarnation."""
         self.greeted_by: dict[int, peer_pb2.Hello] = {}
@@ -194,7 +194,7 @@ class ClusterBootstrap:
     async def take(
         self, record: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None = None
     ) -> peer_pb2.FoundResponse:
-        """Take the founding record, if it names this node under its present incarnation, or if that is the one which
+        """Take the bootstrap record, if it names this node under its present incarnation, or if that is the one which
         the cluster has `admitted` later.
 
         A caller that goes away meanwhile stops nothing: the thread that writes the identity cannot be stopped, and
@@ -238,7 +238,7 @@ class ClusterBootstrap:
             await asyncio.to_thread(save_identity, self._opened.files, identity)
             if self._stopping():
                 return stopping
-            # From now on another founding record is refused.
+            # From now on another bootstrap record is refused.
             self._opened = replace(self._opened, identity=identity)
             self._begin_as(record)
         return peer_pb2.FoundResponse(accepted=True)

@@ -1,6 +1,6 @@
 """Joins an uninitialized node to this cluster: on an operator's order, or automatically after it lost its data.
 
-A link that is turned away because its peer waits offers it the founding record, and asks it who it is. The rules for
+A link that is rejected because its peer waits offers it the bootstrap record, and asks it who it is. The rules for
 both are in broker/controller/node_admission.py.
 """
 
@@ -93,7 +93,7 @@ class NodeJoin:
         return await done
 
     async def on_waiting_peer(self, link: PeerLink) -> None:
-        """A peer waits: hand it the founding record, or have it admitted."""
+        """A peer waits: hand it the bootstrap record, or have it admitted."""
         node_admission, refusal = self._broker.node_admission, None
         if node_admission.may_hand_over(link.node_id):
             refusal = await hand_over(link.channel(), self._broker.founding, node_admission.admission_of(link.node_id))

@@ -591,18 +591,18 @@ class Broker(ReplicaHooks):
         self.cluster.on_applied(index)
 
     def _on_catalogue(self, index: int, change: CatalogueChange) -> None:
-        self._on_born(self.replica_manager.on_applied(index, change.born))
+        self._on_created(self.replica_manager.on_applied(index, change.created))
         self._on_gone(self.replica_manager.on_removed((*change.removed, *change.moved)))
         self.reassigner.on_moved(change.moved)
         self.scheduler.on_moved(change.moved)
-        if change.born or change.removed:
+        if change.created or change.removed:
             self.groups.on_catalogue_changed()
         if change.node is not None:
             self.liveness.on_member(change.node.node_id, self.clock.now())
-        if change.node is not None or change.born or change.recovered or change.upgraded:
+        if change.node is not None or change.created or change.recovered or change.upgraded:
             self._on_nodes_changed()
 
-    def _on_born(self, replicas: Iterable[Replica]) -> None:
+    def _on_created(self, replicas: Iterable[Replica]) -> None:
         preferred: list[Replica] = []
         for replica in replicas:
             group = self.catalogue.group(replica.group_id)
@@ -613,7 +613,7 @@ class Broker(ReplicaHooks):
         self._campaign_again(preferred, CAMPAIGN_AGAIN_SECONDS + len(preferred) * CAMPAIGN_AGAIN_PER_GROUP_SECONDS)
 
     def _campaign_again(self, replicas: Sequence[Replica], pause_seconds: float) -> None:
-        """The others may not have been born yet: the leader of `__cluster` asks for their votes in the turn in which it
+        """The other replicas may not exist yet: the leader of `__cluster` asks for their votes in the turn in which it
         tells them of the topic, on the quicker lane. So ask again after ever longer pauses, the last one as long as the
         usual timeout; the real one is longer while many groups are awake.
         """
@@ -644,8 +644,8 @@ class Broker(ReplicaHooks):
 
     def _on_cluster_installed(self, replica: Replica) -> None:
         index = replica.applied
-        born, gone = self.replica_manager.on_installed(index)
-        self._on_born(born)
+        created, gone = self.replica_manager.on_installed(index)
+        self._on_created(created)
         self._on_gone(gone)
         self.groups.on_catalogue_changed()
         self._on_nodes_changed()
@@ -676,7 +676,7 @@ class Broker(ReplicaHooks):
     # ------------------------------------------------------------------------------------------------ cluster and self
 
     def _found_catalogue(self) -> None:
-        """The first leader of `__cluster` writes the founding record into it."""
+        """The first leader of `__cluster` writes the bootstrap record into it."""
         if self.catalogue.founding is not None or not self.cluster.decides or self._founding_proposed:
             return
         self._founding_proposed = True
@@ -722,7 +722,7 @@ class Broker(ReplicaHooks):
             self.shutdown.begin()
 
     def snapshot_all(self) -> None:
-        """Write a fold of every group into the next batch, so that the next start has little to replay."""
+        """Write a snapshot of every group into the next batch, so that the next start has little to replay."""
         for replica in self.multi.replicas.values():
             if replica.stopped is None:
                 replica.snapshot_now(self.multi.next_batch)

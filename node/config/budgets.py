@@ -1,4 +1,4 @@
-"""What follows from `memory_bytes`."""
+"""Cache, queue and request limits derived from `memory_bytes`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Budgets(NamedTuple):
     is frozen must not cost their sum."""
     window_bytes: int | None
     """What a stream may send before it is read. None leaves it to gRPC, which begins with megabytes and follows the
-    link: on a small node that comes in faster than it can be hung up on."""
+    link: on a small node that comes in faster than it can be disconnected."""
     request_bytes: int
     inflated_bytes: int
     connections: int

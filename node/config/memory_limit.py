@@ -1,4 +1,4 @@
-"""How much memory a node may count on where `memory_bytes` does not say."""
+"""Detects the available memory when `memory_bytes` is not set."""
 
 from __future__ import annotations
 

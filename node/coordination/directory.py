@@ -1,4 +1,4 @@
-"""What the announcements of all nodes add up to: who is up, how loaded, and who leads which group."""
+"""Node liveness, load and leader hints, collected from the nodes' announcements."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ class Directory:
             self._elect(group_id)
 
     def _elect(self, group_id: int) -> None:
-        """Choose the hint of a group anew from what all nodes say; of equal terms the lowest node id."""
+        """Choose the hint of a group again from what all nodes say; of equal terms the lowest node id."""
         claims = [
             (-heard.leaders[group_id], node_id) for node_id, heard in self._heard.items() if group_id in heard.leaders
         ]

@@ -152,7 +152,7 @@ class CoordinationEngine(_SyncObj):  # type: ignore[misc,valid-type] # PySyncObj
             self._leader_heard_at = ENGINE_TIME.now
             applied = self.raftLastApplied
             if message["commit_index"] < applied and message["term"] == self._term_at(applied):
-                # Planes that began anew have elected in this term once more: equal terms would pass for equal entries.
+                # Planes that restarted have elected in this term once more: equal terms would pass for equal entries.
                 raise LogContradiction(f"the leader of the term of entry {applied}, which was applied, lacks it")
             if "prevLogIdx" in message:
                 message = self._without_entries_held(message)

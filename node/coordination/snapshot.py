@@ -1,4 +1,4 @@
-"""What a peer gets that needs entries the leader has already dropped.
+"""Snapshots of the coordination plane, for a peer that needs compacted entries.
 
 It holds the last two entries that were applied, by which the receiver's log continues. It holds no
 announcements: every node says its own again within seconds, so sending them would cost much and save little.

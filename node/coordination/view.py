@@ -1,4 +1,4 @@
-"""What the rest of a node may ask the coordination plane, and the plane that answers nothing."""
+"""The query interface of the coordination plane, and its no-op implementation."""
 
 from __future__ import annotations
 

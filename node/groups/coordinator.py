@@ -139,7 +139,7 @@ class GroupCoordinator(UnaryCalls):
             self._targets.ask(name, now)
 
     def on_catalogue_lost(self, now: float) -> None:
-        """`topics` begins anew, with nothing in it."""
+        """`topics` starts over, with nothing in it."""
         self._now = now
         if self._leading:
             self._freshness.begin(now)

@@ -1,4 +1,4 @@
-"""Whether the local catalogue may be believed when it does not know a topic."""
+"""Checks that local metadata is current before a topic is reported as unknown."""
 
 from __future__ import annotations
 

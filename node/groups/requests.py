@@ -1,4 +1,4 @@
-"""Whether what a client asks of the coordinator can be done at all, before anything is proposed."""
+"""Validates consumer group requests before anything is proposed."""
 
 from __future__ import annotations
 

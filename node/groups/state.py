@@ -253,7 +253,7 @@ class GroupsState:
                 changed.append(member_id)
             if member.kafka is not None:
                 continue  # it may never hear of a revocation that is withdrawn, and commits under its old epoch
-            # What it was to give back and keeps after all begins anew: a release that is still on its way must not take
+            # What it was to give back and keeps after all starts over: a release that is still on its way must not take
             # it away later, when the member is at work on it again.
             member.owned.update(dict.fromkeys(set(releasing).intersection(member.target), member.member_epoch))
         return GroupChange(command.group, changed=tuple(sorted({*changed, *group.give_free()})))

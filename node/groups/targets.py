@@ -1,4 +1,4 @@
-"""When the coordinator makes a new target for a group, and what it is."""
+"""Decides when to rebalance a consumer group, and computes its target assignment."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The state machine of `__cluster`: nodes, topics and their placement, configs, and the counters that never go back.
 
-Where replicas shall be, and who shall vote in `__cluster` itself, is a wish: each group's own log says how far it has
-come, and its leader reports when the wish is reached (wishes.py).
+Where replicas shall be, and who shall vote in `__cluster` itself, is a target assignment: each group's own log says how
+far it has come, and its leader reports when the target assignment is reached (target_assignment.py).
 
 Commands are checked against this state alone. Whether a config makes sense or a placement is even was decided by the
 leader (decisions.py): a rule that changes between versions must not change what an old command does.
@@ -112,7 +112,7 @@ class Catalogue(CatalogueState):
             Topic(GROUPS_TOPIC, GROUPS_TOPIC_ID, {}, (), internal=True, created_at_ms=founding.founded_at_ms),
             command.internal_placements,
         )
-        return CatalogueChange(born=hosted_groups(groups), topic=groups)
+        return CatalogueChange(created=hosted_groups(groups), topic=groups)
 
     def _register_node(self, command: internal_pb2.RegisterNode) -> Result:
         node = Node.of(command.node)
@@ -138,7 +138,7 @@ class Catalogue(CatalogueState):
             return inconsistent(wrong)
         topic = Topic(command.name, command.topic_id, sorted_configs(command.configs), (), False, command.created_at_ms)
         topic = self._allot(index, topic, command.placements)
-        return CatalogueChange(born=hosted_groups(topic), topic=topic)
+        return CatalogueChange(created=hosted_groups(topic), topic=topic)
 
     def _alter_topic(self, command: internal_pb2.AlterTopic) -> Result:
         topic = self._find(command.name, command.topic_id)
@@ -160,7 +160,7 @@ class Catalogue(CatalogueState):
         if (wrong := _misplaced(command.placements, self.nodes)) is not None:
             return inconsistent(wrong)
         grown = self._allot(index, topic, command.placements)
-        return CatalogueChange(born=hosted_groups(grown)[len(topic.partitions) :], topic=grown)
+        return CatalogueChange(created=hosted_groups(grown)[len(topic.partitions) :], topic=grown)
 
     def _raise_feature_level(self, command: internal_pb2.RaiseFeatureLevel) -> Result:
         if (conflict := self.outdated(command.catalogue_version, "the nodes were checked")) is not None:

@@ -13,17 +13,17 @@ from quorumlog.proto.errors import make_error
 class CatalogueChange:
     """What one applied command did.
 
-    `born` are the groups whose wish now places a replica where none was; the nodes for which `placed_on` has one create
-    it, the others have what they had. `removed` are groups that are gone for good: every node deletes what it has.
-    `moved` are those that are still there and whose wish has changed, or whose leader has reported that it is reached,
-    as they are now: a node deletes what has settled elsewhere, and a leader of one looks at the wish again.
-    `topic` is the topic as it is now, or as it was before it was deleted. `node` is a node that came, left or became
-    different; `voters_changed` that others shall vote in `__cluster`. `first_producer_id` and `producer_id_count` are
-    the block handed out. `recovered`: whatever the catalogue does not know by now is forgotten. Fields that the command
-    did not concern keep their defaults.
+    `created` are the groups whose target assignment now places a replica where none was; the nodes for which
+    `placed_on` has one create it, the others have what they had. `removed` are groups that are gone for good: every
+    node deletes what it has. `moved` are those that are still there and whose target assignment has changed, or whose
+    leader has reported that it is reached, as they are now: a node deletes what has settled elsewhere, and a leader of
+    one looks at the target assignment again. `topic` is the topic as it is now, or as it was before it was deleted.
+    `node` is a node that came, left or became different; `voters_changed` that others shall vote in `__cluster`.
+    `first_producer_id` and `producer_id_count` are the block handed out. `recovered`: whatever the catalogue does not
+    know by now is forgotten. Fields that the command did not concern keep their defaults.
     """
 
-    born: tuple[HostedGroup, ...] = ()
+    created: tuple[HostedGroup, ...] = ()
     removed: tuple[HostedGroup, ...] = ()
     moved: tuple[HostedGroup, ...] = ()
     topic: Topic | None = None

@@ -1,7 +1,7 @@
 """What the leader of `__cluster` decides: requests in, commands out, checked against the state applied so far.
 
 A decision names the catalogue version it was based on, and the state machine refuses it when that has moved on (then
-NOT_YET_AVAILABLE comes back, and the leader decides anew). Randomness and time are passed in.
+NOT_YET_AVAILABLE comes back, and the leader decides again). Randomness and time are passed in.
 """
 
 from __future__ import annotations
@@ -222,7 +222,7 @@ def founding(
     now_ms: int,
     feature_level: int = NEWEST,
 ) -> internal_pb2.Founding | pb.Error:
-    """Decide on the founding record: `cluster_id` (empty: drawn) and the voters of `__cluster` among `nodes`.
+    """Decide on the bootstrap record: `cluster_id` (empty: drawn) and the voters of `__cluster` among `nodes`.
 
     Voters are 1, 3 or 5, the most that the nodes allow, apart by host and rack. INVALID_REQUEST names what is wrong.
     """
@@ -253,7 +253,7 @@ def founding(
 
 
 def found_cluster(record: internal_pb2.Founding, *, rng: random.Random) -> internal_pb2.FoundCluster:
-    """Decide on the first command of `__cluster`: the founding record, and where `__groups` goes."""
+    """Decide on the first command of `__cluster`: the bootstrap record, and where `__groups` goes."""
     candidates = [PlacementNode(node.node_id, node.host, node.rack) for node in record.nodes]
     replicas = min(INTERNAL_REPLICAS_MAX, len(candidates))
     return internal_pb2.FoundCluster(

@@ -1,4 +1,4 @@
-"""Where the replicas of existing partitions are, and which few of them to move. Pure.
+"""Plans replica moves for existing partitions, with as few moves as possible. Pure.
 
 The rules are those of placement.py: apart first (no two on one host, then in one rack, while others have room), each
 topic even second, all together last. What differs is that a replica that stays costs nothing and one that moves is a

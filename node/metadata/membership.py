@@ -1,4 +1,4 @@
-"""The commands of `__cluster` by which nodes come and go, and by which the wishes where replicas shall be change.
+"""Applies the `__cluster` commands that add or remove nodes and change target assignments.
 
 Each is applied as `Catalogue.apply` demands: from the state and the command alone, and without a trace when refused.
 """
@@ -42,7 +42,8 @@ def admit_node(catalogue: CatalogueState, command: internal_pb2.AdmitNode) -> Re
 
 
 def _without(catalogue: CatalogueState, old: Node) -> tuple[HostedGroup, ...]:
-    """Take the replicas of an incarnation that is no more off the wish, and return the groups that had one."""
+    """Take the replicas of an incarnation that is no more off the target assignment, and return the groups that had
+    one."""
     moved: list[HostedGroup] = []
     for name in sorted(catalogue.topics):
         topic = catalogue.topics[name]
@@ -84,9 +85,9 @@ def drain_node(catalogue: CatalogueState, command: internal_pb2.DrainNode) -> Re
 
 
 def change_placement(catalogue: CatalogueState, index: int, command: internal_pb2.ChangePlacement) -> Result:
-    """New wishes, all or none: the leader has evened them out together."""
+    """New target assignments, all or none: the leader has evened them out together."""
     new: dict[int, Partition] = {}
-    bearing: set[int] = set()
+    gaining: set[int] = set()
     for wanted in command.groups:
         found = catalogue.partition_of(wanted.group_id)
         if found is None:
@@ -105,19 +106,19 @@ def change_placement(catalogue: CatalogueState, index: int, command: internal_pb
         new[wanted.group_id] = changed
         # Also for one that was leaving: it has deleted its replica, if a recovery has forgotten that it had left.
         if {*changed.placed} - {*partition.placed}:
-            bearing.add(wanted.group_id)
+            gaining.add(wanted.group_id)
     if not new:
         return inconsistent("the reassignment lists no partitions")
     for group_id, partition in new.items():
         catalogue.set_partition(group_id, partition)
     catalogue.catalogue_version += 1
     moved = tuple(group for group in map(catalogue.group, new) if group is not None)
-    born = tuple(group for group in moved if group.group_id in bearing)
-    return CatalogueChange(born=born, moved=moved)
+    created = tuple(group for group in moved if group.group_id in gaining)
+    return CatalogueChange(created=created, moved=moved)
 
 
 def report_placement(catalogue: CatalogueState, index: int, command: internal_pb2.ReportPlacement) -> Result:
-    """Groups have committed under configurations that are the wish, or for the first time at all."""
+    """Groups have committed under configurations that are the target assignment, or for the first time at all."""
     moved: list[HostedGroup] = []
     for reported in command.groups:
         found = catalogue.partition_of(reported.group_id)
@@ -144,8 +145,8 @@ def inherit_replica(catalogue: CatalogueState, index: int, command: internal_pb2
         return CatalogueChange()
     group = catalogue.set_partition(command.group_id, partition)
     catalogue.catalogue_version += 1
-    # Born: a node that applies this again after it has lost its database learns from no other entry what it had.
-    return CatalogueChange(born=(group,), moved=(group,))
+    # Created: a node that applies this again after it has lost its database learns from no other entry what it had.
+    return CatalogueChange(created=(group,), moved=(group,))
 
 
 def doubt_placements(catalogue: CatalogueState) -> None:

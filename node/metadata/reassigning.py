@@ -1,4 +1,4 @@
-"""What the leader of `__cluster` decides about replicas that exist: on request, and by itself.
+"""Plans reassignments on the leader of `__cluster`, on request and automatically.
 
 By itself it fills up what has fewer replicas than wanted and empties nodes that are drained. It does not replace
 replicas on a node that is merely down, however long: the node may come back with all it has, and a copy of everything
@@ -25,7 +25,8 @@ from quorumlog.proto.errors import make_error
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """New wishes, as the command that writes them down and as it is told. Both are empty when nothing shall change."""
+    """New target assignments, as the command that writes them down and as it is told. Both are empty when nothing shall
+    change."""
 
     groups: list[internal_pb2.GroupPlacement] = field(default_factory=list)
     changes: list[pb.PlacementChange] = field(default_factory=list)

@@ -1,4 +1,5 @@
-"""What the catalogue of a cluster holds: nodes, topics, wishes, counters. Only commands of `__cluster` change it."""
+"""What the catalogue of a cluster holds: nodes, topics, target assignments, counters. Only commands of `__cluster`
+change it."""
 
 from __future__ import annotations
 
@@ -149,7 +150,7 @@ class CatalogueState:
         return None
 
     def outdated(self, version: int, deed: str) -> pb.Error | None:
-        """Return why a decision that was made on this version of the catalogue is to be made anew, or None when
+        """Return why a decision that was made on this version of the catalogue is to be made again, or None when
         nothing has changed since.
         """
         if version == self.catalogue_version:

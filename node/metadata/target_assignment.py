@@ -1,9 +1,9 @@
 """Rules for changing a partition's target assignment. Pure: a partition in, a partition or a refusal out.
 
-A wish names incarnations, because a node that lost its folder has promised nothing yet: it must never be taken for what
-it was. So a node id that the group may still know under an earlier incarnation is placed again only after the group has
-settled without that one, and a replica that stays keeps the entry that placed it, by which its node knows that it must
-be there.
+A target assignment names incarnations, because a node that lost its folder has promised nothing yet: it must never be
+taken for what it was. So a node id that the group may still know under an earlier incarnation is placed again only
+after the group has settled without that one, and a replica that stays keeps the entry that placed it, by which its node
+knows that it must be there.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from quorumlog.node.metadata.topics import Node, Partition, PlacedReplica
 def changed(
     partition: Partition, replicas: Sequence[int], replicas_wanted: int, nodes: Mapping[int, Node], index: int
 ) -> Partition | str:
-    """Return the partition with a new wish, or why that cannot be.
+    """Return the partition with a new target assignment, or why that cannot be.
 
     Args:
         partition: as it is.
@@ -50,7 +50,7 @@ def _lost_leader(partition: Partition, nodes: Mapping[int, Node]) -> int:
 
 
 def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, Node]) -> str | None:
-    """Return why the wish cannot become `replicas` now; None when it can."""
+    """Return why the target assignment cannot become `replicas` now; None when it can."""
     if not replicas or len(set(replicas)) != len(replicas):
         return f"{list(replicas)} is not a list of one or more distinct nodes"
     if strangers := [node_id for node_id in replicas if node_id not in nodes]:
@@ -104,7 +104,8 @@ def inherited(partition: Partition, node_id: int, incarnation: bytes) -> Partiti
 
 def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partition:
     """Return the partition once it is known to be led from `replica` in `era`. Where it was recovered from a node that
-    it had left, that node may have the only copy: it is leaving again, and the wish is made again for that to end.
+    it had left, that node may have the only copy: it is leaving again, and the target assignment is made again for that
+    to end.
     """
     if era <= partition.settled_era or partition.may_be_on(replica.node_id):
         return partition
@@ -119,8 +120,9 @@ def found_on(partition: Partition, replica: PlacedReplica, era: int) -> Partitio
 def doubted(partition: Partition, catalogue_version: int) -> Partition:
     """Return the partition after a recovery of `__cluster`, which has leapt to `catalogue_version`.
 
-    The wish is made again, as a later one than all that may be forgotten: no wish counts faster than its catalogue.
-    One that waits for the first commit stays the first until then, for its replicas must vote from birth.
+    The target assignment is made again, as a later one than all that may be forgotten: no target assignment counts
+    faster than its catalogue. One that waits for the first commit stays the first until then, for its replicas must
+    vote from the start.
     """
     if partition.placement_version == 0 and not partition.settled:
         return replace(partition, in_doubt=True)

@@ -9,13 +9,13 @@ from quorumlog.proto import internal_pb2
 
 CLUSTER_TOPIC = "__cluster"
 CLUSTER_GROUP_ID = 1
-"""Group id of `__cluster` itself. It is in no topic of the catalogue: its voters stand in the founding record."""
+"""Group id of `__cluster` itself. It is in no topic of the catalogue: its voters stand in the bootstrap record."""
 FIRST_GROUP_ID = 2
 GROUPS_TOPIC = "__groups"
 GROUPS_PARTITIONS = 16
 """Partitions of `__groups`, recorded when a cluster is founded: a group's partition is murmur2(group) modulo this."""
 GROUPS_TOPIC_ID = bytes(15) + b"\x01"
-"""Topic id of `__groups`, the same in every cluster: it is born with the cluster and never created again."""
+"""Topic id of `__groups`, the same in every cluster: it is created with the cluster and never created again."""
 ID_BYTES = 16
 
 
@@ -80,17 +80,17 @@ class PlacedReplica:
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """A partition and the wish where its replicas shall be.
+    """A partition and its target assignment.
 
-    `placed` is the wish, the preferred leader first; each change of it raises `placement_version` from 0. `settled`:
-    the group's leader has reported that it committed under a configuration that is the wish. Until then `leaving` may
-    still be in the group's configuration: they are out of the wish, and keep what they have. `replicas_wanted` is
-    larger than the number of replicas while nodes are missing. `in_doubt`: it has not settled since `__cluster` was
-    recovered, so a forgotten wish may have taken it to any node. `settled_era`: that of the leader that has reported
-    last; what it said does not hold for a group that was recovered since. `settled_at_index`: of the entry with that
-    report; replicas that were placed before it voted then, later ones did not. `lost_leader`: the node that was the
-    preferred leader until it lost its data folder; 0 when there is none, and after a change that leaves no
-    replica missing.
+    `placed` is the target assignment, the preferred leader first; each change of it raises `placement_version` from 0.
+    `settled`: the group's leader has reported that it committed under a configuration that is the target assignment.
+    Until then `leaving` may still be in the group's configuration: they are out of the target assignment, and keep what
+    they have. `replicas_wanted` is larger than the number of replicas while nodes are missing. `in_doubt`: it has not
+    settled since `__cluster` was recovered, so a forgotten target assignment may have taken it to any node.
+    `settled_era`: that of the leader that has reported last; what it said does not hold for a group that was recovered
+    since. `settled_at_index`: of the entry with that report; replicas that were placed before it voted then, later ones
+    did not. `lost_leader`: the node that was the preferred leader until it lost its data folder; 0 when there is none,
+    and after a change that leaves no replica missing.
     """
 
     partition: int
@@ -107,12 +107,12 @@ class Partition:
 
     @property
     def replicas(self) -> tuple[int, ...]:
-        """Node ids of the wish, the preferred leader first."""
+        """Node ids of the target assignment, the preferred leader first."""
         return tuple(one.node_id for one in self.placed)
 
     @property
     def holders(self) -> set[int]:
-        """Node ids of the wish, and of those that keep a replica until the group has settled there."""
+        """Node ids of the target assignment, and of those that keep a replica until the group has settled there."""
         return {one.node_id for one in (*self.placed, *self.leaving)}
 
     @property
@@ -153,7 +153,7 @@ class HostedGroup:
 
     @property
     def replicas(self) -> tuple[int, ...]:
-        """Node ids of the wish, the preferred leader first."""
+        """Node ids of the target assignment, the preferred leader first."""
         return tuple(one.node_id for one in self.placed)
 
     def placed_on(self, node_id: int, incarnation: bytes) -> PlacedReplica | None:
@@ -168,11 +168,11 @@ class HostedGroup:
         return any(one.node_id == node_id and one.incarnation != incarnation for one in (*self.placed, *self.leaving))
 
     @property
-    def votes_from_birth(self) -> bool:
-        """Whether a replica born now is a voter, because it is the creation that bears it.
+    def votes_from_creation(self) -> bool:
+        """Whether a replica created now is a voter, because it is one of the partition's initial replicas.
 
-        Only the unchanged creation record says so: any later replica is born empty and learns from the group's own log
-        whether it votes.
+        Only the unchanged creation record says so: any later replica is created empty and learns from the group's own
+        log whether it votes.
         """
         return self.placement_version == 0
 

@@ -1,4 +1,4 @@
-"""How a call that fails as a whole tells the client: a gRPC status, with the error in full in its details.
+"""Converts the error of a failed call to a gRPC status with full details.
 
 The trailing metadata carry the error twice: as `google.rpc.Status` under the standard name, which tools of every
 language show, and as the contract's own `Error` under `quorumlog-error-bin`, which a client reads without another

@@ -1,7 +1,7 @@
-"""Hangs up on callers when memory is short, for what a ledger cannot refuse or take back: gRPC gathers unfinished
-messages without a limit and without telling, and keeps an answer for as long as nobody reads it.
+"""Closes connections when memory is low. The memory pools cannot bound everything: gRPC silently buffers partial
+requests without a limit, and keeps a response until it is read.
 
-It is a thread, because gRPC goes on reading while the loop is busy. In the ledgers it only sets `hung_up` and
+It is a thread, because gRPC goes on reading while the loop is busy. In the memory pools it only sets `hung_up` and
 `unused_bytes`.
 """
 
@@ -34,7 +34,7 @@ _STATUS: Final = "/proc/self/status"
 
 
 class MemoryWatch:
-    """Watches from `start` to `stop`. Without the /proc of Linux it finds nobody to hang up on."""
+    """Watches from `start` to `stop`. Without the /proc of Linux it finds nobody to disconnect."""
 
     def __init__(self, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes
@@ -85,7 +85,7 @@ class MemoryWatch:
         if not (has_grown or is_last_resort or ends_round or self._paused_until):
             return
         connections = self._admit(self._sockets.accepted_at(self._pools, descriptors))
-        # Not what the ledgers have granted: that is bounded, and a large node would hang up for every full fetch.
+        # Not what the memory pools have granted: that is bounded, and a large node would hang up for every full fetch.
         holders = [
             Holder(account.unread_bytes(one.received_bytes), one) for one, account in self._strangers(connections)
         ]
@@ -105,7 +105,7 @@ class MemoryWatch:
                 self._end_round(pool, [one for one in connections if self._pools[one.port] is pool])
 
     def _admit(self, connections: list[Accepted]) -> list[Accepted]:
-        """Hang up on who is new at a paused port, and return the others. A socket filter would keep them out sooner,
+        """Disconnect who is new at a paused port, and return the others. A socket filter would keep them out sooner,
         but for TCP that takes CAP_NET_ADMIN on newer kernels."""
         new = {
             one

@@ -1,4 +1,4 @@
-"""Looking at nodes from outside, as `dev` does while it waits for them."""
+"""Polls the status of nodes, as `dev` does during startup."""
 
 from __future__ import annotations
 

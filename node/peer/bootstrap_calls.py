@@ -153,7 +153,7 @@ async def init_at(
 async def hand_over(
     channel: grpc.aio.Channel, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None = None
 ) -> str | None:
-    """Give the founding record to a node that waits. Returns why it would not take it; None when it did or was
+    """Give the bootstrap record to a node that waits. Returns why it would not take it; None when it did or was
     silent.
 
     `admitted`: the node as the cluster has admitted it, where it came later than the founding.

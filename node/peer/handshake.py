@@ -72,7 +72,7 @@ class Handshake:
         )
 
     def refuse(self, hello: peer_pb2.Hello, broker: Broker | None) -> peer_pb2.Refusal | None:
-        """Why a peer's stream is turned away; None when it is welcome. `broker` is None while this node waits."""
+        """Why a peer's stream is rejected; None when it is welcome. `broker` is None while this node waits."""
         me = f"node {self.descriptor.node_id}"
         if hello.protocol_version != PROTOCOL_VERSION:
             message = (

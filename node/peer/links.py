@@ -199,10 +199,10 @@ class PeerLink:
     def on_welcome(self, welcome: peer_pb2.Welcome) -> bool:
         """The peer took the stream. False: it is another incarnation than the one to be spoken to, so nothing is sent.
 
-        The cluster has admitted the node anew since that process began, or did so after the last of it that is known
+        The cluster has admitted the node again since that process began, or did so after the last of it that is known
         here; then the peer introduces itself, and there will be another link.
         """
-        self.expect_anew()
+        self.clear_dial_failure()
         if welcome.incarnation != self.node.incarnation:
             self.on_record_refused(
                 f"node {self.node_id} answers at {self.node.peer_address} with incarnation "
@@ -215,9 +215,9 @@ class PeerLink:
 
     async def on_refused(self, refusal: peer_pb2.Refusal) -> None:
         """The peer turned the stream away: it waits to be founded, or belongs elsewhere."""
-        self.expect_anew()
+        self.clear_dial_failure()
         if self.refusal != refusal:
-            # A peer that waits is about to be handed the founding record: ordinary at every founding.
+            # A peer that waits is about to be handed the bootstrap record: ordinary at every founding.
             level = logging.WARNING if refusal.final else logging.INFO
             log.log(level, "node %d rejects this node: %s", self.node_id, refusal.message)
         self.refusal = refusal
@@ -229,7 +229,7 @@ class PeerLink:
             await self._owner.on_waiting_peer(self)
 
     def on_record_refused(self, reason: str) -> None:
-        """The peer is not the node that it is taken for: it waits and does not take the founding record, or serves as
+        """The peer is not the node that it is taken for: it waits and does not take the bootstrap record, or serves as
         another.
         """
         if reason != self.stranger:
@@ -245,7 +245,7 @@ class PeerLink:
                 log.warning("node %d at %s: %s", self.node_id, self.node.peer_address, failure.words)
             self.unreached = failure
 
-    def expect_anew(self) -> None:
+    def clear_dial_failure(self) -> None:
         """The peer has answered, or dialled this node: that it could not be reached before says nothing any more."""
         self._attempts_in_vain, self.unreached = 0, None
 
@@ -263,7 +263,7 @@ class PeerLinks:
         queue_bytes_max: of the entries waiting for one lane, beyond the last packet.
         hello: makes the first frame for (peer, lane).
         on_up, on_down: hear of lanes coming and going, with the session of the peer's process.
-        on_waiting_peer: a peer is not founded yet; whoever holds the founding record hands it over.
+        on_waiting_peer: a peer is not founded yet; whoever holds the bootstrap record hands it over.
         on_older_copy: a peer has known more of this node's data folder than there is.
     """
 
@@ -320,7 +320,7 @@ class PeerLinks:
     def on_dialled_by(self, peer: int) -> None:
         """A stream of that peer was welcomed."""
         if (link := self._links.get(peer)) is not None:
-            link.expect_anew()
+            link.clear_dial_failure()
 
     @property
     def all(self) -> Iterable[PeerLink]:

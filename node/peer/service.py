@@ -28,7 +28,7 @@ class PeerHost(Protocol):
     """What the service needs of the node."""
 
     def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
-        """Why a stream that begins like this is turned away; None when it is welcome."""
+        """Why a stream that begins like this is rejected; None when it is welcome."""
 
     def welcome(self) -> peer_pb2.Welcome:
         """Who this node is."""
@@ -48,7 +48,7 @@ class PeerHost(Protocol):
     async def found(
         self, founding: internal_pb2.Founding, admitted: internal_pb2.NodeDescriptor | None
     ) -> peer_pb2.FoundResponse:
-        """Take the founding record, if it names this node, or if the cluster has admitted it later."""
+        """Take the bootstrap record, if it names this node, or if the cluster has admitted it later."""
 
 
 class PeerService(PeerServicer):
@@ -138,7 +138,7 @@ class PeerService(PeerServicer):
         request: peer_pb2.FoundRequest,
         context: grpc.aio.ServicerContext[peer_pb2.FoundRequest, peer_pb2.FoundResponse],
     ) -> peer_pb2.FoundResponse:
-        """Take the founding record."""
+        """Take the bootstrap record."""
         try:
             founding = internal_pb2.Founding.FromString(request.founding)
             admitted = internal_pb2.NodeDescriptor.FromString(request.admitted) if request.admitted else None

@@ -32,7 +32,7 @@ class Allowance:
 
 
 class CoreLog:
-    """Implements `quorumlog.raft.LogReader`. Damage that the core meets is noted in the log, for somebody to mend
+    """Implements `quorumlog.raft.LogReader`. Damage that the core meets is noted in the log, for somebody to repair
     it.
     """
 
@@ -48,7 +48,7 @@ class CoreLog:
         self.term = log.term
 
     def entries(self, first: LogIndex, last: LogIndex, size_bytes_max: int) -> Sequence[Entry] | None:
-        """Entries as LogReader wants them; None until the first of them is mended, or it is this group's turn."""
+        """Entries as LogReader wants them; None until the first of them is repaired, or it is this group's turn."""
         allowance = None if self._log.is_cached(first) else self.allowance
         if allowance is not None and allowance.size_bytes <= 0:
             allowance.waiting[self._log.group_id] = None

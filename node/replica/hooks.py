@@ -1,4 +1,4 @@
-"""What a replica tells the node that it is part of."""
+"""Callbacks from a replica to its node."""
 
 from __future__ import annotations
 

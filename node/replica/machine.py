@@ -10,7 +10,7 @@ from quorumlog.raft.types import EntryKind
 
 
 class Machine(Protocol):
-    """A fold over the entries of one log: its state after index i depends on the entries up to i and on nothing else.
+    """The state machine of one log: its state after index i depends on the entries up to i and on nothing else.
 
     `apply` reads its own state and the entry; it asks no clock, no other group and no configuration, and it does not
     raise for anything that a leader can have written. The one exception is UnknownCommand: an entry that this release
@@ -18,7 +18,7 @@ class Machine(Protocol):
     """
 
     def apply(self, header: EntryHeader, data: bytes) -> object:
-        """Fold the stored entry `data` in; the result goes to whoever proposed it."""
+        """Apply the stored entry `data`; the result goes to whoever proposed it."""
 
     def snapshot(self) -> bytes:
         """The state as bytes, for `restore` on this or a later release."""

@@ -1,4 +1,4 @@
-"""The state of a user partition: a small fold over its log. The records themselves are the log."""
+"""The state machine of a user partition. Its state is small: the records stay in the log."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class PartitionMachine:
         self._overlay: dict[int, Producer] = {}
 
     def apply(self, header: EntryHeader, data: bytes) -> object:
-        """Fold a committed entry in. Returns Trimmed for a trim, None otherwise."""
+        """Apply a committed entry. Returns Trimmed for a trim, None otherwise."""
         assert header.base_offset == self.next_offset, (
             f"group {header.group_id}: entry {header.index} begins at offset {header.base_offset}, "
             f"the log so far ends at {self.next_offset}"
@@ -113,7 +113,7 @@ class PartitionMachine:
             self._overlay = {}
 
     def snapshot(self) -> bytes:
-        """The fold as a PartitionSnapshot."""
+        """The state as a PartitionSnapshot."""
         snapshot = internal_pb2.PartitionSnapshot(
             next_offset=self.next_offset,
             log_start_offset=self.log_start_offset,
@@ -125,12 +125,12 @@ class PartitionMachine:
         return snapshot.SerializeToString(deterministic=True)
 
     def restore(self, snapshot: bytes) -> None:
-        """Replace the fold by the one in `snapshot`."""
+        """Replace the state by the one in `snapshot`."""
         state = internal_pb2.PartitionSnapshot.FromString(snapshot)
         self.next_offset = state.next_offset
         self.log_start_offset = state.log_start_offset
         self.last_append_time_ms = state.last_append_time_ms
-        # Folds of before it was kept apart measured producers by the append time itself.
+        # Snapshots from before it was kept apart measured producers by the append time itself.
         self.producer_time_ms = state.producer_time_ms or state.last_append_time_ms
         self._overlay = {}
         self._producers = Producers(state.producers)

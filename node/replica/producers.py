@@ -1,9 +1,9 @@
-"""What a partition remembers of its producers, so that a retry never duplicates (KIP-98, KIP-360).
+"""Idempotent producer state of a partition, for deduplicating retries (KIP-98, KIP-360).
 
 A producer is known by its id; each of its batches carries the producer's epoch and the sequence number of its first
 record. The last five batches per producer are remembered, because a client keeps at most five in flight.
 
-This is a fold over the log: every replica computes it from the same entries, and a snapshot of it stands for the
+This state is derived from the log: every replica computes it from the same entries, and a snapshot of it stands for the
 prefix. The part that is not committed yet is an *overlay*, kept by the leader alone and dropped with its leadership.
 """
 
@@ -32,10 +32,11 @@ PRODUCER_TTL_MS_MIN = 24 * 3600 * 1000
 """But none before this time is over: clients rely on it."""
 
 RECENT_MAX = 2048
-"""Producers kept decoded. Encoding one takes 13 microseconds, and whoever folds encodes all of them at a stroke."""
+"""Producers kept decoded. Encoding one takes 13 microseconds, and a snapshot encodes all of them at once."""
 
 RECENT_MS = 60_000
-"""One that has been silent for so long is encoded when another one writes: the partitions of a topic fold together."""
+"""One that has been silent for so long is encoded when another one writes: the partitions of a topic snapshot
+together."""
 
 PURGE_PERIOD_MS = 3600 * 1000
 """Expired producers are looked for when the partition's time enters another period of this length."""
@@ -124,8 +125,8 @@ def after_batch(producer: Producer | None, epoch: int, batch: ProducedBatch, now
 class Producers(MutableMapping[int, Producer]):
     """The producers that a partition remembers, by id.
 
-    There may be very many, and most never write again. So each is kept as a fold stores it until it does, and a fold
-    encodes only those that have written since the one before.
+    There may be very many, and most never write again. So each is kept as a snapshot stores it until it does, and a
+    snapshot encodes only those that have written since the one before.
     """
 
     def __init__(self, stored: Iterable[bytes] = ()) -> None:

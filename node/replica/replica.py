@@ -93,10 +93,10 @@ class Replica:
     """Drives one group.
 
     Args:
-        descriptor: who the group is, and who votes where the replica was born with its group.
-        storage: the node's database, for folds.
+        descriptor: who the group is, and who votes where the replica was created with its group.
+        storage: the node's database, for snapshots.
         log: the group's log, open.
-        machine: empty; restored here from the newest fold.
+        machine: empty; restored here from the newest snapshot.
         hard_state: term and vote, merged from the votes file and the database.
         repair_id: the node's present one; the replica is whole once its row says so.
         whole: False when this replica may have forgotten what it promised (REPAIR).
@@ -125,7 +125,7 @@ class Replica:
         self.partition = machine if isinstance(machine, PartitionMachine) else None
         self.stopped: str | None = None
         self.log_lost = False
-        """Stopped because its log cannot go on from what is there: the replica is to begin anew, in REPAIR."""
+        """Stopped because its log cannot go on from what is there: the replica must be reset, in REPAIR."""
         self.tail = LeaderTail(log, self._entry_at)
         self._storage = storage
         self._repair_id = repair_id
@@ -187,8 +187,8 @@ class Replica:
         return self.raft.counting
 
     def _stored_configurations(self) -> list[ConfigurationRow]:
-        """The configurations that the log holds. Before it held any: that of the birth, an empty one for a later
-        birth.
+        """The configurations that the log holds. Before it held any: the initial one, which is empty for a replica
+        added later.
         """
         last = self.log.last_index()
         stored = configurations.read(self._storage, self.group_id)
@@ -208,10 +208,10 @@ class Replica:
             )
         return rows
 
-    # ------------------------------------------------------------------------------------------------------ folds
+    # ------------------------------------------------------------------------------------------------------ snapshots
 
     def _restore(self) -> LogIndex:
-        """Restore the newest fold that the log still stands behind; the rest is replayed. Returns its index."""
+        """Restore the newest snapshot that the log still stands behind; the rest is replayed. Returns its index."""
         newest = self.snapshots.newest()
         if newest is None and self.log.first_index() > 1:
             newest = self._unkept_snapshot = self._snapshot_before_log()
@@ -236,8 +236,8 @@ class Replica:
         return self.partition is not None and first > 1 and first <= min(self.snapshots.indexes, default=0)
 
     def _snapshot_before_log(self) -> internal_pb2.GroupSnapshot:
-        """What can be told of the state before the first entry when no fold is left: all but the producers that have
-        written nothing since. Raises LogLost where another voter has the whole state, and for a state machine.
+        """What can be told of the state before the first entry when no snapshot is left: all but the producers that
+        have written nothing since. Raises LogLost where another voter has the whole state, and for a state machine.
         """
         index, rows = self.log.first_index() - 1, self._stored_configurations()
         if self.partition is None or not self._votes_alone:
@@ -261,20 +261,20 @@ class Replica:
         try:
             snapshot = self.log.snapshot_at(applied)
         except EntryDamaged:
-            return  # once it is mended
+            return  # once it is repaired
         snapshot.configuration.CopyFrom(configurations.to_stored(self.raft.configuration_at(applied)))
         snapshot.state = self.machine.snapshot()
         self.snapshots.put(batch, snapshot)
 
     def snapshot_now(self, batch: WriteBatch) -> None:
-        """Write a fold at the applied index, so that the next start has nothing to replay."""
+        """Write a snapshot at the applied index, so that the next start has nothing to replay."""
         self.take_snapshot(batch)
         # Not the core's commit index: between turns that may speak of entries in whose place the log has others yet.
         self._store_hint(batch, self.applied)
 
     def snapshot(self) -> tuple[LogIndex, bytes] | None:
-        """What to send to a peer that entries cannot help: (index, stored GroupSnapshot). None before the first fold
-        is written, also where it has to be made anew. Raises StorageCorrupt.
+        """What to send to a peer that entries cannot help: (index, stored GroupSnapshot). None before the first
+        snapshot is written, also where it has to be made again. Raises StorageCorrupt.
 
         Of a partition the oldest: its log behind that is what the peer shall have. Of a state machine the newest, for
         its log is only the way to its state.
@@ -326,7 +326,7 @@ class Replica:
         return True
 
     def _drop_prefix(self, batch: WriteBatch, trim: Trimmed) -> None:
-        """Cut the log at the newest fold that `trim` allows, and drop older folds."""
+        """Cut the log at the newest snapshot that `trim` allows, and drop older snapshots."""
         upto = min(trim.upto_index, self.raft.applied)
         if self.partition is not None:
             try:
@@ -412,7 +412,7 @@ class Replica:
 
     @property
     def leads(self) -> bool:
-        """Leads, and has folded its tail: may judge and append batches."""
+        """Leads, and has replayed its uncommitted tail: may judge and append batches."""
         return self._leads_term != 0 and self._leads_term == self.raft.term and self.raft.is_leader
 
     @property
@@ -422,8 +422,8 @@ class Replica:
 
     @property
     def log_start_offset(self) -> int:
-        """First offset that consumers may read here. A state restored from a fold, own or sent, may know an older one
-        than the log has.
+        """First offset that consumers may read here. A state restored from a snapshot, own or sent, may know an older
+        one than the log has.
         """
         assert self.partition is not None
         return max(self.partition.log_start_offset, self.log.first_offset)
@@ -511,7 +511,7 @@ class Replica:
         return self.log.is_damaged(LogIndex(self.raft.applied + 1))
 
     def note_damage(self, index: int) -> None:
-        """A read met a damaged entry. Until it is mended this replica does not lead, for it could not send it."""
+        """A read met a damaged entry. Until it is repaired this replica does not lead, for it could not send it."""
         self.log.note_damage(LogIndex(index))
         self._withhold()
 
@@ -529,7 +529,7 @@ class Replica:
         return index
 
     def drop_unsound(self, batch: WriteBatch) -> None:
-        """Cut the log behind `last_sound_index`: nobody is left who could mend what follows."""
+        """Cut the log behind `last_sound_index`: nobody is left who could repair what follows."""
         last = self.last_sound_index()
         next_offset = None
         if last == self.raft.applied:  # it may be damaged as well, but the state says where it ended
@@ -553,7 +553,7 @@ class Replica:
         return index
 
     def repair_entries(self, batch: WriteBatch, entries: Sequence[Entry]) -> int:
-        """Put entries of another replica in the place of damaged ones. Returns how many were mended."""
+        """Put entries of another replica in the place of damaged ones. Returns how many were repaired."""
         repaired = self.log.repair_entries(batch, entries)
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION and entry.index in repaired:
@@ -567,9 +567,9 @@ class Replica:
         """Let the log begin behind a snapshot that another one's begins with, where what it stands for is damaged and
         nobody has it any more. Returns how many damaged entries that does away with.
 
-        Index and term say that it is a state of this very log; being a fold it is committed. Where it was not applied
-        here yet, its state takes the place of the entries. Where it was, the log is cut as at a fold of its own, and no
-        record goes that may still be read.
+        Index and term say that it is a state of this very log; being a snapshot it is committed. Where it was not
+        applied here yet, its state takes the place of the entries. Where it was, the log is cut as at a snapshot of its
+        own, and no record goes that may still be read.
         """
         index = LogIndex(snapshot.index)
         before = len(self.log.damaged)
@@ -631,7 +631,7 @@ class Replica:
             entries = self.log.entries(LogIndex(self.raft.applied + 1), last, APPLY_SIZE_BYTES_MAX)
         except EntryDamaged as damage:
             self.note_damage(damage.index)
-            return  # until it is mended
+            return  # until it is repaired
         trim: Trimmed | None = None
         for entry in entries:
             header = decode_header(entry.data)
@@ -680,8 +680,8 @@ class Replica:
         self._hooks.on_role(self)
 
     def _begin_leadership(self, term: Term) -> bool:
-        """False when the tail cannot be folded, because an entry of it is damaged, or of a later release: that may be a
-        batch whose producer is about to send it again."""
+        """False when the tail cannot be replayed, because an entry of it is damaged, or of a later release: that may be
+        a batch whose producer is about to send it again."""
         tail = self._tail() if self.partition is not None else []
         if tail is None or any(entry.kind is EntryKind.UNKNOWN for entry in tail):
             return False

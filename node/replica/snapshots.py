@@ -20,20 +20,21 @@ from quorumlog.proto import internal_pb2
 from quorumlog.raft import LogIndex
 
 SNAPSHOT_SIZE_BYTES_MIN: Final = 4 << 20
-"""Applied bytes between two folds; a prefix can be cut only where there is one, and a start replays what came after."""
+"""Applied bytes between two snapshots; a prefix can be cut only where there is one, and a start replays what came
+after."""
 
 SNAPSHOT_ENTRIES_MIN: Final = 4096
 """Or as many entries: to replay small ones costs by their number, about 15 microseconds each."""
 
 SNAPSHOT_AMPLIFICATION_MIN: Final = 16
-"""A fold is not written before this many times its own size has been applied."""
+"""A snapshot is not written before this many times its own size has been applied."""
 
 SNAPSHOTS_MAX: Final = 32
-"""Kept of one group, spread over its log; a log is cut at a fold, and a start looks at all of them."""
+"""Kept of one group, spread over its log; a log is cut at a snapshot, and a start looks at all of them."""
 
 
 class SnapshotStore:
-    """The folds of one group, oldest first: of its log from `first_index` to `last_index`, and of the state before.
+    """The snapshots of one group, oldest first: of its log from `first_index` to `last_index`, and of the state before.
 
     Those that cannot be read are passed over, and `unreadable` says why.
     """
@@ -48,7 +49,7 @@ class SnapshotStore:
 
     @property
     def newest_index(self) -> int:
-        """Of the newest fold; 0 without one."""
+        """Of the newest snapshot; 0 without one."""
         return self.indexes[-1] if self.indexes else 0
 
     def read(self, index: int) -> bytes | None:
@@ -63,7 +64,7 @@ class SnapshotStore:
         return stored
 
     def newest(self) -> internal_pb2.GroupSnapshot | None:
-        """The newest fold that can be read, those after it forgotten; None without one."""
+        """The newest snapshot that can be read, those after it forgotten; None without one."""
         while self.indexes:
             try:
                 stored = self.read(self.indexes[-1])
@@ -80,7 +81,7 @@ class SnapshotStore:
 
     @property
     def due(self) -> bool:
-        """Whether enough was applied since the newest fold to write another one."""
+        """Whether enough was applied since the newest snapshot to write another one."""
         enough = self._applied_bytes >= SNAPSHOT_SIZE_BYTES_MIN or self._applied_entries >= SNAPSHOT_ENTRIES_MIN
         return enough and self._applied_bytes >= SNAPSHOT_AMPLIFICATION_MIN * self._size_bytes
 
@@ -98,22 +99,23 @@ class SnapshotStore:
         self._put_index = snapshot.index
 
     def last_at_or_below(self, upto: int) -> LogIndex | None:
-        """The newest fold at or below `upto`; None without one."""
+        """The newest snapshot at or below `upto`; None without one."""
         place = bisect_right(self.indexes, upto) - 1
         return LogIndex(self.indexes[place]) if place >= 0 else None
 
     def drop_before(self, batch: WriteBatch, index: int) -> None:
-        """Forget the folds below `index` (exclusive)."""
+        """Forget the snapshots below `index` (exclusive)."""
         batch.delete_range(Family.STATE, state_key(self._group_id, 0), state_key(self._group_id, index))
         del self.indexes[: bisect_right(self.indexes, index - 1)]
 
     def drop_behind(self, batch: WriteBatch, index: int) -> None:
-        """The log is cut behind `index`: forget every fold of what followed, those that could not be read as well."""
+        """The log is cut behind `index`: forget every snapshot of what followed, those that could not be read as
+        well."""
         batch.delete_range(Family.STATE, state_key(self._group_id, index + 1), state_key(self._group_id, INDEX_MAX))
         del self.indexes[bisect_right(self.indexes, index) :]
 
     def begin_with(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Forget the folds before a snapshot that another replica sent, and keep that one."""
+        """Forget the snapshots before a snapshot that another replica sent, and keep that one."""
         later = [index for index in self.indexes if index > snapshot.index]
         since_newest = self._size_bytes, self._applied_bytes, self._applied_entries
         self.drop_before(batch, snapshot.index)
@@ -124,7 +126,7 @@ class SnapshotStore:
             self._size_bytes, self._applied_bytes, self._applied_entries = since_newest
 
     def replace_all(self, batch: WriteBatch, snapshot: internal_pb2.GroupSnapshot) -> None:
-        """Forget every fold for the one that was installed."""
+        """Forget every snapshot for the one that was installed."""
         batch.delete_range(Family.STATE, state_key(self._group_id, 0), state_key(self._group_id, INDEX_MAX))
         self.indexes = []
         self.put(batch, snapshot)

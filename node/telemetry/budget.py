@@ -1,4 +1,4 @@
-"""A share of the loop's time: clients decide what is traced, and must not decide how fast a node is."""
+"""Limits the event-loop time spent on tracing, so that clients' sampling cannot slow a node down."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is not counted as it happens but looked up when a sample is taken: replicas, disk, plane, process."""
+"""Gauges that are read at collection time: replicas, disk, coordination plane and process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whether a node can work with its certificate. gRPC takes any, and then fails each handshake with few words."""
+"""Validates a node's TLS files. gRPC accepts bad ones, and then fails each handshake without a clear reason."""
 
 from __future__ import annotations
 

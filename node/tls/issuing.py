@@ -1,4 +1,4 @@
-"""An authority of a cluster's own, and the folders that it makes for nodes and clients (RFC 5280)."""
+"""A private certificate authority that issues node and client certificates (RFC 5280)."""
 
 from __future__ import annotations
 
@@ -85,13 +85,13 @@ class Authority:
     def issue_to_node(
         self, folder: Path, node_id: int, hosts: Sequence[x509.GeneralName], lifetime: timedelta
     ) -> datetime:
-        """Fill a node's folder anew, and return when its certificate ends. `hosts`: where clients find it."""
+        """Fill a node's folder again, and return when its certificate ends. `hosts`: where clients find it."""
         names = x509.SubjectAlternativeName([x509.DNSName(node_name(node_id)), x509.DNSName(ANY_NODE_NAME), *hosts])
         usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         return self._issue(folder, f"quorumlog node {node_id}", lifetime, names, usages)
 
     def issue_to_client(self, folder: Path, name: str, lifetime: timedelta) -> datetime:
-        """Fill a client's folder anew, and return when its certificate ends."""
+        """Fill a client's folder again, and return when its certificate ends."""
         return self._issue(folder, name, lifetime, x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]))
 
     def _issue(self, folder: Path, name: str, lifetime: timedelta, *extensions: x509.ExtensionType) -> datetime:

@@ -1,4 +1,4 @@
-"""The DNS names by which a certificate is a node's.
+"""The DNS names that identify a node in its certificate.
 
 Nobody looks them up. They are DNS names because that is all that gRPC compares of whom it dials, and what every
 authority can issue.

@@ -100,7 +100,7 @@ def members_on_the_move(rng: random.Random) -> Iterator[Planned]:
 CHARGES: Final = {
     "R1": Charge("R1_answers_before_sync", ("K1", "K3", "K13", "K16"), forgotten_votes, 40.0),
     "R2": Charge("R2_leader_counts_itself_early", ("K1", "K12"), unsynced_acks, 26.0, nodes=1),
-    "L1": Charge("L1_tail_not_folded", ("K2", "K17"), retries_after_kills, 44.0),
+    "L1": Charge("L1_tail_not_replayed", ("K2", "K17"), retries_after_kills, 44.0),
     # With its own watermark alone ignored a node loses no record here: its peers turn it away.
     "D2": Charge("D2_both_watermarks_ignored", ("K1", "K12"), cut_journals, 65.0),
     "L10": Charge("L10_zombie_commits", ("K28", "K29"), members_on_the_move, 30.0, workloads="groups"),

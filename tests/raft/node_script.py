@@ -257,7 +257,7 @@ class NodeScript(Interpreter):
             code = pb.ErrorCode.Name(result.value.code)
             self.print(f"refused: {code}; the state is {'another' if changed else 'the same'}")
         elif isinstance(result.value, CatalogueChange):
-            for group in result.value.born:
+            for group in result.value.created:
                 self.print(f"group {group.group_id} is born")
             for group in result.value.removed:
                 self.print(f"group {group.group_id} has ended")

@@ -41,7 +41,7 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_mending import flip, lose_snapshots, short_log_of_one
+from tests.simulation.test_entry_repair import flip, lose_snapshots, short_log_of_one
 from tests.simulation.test_moving import ask_to_reassign, decider, group_of, hosts, reassign, settled, world_of
 from tests.simulation.test_repair import lose_database
 

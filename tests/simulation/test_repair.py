@@ -38,7 +38,7 @@ from tests.simulation.scenes import (
     values_on,
     with_topic,
 )
-from tests.simulation.test_mending import RECORDS, damaged, flip, snapshot_often
+from tests.simulation.test_entry_repair import RECORDS, damaged, flip, snapshot_often
 from tests.simulation.test_moving import (
     GROUPS_MAX,
     decider,

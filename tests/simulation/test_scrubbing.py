@@ -14,7 +14,7 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.log import reads as group_read
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, with_topic
-from tests.simulation.test_mending import RECORDS, flip
+from tests.simulation.test_entry_repair import RECORDS, flip
 
 OFTEN = replace(FAST, scrub_period_seconds=2.0)
 

@@ -140,7 +140,7 @@ class SimQuarantine:
         """See Quarantine."""
         return sorted(self._moved)
 
-    def twin(self, folder: str) -> MemoryDatabase:
+    def scratch_copy(self, folder: str) -> MemoryDatabase:
         """See Quarantine."""
         twin = MemoryDatabase(MemoryFileSystem(), self._draw)
         twin.storage = self._moved[folder]

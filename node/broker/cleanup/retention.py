@@ -1,4 +1,4 @@
-"""What a log may forget: decided by each group's leader, written into the log, carried out by every replica.
+"""Log retention: the leader decides what to delete and writes that into the log; every replica applies it.
 
 For readers a partition begins at `log_start_offset`. The entries below it are dropped as far as every living replica
 holds them, so that one that is merely behind is not sent a snapshot for want of entries that were just there. A dead
@@ -117,7 +117,7 @@ class Retention:
     def _trim_as_wanted(self, replica: Replica, up_to_date: bool) -> bool:
         slowest, match_index = self._slowest(replica)
         if replica.partition is None:
-            # Its log is only the way to its state: all that a fold stands for may go.
+            # Its log is only the way to its state: all that a snapshot stands for may go.
             wanted = replica.snapshots.newest_index
             if self._droppable_snapshot(replica, min(match_index, wanted)):
                 self._trim(replica, 0, min(match_index, wanted))
@@ -153,7 +153,7 @@ class Retention:
         return upto
 
     def _droppable_snapshot(self, replica: Replica, upto: int) -> bool:
-        """Whether there is a fold at which a prefix could be cut now."""
+        """Whether there is a snapshot at which a prefix could be cut now."""
         return any(replica.log.first_index() <= snapshot <= upto for snapshot in replica.snapshots.indexes)
 
     def _trim(self, replica: Replica, start: int, upto: int) -> None:
@@ -175,7 +175,7 @@ class Retention:
 
     def _note_held(self, replica: Replica, slowest: int, match_index: int, wanted: int) -> None:
         self.held.pop(replica.group_id, None)
-        # Where there is no fold to cut at, as in a log that has never had a record, nothing would go anyway.
+        # Where there is no snapshot to cut at, as in a log that has never had a record, nothing would go anyway.
         since = max(match_index + 1, replica.log.first_index())
         if slowest and any(since <= snapshot <= wanted for snapshot in replica.snapshots.indexes):
             self.held[replica.group_id] = Held(replica.group_id, slowest, match_index, replica.log.size_bytes)

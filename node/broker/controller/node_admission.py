@@ -1,6 +1,6 @@
 """Decides whether an uninitialized peer is admitted to the cluster.
 
-Under the incarnation that the catalogue knows the peer is handed the founding record, with its admission where it came
+Under the incarnation that the catalogue knows the peer is handed the bootstrap record, with its admission where it came
 later. Under another one it is a member that has lost its folder: the leader of `__cluster` is asked to admit it in the
 place of the one that it names, which is refused if somebody else was faster. Any member may do either, as often as it
 likes.
@@ -46,17 +46,17 @@ class NodeAdmission:
         """Incarnations that the leader of `__cluster` has been asked to admit, until it answers."""
 
     def admission_of(self, node_id: int) -> internal_pb2.NodeDescriptor | None:
-        """What goes with the founding record to a node that came later; None for a founder."""
+        """What goes with the bootstrap record to a node that came later; None for a founder."""
         known = self._catalogue.nodes.get(node_id)
         return known.descriptor() if known is not None and known.admitted_at_version else None
 
     def may_hand_over(self, node_id: int) -> bool:
-        """Whether a peer that waits is offered the founding record now."""
+        """Whether a peer that waits is offered the bootstrap record now."""
         admitted = self.admission_of(node_id)
         if admitted is None or self._cluster.has_parted_from(node_id):
             return True
         # Who was a member and waits again is a copy from before its admission, and nobody will part from it. Only as a
-        # member does it say hello, and is then turned away and healed like any older copy.
+        # member does it say hello, and is then rejected and healed like any older copy.
         return self._rollback_detector.has_heard(node_id, admitted.incarnation)
 
     def on_still_waiting(self, found: internal_pb2.NodeDescriptor) -> None:

@@ -1,8 +1,9 @@
 """Changes the membership of the Raft groups led here until it matches their target assignment.
 
-The catalogue holds the wish, a group's own log says who votes. The leader of a group closes the gap: new replicas first
-learn, and vote once they have caught up; then those that the wish does not name go, in the same change. When the group
-has committed under a configuration that is the wish, `__cluster` is told, and whoever is left out may forget the group.
+The catalogue holds the target assignment, a group's own log says who votes. The leader of a group closes the gap: new
+replicas first learn, and vote once they have caught up; then those that the target assignment does not name go, in the
+same change. When the group has committed under a configuration that is the target assignment, `__cluster` is told, and
+whoever is left out may forget the group.
 """
 
 from __future__ import annotations
@@ -24,14 +25,15 @@ from quorumlog.raft import Configuration, ConfigurationRefused, NodeId, NotLeade
 
 MOVE_SECONDS: Final = 0.2
 FIRST_LOOK_SECONDS: Final = 0.005
-"""After a new wish. A group with little to copy needs a few round trips for a step, and others wait for its place."""
+"""After a new target assignment. A group with little to copy needs a few round trips for a step, and others wait for
+its place."""
 REPORT_SECONDS: Final = 5.0
 REPORTED_AT_ONCE_MAX: Final = 1024
 """Groups in one report."""
 
 
 class Reassigner:
-    """Moves the configurations of the groups led here towards the wish.
+    """Moves the configurations of the groups led here towards the target assignment.
 
     Args:
         incarnation: of this node.
@@ -64,7 +66,8 @@ class Reassigner:
         and has not heard of the recovery would say the opposite as often."""
         self._asking: set[int] = set()
         self._caught_up: dict[int, Term] = {}
-        """The term in which the catalogue was found to be the latest, though a group has seen a later wish."""
+        """The term in which the catalogue was found to be the latest, though a group has seen a later target
+        assignment."""
         self._at_rest: dict[int, tuple[Partition, Configuration, Term]] = {}
         """Groups with which there was nothing to do in the last round, and all that this was concluded from."""
 
@@ -78,7 +81,7 @@ class Reassigner:
         self._look(self._multi.replicas.values())
 
     def on_moved(self, groups: Iterable[HostedGroup]) -> None:
-        """Take notice of groups whose wish has changed, or is reached."""
+        """Take notice of groups whose target assignment has changed, or is reached."""
         self._follow([group.group_id for group in groups], FIRST_LOOK_SECONDS)
 
     def _follow(self, group_ids: Iterable[int], pause_seconds: float) -> None:
@@ -119,8 +122,9 @@ class Reassigner:
             if inherits := unknown or group.names_another(replica.node_id, self._incarnation):
                 self._inherit(replica)
             if group.placement_version == 0 and not group.settled:
-                # It has committed, which is all that is asked of the first wish. Its replicas may not be had any more,
-                # where the group or `__cluster` was recovered before that, and only a later wish can name new ones.
+                # It has committed, which is all that is asked of the first target assignment. Its replicas may not be
+                # had any more, where the group or `__cluster` was recovered before that, and only a later target
+                # assignment can name new ones.
                 settled.append((replica, group))
                 continue
             # One that was recovered since it settled says so again: nodes that it has passed through wait for that.
@@ -161,8 +165,9 @@ class Reassigner:
             self._cluster.submit(command, REPORT_SECONDS, on_outcome)
 
     def _is_behind(self, replica: Replica, group: HostedGroup) -> bool:
-        """Whether the group went towards a later wish than this node knows: an earlier leader knew more. Where a
-        recovery of `__cluster` was itself lost there may be no such wish, so its leader is asked, once in a term.
+        """Whether the group went towards a later target assignment than this node knows: an earlier leader knew more.
+        Where a recovery of `__cluster` was itself lost there may be no such target assignment, so its leader is asked,
+        once in a term.
         """
         group_id, term = replica.group_id, replica.raft.term
         if replica.configuration.version <= group.placement_version or self._caught_up.get(group_id) == term:
@@ -214,7 +219,8 @@ class Reassigner:
         learning = {NodeId(learner) for learner in learners}
         coming = wanted - set(now.voters)
         if coming or wanted != set(now.voters):
-            # The wish is written down first, and everybody who is to vote learns; who votes now does so until then.
+            # The target assignment is written down first, and everybody who is to vote learns; who votes now does so
+            # until then.
             next_voters, next_learners = set(now.voters), (learning | coming) - set(now.voters)
             if next_learners == set(now.learners) and version == now.version:
                 if not _most_have_answered(replica, wanted):
@@ -244,8 +250,9 @@ class Reassigner:
 
 
 def _most_have_answered(leader: Replica, voters: Collection[NodeId]) -> bool:
-    """Whether most of those who shall vote have acknowledged the configuration that names the wish. Those who fell
-    silent just before are not missed yet, and the group would stop with its change to them, though a majority is there.
+    """Whether most of those who shall vote have acknowledged the configuration that names the target assignment. Those
+    who fell silent just before are not missed yet, and the group would stop with its change to them, though a majority
+    is there.
     """
     peers = (leader.raft.progress(voter) for voter in voters if voter != leader.node_id)
     silent = sum(progress is None or progress.match_index < leader.raft.configuration_index for progress in peers)

@@ -1,7 +1,7 @@
 """Reassignment scheduler: the leader of `__cluster` updates target assignments, a few Raft groups at a time.
 
-It writes wishes only. The leaders of the groups carry them out and report (movements.py), which is how this hears that
-there is room for the next ones. What to wish is decided in metadata/reassigning.py.
+It writes target assignments only. The leaders of the groups carry them out and report (reassignment.py), which is how
+this hears that there is room for the next ones. The targets are decided in metadata/reassigning.py.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class ReassignmentScheduler:
             self._look(now)
 
     def on_moved(self, groups: Iterable[HostedGroup]) -> None:
-        """Take notice of groups whose wish has changed, or is reached: the next ones need not wait for a round."""
+        """Take notice of groups whose target assignment has changed, or is reached: the next ones need not wait for a
+        round."""
         if self._refilling or not any(group.settled for group in groups) or not self._cluster.takes_requests:
             return
         self._refilling = True
@@ -169,5 +170,5 @@ class ReassignmentScheduler:
     def _on_outcome(self, outcome: Outcome) -> None:
         self._proposed = False
         if isinstance(outcome, client_pb2.Error) and not outcome.retriable:
-            # Decided on this very state, so it should have fitted; the next round decides anew.
+            # Decided on this very state, so it should have fitted; the next round decides again.
             log.warning("a reassignment was rejected: %s", outcome.message)

@@ -15,7 +15,8 @@ HANGING_SECONDS: Final = 10.0
 """A read that takes longer is told of. Nothing else would: the node leads on, and takes records."""
 
 UNDER_WAY_MAX: Final = 3
-"""One for each thread, and the next. Threads would read on while the loop is busy, into memory that no tab holds."""
+"""One for each thread, and the next. Threads would read on while the loop is busy, into memory that no reservation
+covers."""
 
 T = TypeVar("T")
 
@@ -44,7 +45,8 @@ class TimedReads:
         reservation: Reservation,
         refused: Callable[[], None],
     ) -> None:
-        """As a ColdReader does; but only `refused` is called where the tab has no room when its turn has come."""
+        """As a ColdReader does; but only `refused` is called where the reservation has no capacity when its turn has
+        come."""
 
         def on_read(token: object, result: T) -> None:
             del self._began[token]

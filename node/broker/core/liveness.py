@@ -1,4 +1,4 @@
-"""Which peers are alive, by their sessions; and what that means for the groups shared with them.
+"""Failure detection: tracks peer sessions, and tells the Raft groups when a peer goes down or returns.
 
 A session begins with each start of a peer's process. A new one ends stickiness, hibernation and everything the peer had
 answered before; a peer that falls silent, or whose streams break, wakes the groups that slept on its word. Groups are

@@ -178,7 +178,7 @@ class MetadataGroup:
         try:
             replica.propose(EntryKind.COMMAND, command.SerializeToString(), wall_ms=self._clock.wall_ms(), reply=once)
         except (NotLeader, ReplicaStopped):
-            # Not `not_leader`: it would say that this node leads, and whoever decides anew then would do so at once.
+            # Not `not_leader`: it would say that this node leads, and whoever decides again then would do so at once.
             handed_over = "leadership of the metadata group __cluster is being transferred"
             reply(make_error(client_pb2.NO_LEADER, handed_over))
             return

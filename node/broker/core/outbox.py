@@ -1,4 +1,4 @@
-"""What a node says to its peers: one packet per peer, lane and turn."""
+"""Batches outgoing peer messages: one packet per peer, channel and event-loop iteration."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ class Lane(Enum):
 class Packet:
     """Everything for one peer and lane in one turn. `raft` holds (group id, message), `size_bytes` counts entries and
     pieces of snapshots, `entries` is the number of the former, `sequence` and `promised` say what is durable here
-    (see `Witness`), `wall_ms` is the clock of this machine (see `ClusterClock`), `disk_full` whether less than
-    `disk_free_bytes_min` is free here, `stopping` whether this node is about to end, `awake_groups` how many groups do
-    not sleep here (see `Ticker`), `catalogue_version` how far this node's catalogue has come (see `LeaderBalancer`),
-    `unheard` whether it does not hear the peer, `out_of_touch` the nodes that it does not hear, or they not it (see
-    `Liveness`), `lag_ms` how late its loop is (see `Lag`).
+    (see rollback_detection.py), `wall_ms` is the clock of this machine (see `ClusterClock`), `disk_full` whether less
+    than `disk_free_bytes_min` is free here, `stopping` whether this node is about to end, `awake_groups` how many
+    groups do not sleep here (see `Ticker`), `catalogue_version` how far this node's catalogue has come (see
+    `LeaderBalancer`), `unheard` whether it does not hear the peer, `out_of_touch` the nodes that it does not hear, or
+    they not it (see `Liveness`), `lag_ms` how late its loop is (see `Lag`).
     """
 
     raft: list[tuple[int, Message]] = field(default_factory=list)

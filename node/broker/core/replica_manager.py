@@ -1,19 +1,19 @@
 """Replica manager: opens this node's replicas at startup, and creates and removes them as `__cluster` changes.
 
-A replica is born only by applying `__cluster`. Its first row is written in the same batch as the index up to which
-births have been carried out here (`BORN_UPTO`). The catalogue says of each replica at which index it was placed, so two
-cases can be told apart: one placed above `BORN_UPTO` was never here; one placed at or below it must be here, and if the
-database does not have it, it was lost. While this node's own replica of `__cluster` is in REPAIR, that index may itself
-have been forgotten; when it leaves REPAIR, everything up to its last entry counts as carried out before.
+A replica is created only by applying `__cluster`. Its first row is written in the same batch as the index up to which
+replicas have been created here (`CREATED_UPTO`). The catalogue says of each replica at which index it was placed, so
+two cases can be told apart: one placed above `CREATED_UPTO` was never here; one placed at or below it must be here, and
+if the database does not have it, it was lost. While this node's own replica of `__cluster` is in REPAIR, that index may
+itself have been forgotten; when it leaves REPAIR, everything up to its last entry counts as carried out before.
 
 A replica that was here, or may have been, is made again as one that does not count (REPAIR), never as a new voter - but
 for one that has never promised anything: this node knows every group in which it was ever in a term (`_hard_state`),
 those that it has no more among them.
 
-A replica that comes with its group votes from birth. One that is placed later is born empty and in REPAIR, and learns
-from the group's own log whether it votes. It may stand in for a former replica of this node, which was removed or lost
-with the node's folder and had promised something: by the first configurations that it reads it would vote for that one,
-with the beginning of a log.
+A replica that comes with its group votes from the start. One that is placed later is created empty and in REPAIR, and
+learns from the group's own log whether it votes. It may stand in for a former replica of this node, which was removed
+or lost with the node's folder and had promised something: by the first configurations that it reads it would vote for
+that one, with the beginning of a log.
 """
 
 from __future__ import annotations
@@ -91,8 +91,8 @@ class ReplicaManager:
         self.incarnation = opened.identity.incarnation
         self.lost: dict[int, str] = {}
         """Groups that should have been in the database and were not, with their names."""
-        stored = self._storage.get(Family.META, meta_key(NODE_WIDE, MetaRow.BORN_UPTO))
-        self._born_upto = int.from_bytes(stored or b"", "big")
+        stored = self._storage.get(Family.META, meta_key(NODE_WIDE, MetaRow.CREATED_UPTO))
+        self._created_upto = int.from_bytes(stored or b"", "big")
         self._cluster_whole = True
         self._recovered: dict[int, internal_pb2.ReplicaDescriptor] = {}
         """Replicas that are to make up their groups alone, once that is durable. Otherwise the votes file might
@@ -100,13 +100,14 @@ class ReplicaManager:
         """
         self._recovered_sequence: int | None = None
         """What has to be durable for that, once it is written."""
-        self._anew: dict[int, internal_pb2.ReplicaDescriptor] = {}
-        """Replicas that begin anew, in REPAIR, once the deletion of what was there is written."""
+        self._resetting: dict[int, internal_pb2.ReplicaDescriptor] = {}
+        """Replicas that are reset, in REPAIR, once the deletion of what was there is written."""
         self._arriving: set[int] = set()
-        """Groups whose rows are being copied from quarantine: nothing else may be born in their place meanwhile."""
+        """Groups whose rows are being copied from quarantine: nothing else may be created in their place meanwhile."""
         self._deleted: set[int] = set()
-        """Groups whose deletion may not be written yet, or whose last vote may not be durable: a replica that was born
-        now would take for its own what storage still shows, and would speak by a vote that may yet be forgotten."""
+        """Groups whose deletion may not be written yet, or whose last vote may not be durable: a replica that was
+        created now would take for its own what storage still shows, and would speak by a vote that may yet be
+        forgotten."""
 
     # ------------------------------------------------------------------------------------------------------ at start
 
@@ -130,7 +131,7 @@ class ReplicaManager:
             try:
                 self._multi.add(self._open(descriptor))
             except LogLost as error:
-                self._begin_anew(descriptor, str(error))
+                self._reset(descriptor, str(error))
         cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)
         if cluster is not None:
             if cluster.stopped is not None and not all(map(self._catalogue.allotted, self._multi.replicas)):
@@ -139,42 +140,42 @@ class ReplicaManager:
             # What a snapshot of __cluster has removed, if the node stopped before it could do so.
             self._remove_all(list(self._multi.replicas), "it is no longer assigned to this node")
         for group in self._catalogue.assignments_for(self.node_id, self.incarnation):
-            self._bear_placed(group)
+            self._create_placed(group)
 
     def found(self, founding: internal_pb2.Founding) -> None:
-        """Make this node's replica of `__cluster`, once: as the founding record says, or, on a node that was admitted
+        """Make this node's replica of `__cluster`, once: as the bootstrap record says, or, on a node that was admitted
         later, empty and without a configuration.
         """
-        if CLUSTER_GROUP_ID in self._multi.replicas or CLUSTER_GROUP_ID in self._anew:
+        if CLUSTER_GROUP_ID in self._multi.replicas or CLUSTER_GROUP_ID in self._resetting:
             return
         # Whoever has borne other groups has had this one: its rows are lost, and with them what it promised.
-        forgotten = self._opened.repair_id != bytes(16) or self._born_upto > 0
+        forgotten = self._opened.repair_id != bytes(16) or self._created_upto > 0
         lost = forgotten and self._hard_state(CLUSTER_GROUP_ID) is not None
         descriptor = internal_pb2.ReplicaDescriptor(group_id=CLUSTER_GROUP_ID, topic=CLUSTER_TOPIC)
         if not self._opened.identity.admitted_at_version:
             descriptor.voters.extend(sorted(founding.voters))
             descriptor.learners.extend(sorted({node.node_id for node in founding.nodes} - set(founding.voters)))
-        self._bear(descriptor, whole=not lost and not self._opened.identity.admitted_at_version)
+        self._create(descriptor, whole=not lost and not self._opened.identity.admitted_at_version)
 
     def renew(self) -> None:
-        """Let replicas whose logs are lost begin anew, in REPAIR; called between turns. First their rows go, then, when
+        """Reset replicas whose logs are lost, in REPAIR; called between turns. First their rows go, then, when
         that is written, they are made again.
         """
         if not self._multi.stalled and self._multi.next_batch.is_empty() and self._multi.votes_durable:
             if self._recovered:
                 self._open_recovered()
             self._deleted.clear()
-            for group_id in list(self._anew):
-                descriptor = self._anew.pop(group_id)
+            for group_id in list(self._resetting):
+                descriptor = self._resetting.pop(group_id)
                 if self._keeps(group_id):
-                    self._bear(descriptor, whole=False)
+                    self._create(descriptor, whole=False)
                 else:
                     self.lost.pop(group_id, None)
                     delete_group(self._multi.next_batch, group_id)
         for replica in [replica for replica in self._multi.replicas.values() if replica.log_lost]:
             assert replica.stopped is not None
             self._multi.remove(replica.group_id)
-            self._begin_anew(replica.descriptor, replica.stopped)
+            self._reset(replica.descriptor, replica.stopped)
             self._on_removed(replica)
 
     def _open_recovered(self) -> None:
@@ -182,7 +183,7 @@ class ReplicaManager:
             self._recovered_sequence = self._storage.sequence_number()
         if not self._multi.is_durable(self._recovered_sequence):
             return
-        # __cluster last, as at start: applying it would bear those that are not open yet.
+        # __cluster last, as at start: applying it would create those that are not open yet.
         for _, descriptor in sorted(self._recovered.items(), reverse=True):
             replica = self._open(descriptor)
             self._multi.add(replica)
@@ -199,11 +200,11 @@ class ReplicaManager:
         replica.stop("it is the source of an unsafe recovery")
         self._on_removed(replica)
         replica.drop_unsound(batch)
-        replica.take_snapshot(batch)  # its newest fold may be older than damage among what was applied since
+        replica.take_snapshot(batch)  # its newest snapshot may be older than damage among what was applied since
         if group_id == CLUSTER_GROUP_ID:
             # What was carried out behind its end is no more; and all before it may have been, where that was forgotten.
             last = replica.log.last_index()
-            self._put_born_upto(min(self._born_upto, last) if replica.counting else last, batch)
+            self._put_created_upto(min(self._created_upto, last) if replica.counting else last, batch)
         mark_whole(batch, group_id, self._opened.repair_id)
         # The other voters may come back, and agree on a leader among themselves: it must be one of an earlier term.
         put_hard_state(batch, group_id, HardState(term, NO_NODE))
@@ -218,7 +219,7 @@ class ReplicaManager:
         self._recovered[group_id] = replica.descriptor
         self._recovered_sequence = None
 
-    def _begin_anew(self, descriptor: internal_pb2.ReplicaDescriptor, reason: str) -> None:
+    def _reset(self, descriptor: internal_pb2.ReplicaDescriptor, reason: str) -> None:
         log.error("%s", reason)
         self.lost[descriptor.group_id] = f"{descriptor.topic} partition {descriptor.partition}"
         forget_log(self._multi.next_batch, descriptor.group_id)
@@ -226,8 +227,8 @@ class ReplicaManager:
             put_hard_state(self._multi.next_batch, descriptor.group_id, HardState(Term(1), NO_NODE))
         if descriptor.group_id == CLUSTER_GROUP_ID:
             # After a recovery the log that comes may be another one, and shorter. Not 0: see `found`.
-            self._put_born_upto(1, self._multi.next_batch)
-        self._anew[descriptor.group_id] = descriptor
+            self._put_created_upto(1, self._multi.next_batch)
+        self._resetting[descriptor.group_id] = descriptor
 
     # ----------------------------------------------------------------------------------------------- from quarantine
 
@@ -263,7 +264,7 @@ class ReplicaManager:
             self._arriving.remove(group_id)
             self._delete(group_id)
             if (group := self._catalogue.group(group_id)) is not None:
-                self._bear_placed(group)
+                self._create_placed(group)
 
     # ------------------------------------------------------------------------------------------- as __cluster goes on
 
@@ -271,15 +272,15 @@ class ReplicaManager:
         """The entry of `__cluster` at `index` has placed these groups; make those that are placed here. Returns the new
         ones.
         """
-        born = [replica for group in groups if (replica := self._bear_placed(group)) is not None]
-        self._raise_born_upto(index, self._multi.next_batch)
-        return born
+        created = [replica for group in groups if (replica := self._create_placed(group)) is not None]
+        self._raise_created_upto(index, self._multi.next_batch)
+        return created
 
     def on_installed(self, index: int) -> tuple[list[Replica], list[int]]:
         """The catalogue is that of a snapshot at `index` now: carry out at once what the entries before it have done.
         Returns the new replicas, and the ids of the groups that were removed.
         """
-        here = [*self._multi.replicas, *self._recovered, *self._anew]
+        here = [*self._multi.replicas, *self._recovered, *self._resetting]
         removed = self._remove_all(here, "it is no longer assigned to this node")
         return self.on_applied(index, self._catalogue.assignments_for(self.node_id, self.incarnation)), removed
 
@@ -294,11 +295,11 @@ class ReplicaManager:
         removed = []
         for group_id in group_ids:
             replica = self._multi.replicas.get(group_id)
-            unopened = self._recovered.get(group_id) or self._anew.get(group_id)
+            unopened = self._recovered.get(group_id) or self._resetting.get(group_id)
             descriptor = replica.descriptor if replica is not None else unopened
             if descriptor is None or self._keeps(group_id):
                 continue
-            # An entry may be applied again after a restart. What was born later is none of its business.
+            # An entry may be applied again after a restart. What was created later is none of its business.
             if descriptor.born_at_version > self._catalogue.catalogue_version:
                 continue
             if replica is not None and self._is_back(replica):
@@ -311,7 +312,7 @@ class ReplicaManager:
 
     def _remove(self, group_id: int, reason: str) -> None:
         self._recovered.pop(group_id, None)
-        self._anew.pop(group_id, None)
+        self._resetting.pop(group_id, None)
         self._delete(group_id)
         self.lost.pop(group_id, None)
         if group_id in self._multi.replicas:
@@ -328,12 +329,13 @@ class ReplicaManager:
         self.lost.pop(replica.group_id, None)
         if replica.group_id == CLUSTER_GROUP_ID:
             # Whatever it has learnt by now may be what it had known, and carried out, before.
-            self._raise_born_upto(replica.raft.last_index, batch)
+            self._raise_created_upto(replica.raft.last_index, batch)
 
     def _keeps(self, group_id: int) -> bool:
         """Whether this node is to have the group, or the catalogue does not know of it yet. While a group is not
-        settled, it may live here although no wish has named this node: the catalogue may have been recovered from a
-        replica that had missed that. What was recovered from quarantine, the wish names under an earlier incarnation.
+        settled, it may live here although no target assignment has named this node: the catalogue may have been
+        recovered from a replica that had missed that. What was recovered from quarantine, the target assignment names
+        under an earlier incarnation.
         """
         group = self._catalogue.group(group_id)
         if group is None:
@@ -341,8 +343,8 @@ class ReplicaManager:
         return not group.settled or self.node_id in group.replicas
 
     def _is_back(self, replica: Replica) -> bool:
-        """Whether a later wish or a later recovery than the catalogue knows here has it in its group again, which
-        counts on what it has.
+        """Whether a later target assignment or a later recovery than the catalogue knows here has it in its group
+        again, which counts on what it has.
         """
         group, now = self._catalogue.group(replica.group_id), replica.configuration
         later = group is not None and (now.version > group.placement_version or era_of(replica) > group.settled_era)
@@ -354,33 +356,33 @@ class ReplicaManager:
         """
         return merge_hard_states(self._opened.votes.get(group_id), get_hard_state(self._storage, group_id))
 
-    def _raise_born_upto(self, index: int, batch: WriteBatch) -> None:
-        if index > self._born_upto:
-            self._put_born_upto(index, batch)
+    def _raise_created_upto(self, index: int, batch: WriteBatch) -> None:
+        if index > self._created_upto:
+            self._put_created_upto(index, batch)
 
-    def _put_born_upto(self, index: int, batch: WriteBatch) -> None:
-        self._born_upto = index
-        batch.put(Family.META, meta_key(NODE_WIDE, MetaRow.BORN_UPTO), index.to_bytes(8, "big"))
+    def _put_created_upto(self, index: int, batch: WriteBatch) -> None:
+        self._created_upto = index
+        batch.put(Family.META, meta_key(NODE_WIDE, MetaRow.CREATED_UPTO), index.to_bytes(8, "big"))
 
-    def _bear_placed(self, group: HostedGroup) -> Replica | None:
+    def _create_placed(self, group: HostedGroup) -> Replica | None:
         placed = group.placed_on(self.node_id, self.incarnation)
-        here = self._multi.replicas, self._recovered, self._anew, self._arriving
+        here = self._multi.replicas, self._recovered, self._resetting, self._arriving
         there = any(group.group_id in groups for groups in here)
         if placed is None or there or self._catalogue.group(group.group_id) is None:
             return None
         promised = self._hard_state(group.group_id) is not None
-        lost = promised and placed.placed_at_index <= self._born_upto
+        lost = promised and placed.placed_at_index <= self._created_upto
         if lost:
             self.lost[group.group_id] = f"{group.topic} partition {group.partition}"
         descriptor = self._describe(group)
         if group.group_id in self._deleted:
             self._put_descriptor(descriptor)
-            self._anew[group.group_id] = descriptor
+            self._resetting[group.group_id] = descriptor
             return None
         cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)  # None while it is being opened, and applies already
         cluster_counts = cluster.counting if cluster is not None else self._cluster_whole
         new = not promised or (cluster_counts and not lost)
-        return self._bear(descriptor, whole=new and group.votes_from_birth)
+        return self._create(descriptor, whole=new and group.votes_from_creation)
 
     # -------------------------------------------------------------------------------------------------------- inside
 
@@ -390,23 +392,23 @@ class ReplicaManager:
             topic=group.topic,
             topic_id=group.topic_id,
             partition=group.partition,
-            voters=sorted(group.replicas) if group.votes_from_birth else (),
+            voters=sorted(group.replicas) if group.votes_from_creation else (),
             born_at_version=self._catalogue.catalogue_version,
             arriving=arriving,
         )
 
-    def _bear(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool) -> Replica | None:
+    def _create(self, descriptor: internal_pb2.ReplicaDescriptor, *, whole: bool) -> Replica | None:
         """Make a replica; None where the rest of a lost one is in its way, which is seen to first."""
         self._put_descriptor(descriptor)
         if whole:
             mark_whole(self._multi.next_batch, descriptor.group_id, self._opened.repair_id)
         try:
             if not whole and self._restore_configurations(descriptor):
-                self._anew[descriptor.group_id] = descriptor  # once that is written
+                self._resetting[descriptor.group_id] = descriptor  # once that is written
                 return None
             replica = self._open(descriptor, whole=whole)
         except LogLost as error:
-            self._begin_anew(descriptor, str(error))
+            self._reset(descriptor, str(error))
             return None
         self._multi.add(replica)
         return replica
@@ -420,15 +422,15 @@ class ReplicaManager:
             return False
         left = StoredRaftLog(self._storage, group_id)
         found = survey(self._storage, group_id, 1, left.last_index() if left.first_index() == 1 else 0)
-        entries = (item[1] for item in found if not isinstance(item, EntryDamaged))  # these tell once they are mended
+        entries = (item[1] for item in found if not isinstance(item, EntryDamaged))  # these tell once they are repaired
         rows = [
             (entry.index, internal_pb2.GroupConfiguration.FromString(payload_of(entry.data)))
             for entry in entries
             if entry.kind is EntryKind.CONFIGURATION
         ]
         if rows:
-            born = internal_pb2.GroupConfiguration(voters=descriptor.voters, learners=descriptor.learners)
-            configurations.write(self._multi.next_batch, group_id, [(0, born), *rows])
+            created = internal_pb2.GroupConfiguration(voters=descriptor.voters, learners=descriptor.learners)
+            configurations.write(self._multi.next_batch, group_id, [(0, created), *rows])
         return bool(rows)
 
     def _put_descriptor(self, descriptor: internal_pb2.ReplicaDescriptor) -> None:
@@ -468,7 +470,7 @@ class ReplicaManager:
             log=stored,
             machine=self._make_machine(descriptor.topic),
             hard_state=hard_state,
-            # Replicas are born by applying __cluster, so there every node wants to know at once.
+            # Replicas are created by applying __cluster, so there every node wants to know at once.
             config=replace(self._raft_config, prompt_commit=descriptor.group_id == CLUSTER_GROUP_ID),
             # Each group draws its own timeouts, and the same ones in every run of one seed.
             rng=random.Random(self._rng.getrandbits(64)),

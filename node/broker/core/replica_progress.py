@@ -13,7 +13,7 @@ class ReplicaProgress(NamedTuple):
     since: float
 
     def after(self, before: ReplicaProgress | None) -> ReplicaProgress:
-        """This one, or the one `before` it where the replica has not moved since. A snapshot that begins anew is no
+        """This one, or the one `before` it where the replica has not moved since. A snapshot that starts over is no
         progress."""
         if before is None or self.held_index != before.held_index or self.snapshot_position > before.snapshot_position:
             return self

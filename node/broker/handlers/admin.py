@@ -56,7 +56,7 @@ class AdminHandler:
         self._producer_ids_end = 0
         self._producers_waiting: list[Callable[[client_pb2.InitProducerResponse], None]] = []
         self._turns = SerialQueue(lambda: cluster.takes_requests)
-        """Of all decisions on one version of the catalogue only the first is applied, and the rest made anew."""
+        """Of all decisions on one version of the catalogue only the first is applied, and the rest made again."""
 
     # ------------------------------------------------------------------------------------------------------ metadata
 
@@ -147,7 +147,7 @@ class AdminHandler:
         decision.topic_id = topic_id or decision.topic_id
         self._propose_topic(
             internal_pb2.ClusterCommand(create_topic=decision),
-            decide_anew=lambda: self._create_topic(request, reply, topic_id),
+            decide_again=lambda: self._create_topic(request, reply, topic_id),
             reply=lambda topic, error: reply(client_pb2.CreateTopicResponse(topic=topic, error=error)),
         )
 
@@ -175,7 +175,7 @@ class AdminHandler:
             return
         self._propose_topic(
             internal_pb2.ClusterCommand(add_partitions=decision),
-            decide_anew=lambda: self._add_partitions(request, reply),
+            decide_again=lambda: self._add_partitions(request, reply),
             reply=lambda topic, error: reply(client_pb2.AddPartitionsResponse(topic=topic, error=error)),
         )
 
@@ -190,7 +190,7 @@ class AdminHandler:
         self,
         command: internal_pb2.ClusterCommand,
         *,
-        decide_anew: Callable[[], None],
+        decide_again: Callable[[], None],
         reply: Callable[[client_pb2.TopicMetadata | None, client_pb2.Error | None], None],
     ) -> None:
         def on_outcome(outcome: Outcome) -> None:
@@ -198,7 +198,7 @@ class AdminHandler:
                 assert outcome.topic is not None
                 reply(self.topic_metadata(outcome.topic), None)
             elif outcome.code == client_pb2.NOT_YET_AVAILABLE:
-                decide_anew()  # the catalogue moved on meanwhile
+                decide_again()  # the catalogue moved on meanwhile
             else:
                 reply(None, outcome)
 
@@ -277,7 +277,7 @@ class AdminHandler:
             return
         self._propose_topic(
             internal_pb2.ClusterCommand(alter_topic=decision),
-            decide_anew=lambda: self._alter_topic(request, reply),
+            decide_again=lambda: self._alter_topic(request, reply),
             reply=lambda topic, error: reply(client_pb2.AlterTopicResponse(topic=topic, error=error)),
         )
 

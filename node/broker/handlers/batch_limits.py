@@ -11,7 +11,7 @@ from quorumlog.proto.batch import BatchLimits
 from quorumlog.proto.compression import INFLATED_RATIO_MAX
 
 OPEN_LIMITS: Final = BatchLimits(MESSAGE_BYTES_MAX, INFLATED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)
-"""For batches that have passed the door. It may have been another node's, so no setting has a say."""
+"""For batches that were validated, perhaps by another node, so this node's settings do not apply."""
 
 BATCH_HEADERS_MAX: Final = 1 << 17
 """Each takes some hundred bytes whenever its batch is read as rows."""

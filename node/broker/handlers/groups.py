@@ -167,7 +167,7 @@ class GroupsHandler:
             coordinator.on_catalogue_changed(now)
 
     def on_catalogue_lost(self) -> None:
-        """The catalogue begins anew: until it has caught up, what it does not know may be there all the same."""
+        """The catalogue is reset: until it has caught up, what it does not know may be there all the same."""
         now = self._clock.now()
         for coordinator in self._coordinators.values():
             coordinator.on_catalogue_lost(now)
@@ -197,7 +197,7 @@ class GroupsHandler:
         if session.coordinator is not None and session.session is not None:
             session.coordinator.on_session_closed(session.session, self._clock.now())
 
-    # --------------------------------------------------------------------------------------------------- unary twins
+    # --------------------------------------------------------------------------------------------------- unary calls
 
     def find_coordinator(self, request: client_pb2.FindCoordinatorRequest) -> client_pb2.FindCoordinatorResponse:
         """Who coordinates a group, as far as is known here, and whom to ask otherwise."""

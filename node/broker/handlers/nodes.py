@@ -1,6 +1,7 @@
 """Handles requests to add, drain and remove nodes and to reassign partitions.
 
-Decided by the leader of `__cluster`. A request is answered once the wish is written down; the groups move by and by.
+Decided by the leader of `__cluster`. A request is answered once the target assignment is written down; the groups move
+by and by.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ ResponseT = TypeVar(
 
 
 class NodesHandler:
-    """Nodes and placements, as operators wish them.
+    """Nodes and placements, as operators request them.
 
     Args:
         node_id: of this node, which is alive whatever its peers say.

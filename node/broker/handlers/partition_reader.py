@@ -80,7 +80,7 @@ class PartitionReader:
             done(_failed(wanted, found))
             return
         replica = found.replica
-        # One whose log is lost is as good as gone: the next turn removes it, and it is filled anew by the others.
+        # One whose log is lost is as good as gone: the next turn removes it, and it is filled again by the others.
         if replica is None or replica.log_lost or replica.partition is None or not (replica.leads or any_replica):
             done(_failed(wanted, self._router.not_leader(found)))
             return
@@ -250,7 +250,7 @@ def why_unread(
         return again  # the topic was deleted during the read, its rows with it
     if not replica.log.still_holds(plan):
         return make_error(client_pb2.NOT_YET_AVAILABLE, "the log was trimmed during the read")
-    # One that was salvaged may know no members at all, until the entries that name them are mended as well.
+    # One that was salvaged may know no members at all, until the entries that name them are repaired as well.
     if isinstance(error, EntryDamaged) and replica.members != (replica.node_id,):
         replica.note_damage(error.index)
         router.touch(replica)

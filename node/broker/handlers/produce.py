@@ -1,4 +1,4 @@
-"""The way of a batch into the log: checks at the door, duplicates, append, and the answer once it is committed."""
+"""Produce requests: validation, deduplication, append, and the response after the commit."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ class ProduceHandler:
         except CodecUnavailable as error:
             return answer.fail(make_error(client_pb2.UNSUPPORTED_VERSION, str(error)))
         if config.append_time and not header.flags & APPEND_TIME:
-            # The topic says whose time counts. The flag is under the batch's CRC, so that is made anew.
+            # The topic says whose time counts. The flag is under the batch's CRC, so that is made again.
             header = header._replace(flags=header.flags | APPEND_TIME)
             batch.crc = check_crc(header, batch.payload)
         answer.tells_time = bool(header.flags & APPEND_TIME)
@@ -208,7 +208,7 @@ class ProduceHandler:
                 )
             return self._on_duplicate(found, earlier, None, answer)
         if replica.raft.transferring_to is not None:
-            # While leadership is handed over nothing is appended, so batches before this one were turned away just
+            # While leadership is handed over nothing is appended, so batches before this one were rejected just
             # now: to call it a gap, or its producer unknown, would blame the client for that.
             return self._send_on(found, answer)
         return self._refuse(found, replica, _sequence_error(header, judgement, attempt), answer)

@@ -1,4 +1,4 @@
-"""What a node says about itself: the matter of `cluster status` and, with its findings, of `doctor`."""
+"""Builds the node's status response, for `cluster status` and `doctor`."""
 
 from __future__ import annotations
 

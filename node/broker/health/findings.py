@@ -1,4 +1,4 @@
-"""What a node finds wrong, one finding for each cause: a dead majority is one, however many groups stand still for it.
+"""Health findings, one per cause: a lost majority is one finding, however many partitions it affects.
 
 A finding that is about other nodes has them as its subject, `node 3` or `nodes 2, 3`, and a finding about this node has
 `node 1`: whoever asks several nodes can lay together what is about the same.
@@ -130,7 +130,7 @@ class Findings:
         in_repair = any(has_forgotten(one, self._opened, self._catalogue) for one in self._multi.replicas.values())
         for finding in findings_of_opening(self._opened, self._me):
             if self._opened.state is NodeState.WIPED:
-                # It is about who this node was. As a member, which it is if anybody looks here, it was admitted anew.
+                # It is about who this node was. As a member, which it is if anybody looks here, it was admitted again.
                 finding.severity = client_pb2.INFO
                 finding.message += "; the node has since been readmitted"
             elif finding.fix == REPAIR_FIX and not in_repair:

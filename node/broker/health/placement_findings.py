@@ -1,4 +1,4 @@
-"""What there is to know about partitions that are not yet where they shall be, and about nodes that are drained."""
+"""Health findings about reassignments and drains."""
 
 from __future__ import annotations
 

@@ -1,6 +1,5 @@
-"""Which of its groups a node leads: preferred leaders get their groups back, and a node whose catalogue stays behind
-hands its own over. A group is not led from where fewer of its replicas are reached than from elsewhere, nor by a node
-that lags where another would do as well.
+"""Leader balancing: returns leadership to preferred leaders. Moves it away from a node that has stale metadata, reaches
+fewer replicas than another node, or has high event-loop lag.
 """
 
 from __future__ import annotations

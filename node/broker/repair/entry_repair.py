@@ -7,8 +7,9 @@ readers of those entries to come again.
 Where the others' logs begin behind the damage nobody has the entry any more, nor needs it: they send the snapshot that
 their logs begin with, piece by piece where it is large, and the damaged log begins there as well.
 
-A replica that leads despite damage is the only voter, and may have nobody to ask. It folds what it has applied while it
-still has that in memory: its next start needs no damaged entry then, nor does a new replica of a state machine.
+A replica that leads despite damage is the only voter, and may have nobody to ask. It snapshots what it has applied
+while it still has that in memory: its next start needs no damaged entry then, nor does a new replica of a state
+machine.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class EntryRepair:
         self._cost_left_bytes = self.tick_cost_bytes_max = TICK_COST_BYTES_MAX
         self.answer_size_bytes_max = ANSWER_SIZE_BYTES_MAX
         self.repaired = 0
-        """Entries mended since the start."""
+        """Entries repaired since the start."""
 
     def tick(self, now: float) -> None:
         """Answer those who wait, and ask, now and then, for what is damaged."""

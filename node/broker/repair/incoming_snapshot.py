@@ -1,4 +1,4 @@
-"""A snapshot that another replica sends, put together again from its pieces."""
+"""Reassembles a snapshot from the chunks that another replica sends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replica out of `quarantine/`, for a group of which nothing better is left. All of this blocks: it is for a thread.
+"""Reads a replica from `quarantine/` when no better copy is left. It blocks, so run it in a thread.
 
 A database that was set aside may be damaged in any way, so the replica is salvaged from it like any other
 (storage/startup/salvage.py), into a scratch database. What stands there is sound, and can be taken over row by row.
@@ -38,7 +38,7 @@ class Quarantine(Protocol):
     def folders(self) -> Sequence[str]:
         """Those that have a database, by their names in the data folder."""
 
-    def twin(self, folder: str) -> Database:
+    def scratch_copy(self, folder: str) -> Database:
         """A database like the one in `folder`, which stays as it is whatever happens to this."""
 
     def free_bytes(self) -> int:
@@ -69,12 +69,12 @@ class Salvaged:
         with ExitStack() as made:
             made.callback(quarantine.drop_scratch_copies)
             with ExitStack() as opened:
-                self.folder, twin, source = _choose(quarantine, group, folder, owners, opened)
-                # Once beside the twin, and once in the node's own database.
+                self.folder, scratch, source = _choose(quarantine, group, folder, owners, opened)
+                # Once beside the scratch copy, and once in the node's own database.
                 needed_bytes = 2 * StoredRaftLog(source, group.group_id).size_bytes + ROOM_TO_SPARE_BYTES
                 if quarantine.free_bytes() < needed_bytes:
                     raise NothingToTake(f"the replica in {self.folder} needs {needed_bytes >> 20} MiB free on the disk")
-                self.storage = twin.make_copy()
+                self.storage = scratch.make_copy()
                 made.callback(self.storage.close)
                 lost = copy_database(source, self.storage, as_whole=False, only=group.group_id).lost
                 if lost:
@@ -105,24 +105,24 @@ class Salvaged:
 def _choose(
     quarantine: Quarantine, group: HostedGroup, named: str, owners: Collection[bytes], opened: ExitStack
 ) -> tuple[str, Database, Storage]:
-    """The folder to take the replica from, its twin, and what can be read of that until `opened` is closed."""
+    """The folder to take the replica from, its scratch copy, and what can be read of that until `opened` is closed."""
     folders = quarantine.folders()
     if named and named not in folders:
         raise NothingToTake(f"{named} is not a quarantined database; available: {', '.join(folders) or 'it has none'}")
     told, usable = [], []
     for folder in [named] if named else folders:
         try:
-            twin = quarantine.twin(folder)
-            if (gap := twin.wal_gap()) is not None:
-                twin.cut_wal(gap)
-            source = opened.enter_context(twin.salvaging())
+            scratch = quarantine.scratch_copy(folder)
+            if (gap := scratch.wal_gap()) is not None:
+                scratch.cut_wal(gap)
+            source = opened.enter_context(scratch.salvaging())
             row = source.get(Family.META, meta_key(group.group_id, MetaRow.REPLICA))
             descriptor = internal_pb2.ReplicaDescriptor.FromString(row or b"")
             if descriptor.topic_id != group.topic_id or descriptor.arriving:
                 continue
             has = f"{folder} has it up to index {StoredRaftLog(source, group.group_id).last_index()}"
             if named or group.topic != GROUPS_TOPIC or source.get(Family.META, OWNER_KEY) in owners:
-                usable.append((folder, twin, source))
+                usable.append((folder, scratch, source))
                 told.append(has)
             else:
                 told.append(f"{has}, perhaps of another cluster")

@@ -9,7 +9,7 @@ How much a folder holds when it comes back proves nothing: an older copy grows a
 process says in its hello which ones came before it, and how much each has left behind (storage/datadir/lineage.py). The
 last one that its peer has heard must be among them, and have left no less than the peer was told; an older copy knows
 nothing of it, or it left less there. An earlier repair id never comes back. A process whose folder fails in that is
-turned away (`refuse_older_copy`). It marks its own watermark with more than it has and ends, and its next start judges
+rejected (`refuse_older_copy`). It marks its own watermark with more than it has and ends, and its next start judges
 as after any other loss, see storage/startup/open.py.
 
 What is remembered is also a row of the database. Nobody waits for a sync of it, so it tells the peers nothing new, and
@@ -17,7 +17,7 @@ nodes at rest do not keep each other writing. After a power cut it may be older 
 
 An older copy passes where no peer that it can reach has heard of anything that it lacks: a node that was down all the
 while knows nothing. Of several older copies the newest knows most: a cluster that is restored from backups of different
-times turns away all but the last, and goes on by itself only if a majority is left whole. One whose nodes were all
+times rejects all but the last, and goes on by itself only if a majority is left whole. One whose nodes were all
 stopped while the backups were made comes back as it was.
 """
 
@@ -33,7 +33,7 @@ _KEY = meta_key(NODE_WIDE, MetaRow.PEERS)
 
 
 def refuse_older_copy(known: internal_pb2.PeerFolder, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
-    """Why a process is turned away whose data folder held more before; None when it is not known to have."""
+    """Why a process is rejected whose data folder held more before; None when it is not known to have."""
     lineage = internal_pb2.Lineage.FromString(hello.lineage)
     if known.incarnation != hello.incarnation or not lineage.ancestors:
         return None  # a folder of its own, or a release that does not tell
@@ -124,7 +124,7 @@ class RollbackDetector:
         return known is not None and known.incarnation == incarnation
 
     def refuse(self, hello: peer_pb2.Hello) -> peer_pb2.Refusal | None:
-        """Why a member is turned away for what its data folder lacks; None when it is welcome."""
+        """Why a member is rejected for what its data folder lacks; None when it is welcome."""
         known = self._folders.get(hello.node_id)
         return None if known is None else refuse_older_copy(known, hello)
 

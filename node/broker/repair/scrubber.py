@@ -95,7 +95,7 @@ class Scrubber:
             self._passing = True
             self._began_at = now
             self._next_pass = now + self._period_seconds
-            # Groups that come later are written anew while it lasts, so they can wait for the next one.
+            # Groups that come later are written again while it lasts, so they can wait for the next one.
             self._waiting = sorted(self._multi.replicas, reverse=True)
         self._go_on(now)
 

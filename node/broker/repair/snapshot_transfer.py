@@ -93,7 +93,7 @@ class SnapshotTransfer:
         self._sending: dict[tuple[int, int], _Sending] = {}
         self._receiving: dict[int, IncomingSnapshot] = {}
         self._leaderless_since: dict[int, float] = {}  # of groups in `_receiving`
-        self._handed_over: dict[int, float] = {}  # when, because its first fold could not be read
+        self._handed_over: dict[int, float] = {}  # when, because its first snapshot could not be read
         self.chunk_size_bytes = CHUNK_SIZE_BYTES
         self._free_at = 0.0  # when the throttle lets the next chunk leave
         self.installed = 0

@@ -3,9 +3,9 @@
 That is for the day when a majority of a group's replicas is gone for good, or has forgotten what it promised: no rule
 can tell then what was acknowledged. The operator is told from which offset on records may be gone, or may come back
 that were never acknowledged, and takes that upon himself. The replica then makes up the group alone; from there the
-group moves to its wish like any other, and whoever held something else takes over what it has.
+group moves to its target assignment like any other, and whoever held something else takes over what it has.
 
-That replica is one that runs, or one that the node has set aside in `quarantine/` (retrieval.py).
+That replica is one that runs, or one that the node has set aside in `quarantine/` (quarantine_restore.py).
 """
 
 from __future__ import annotations

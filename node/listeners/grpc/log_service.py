@@ -75,7 +75,7 @@ class LogService(ClientService, LogServicer):
     async def ProduceOnce(  # noqa: N802 # the name in the contract
         self, request: client_pb2.ProduceRequest, context: Context
     ) -> client_pb2.ProduceResponse:
-        """The unary twin."""
+        """The unary form."""
 
         def ask(
             caller: RequestContext, request: client_pb2.ProduceRequest, reply: Reply[client_pb2.ProduceResponse]

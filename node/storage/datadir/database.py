@@ -1,4 +1,4 @@
-"""The database of a data folder as opening it sees it: something that may be missing, refuse, or be moved aside."""
+"""Finds, opens, copies and quarantines the database of a data folder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The seam to the few small files that stand beside the database: identity, votes and watermark.
+"""File system interface for the small files beside the database: identity, votes and durability marker.
 
 They are outside the database on purpose: each of them answers a question that a damaged database can no longer answer
 about itself. What they need from a disk is little, and stated here so that a crash can be simulated exactly:

@@ -8,13 +8,13 @@ The file is JSON with the format version first, and its CRC-32C as the last line
       "node_id": 1,
       "incarnation": "<32 hex>",  drawn when the data folder was made; another folder is another incarnation
       "cluster_id": "<32 hex>",   null while the node waits
-      "founding": {...},          the founding record of the cluster; null while the node waits
-      "admitted_at_version": 0    of the catalogue that admitted this incarnation; 0: the founding record names it
+      "founding": {...},          the bootstrap record of the cluster; null while the node waits
+      "admitted_at_version": 0    of the catalogue that admitted this incarnation; 0: the bootstrap record names it
     }
     crc32c 1a2b3c4d
 
 A node that starts on an empty folder draws a new incarnation and *waits*: it belongs to no cluster, never votes and
-founds nothing by itself. It becomes a member by the founding record that names it, or by being admitted later. A
+founds nothing by itself. It becomes a member by the bootstrap record that names it, or by being admitted later. A
 cluster knows its nodes by node id *and* incarnation, so the wiped folder of a known node is a stranger that waits, not
 a member that has forgotten its votes. A version that did not know of admission would take an admitted node for a
 founder, which votes from the beginning: so it may not open such a folder.
@@ -52,7 +52,7 @@ class FormatTooNew(NodeError):
 
 
 class FoundingRefused(NodeError):
-    """The founding record does not fit this node."""
+    """The bootstrap record does not fit this node."""
 
 
 class IdentityState(Enum):
@@ -72,7 +72,7 @@ class Founder:
 
 @dataclass(frozen=True, slots=True)
 class Founding:
-    """The founding record: made once per cluster, the same on every founder. Founders are sorted by node id.
+    """The bootstrap record: made once per cluster, the same on every founder. Founders are sorted by node id.
 
     `record` is the whole record as it came over the wire, kept as it is to be handed to founders that still wait.
     """
@@ -93,7 +93,7 @@ class Identity:
     """The content of the identity file. `cluster_id` and `incarnation` are 16 bytes each.
 
     `admitted_at_version` is 0 for a founder, and otherwise the version of the catalogue that admitted this
-    incarnation: such a node never votes because of the founding record.
+    incarnation: such a node never votes because of the bootstrap record.
     """
 
     node_id: NodeId
@@ -145,7 +145,7 @@ class Identity:
         """Return the identity of this node as one that was admitted later; unchanged when it is a member already.
 
         Args:
-            founding: the founding record of the cluster.
+            founding: the bootstrap record of the cluster.
             member: whom the cluster has admitted.
             admitted_at_version: the version of the catalogue that did.
 

@@ -1,4 +1,4 @@
-"""The lineage of a database: which processes have told peers of it, and how much each of them left behind.
+"""Database lineage, for rollback detection: the processes that announced it to peers, and how far each got.
 
 How much a database holds does not tell an older copy from it, for the copy grows as well once it is started. But it
 knows nothing of the processes that came after it was made, and the last one that it knows left less behind there than

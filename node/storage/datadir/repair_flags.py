@@ -2,7 +2,7 @@
 
 A node that has forgotten something draws a new random repair id. A replica is whole only if its META row holds the
 present one, so REPAIR outlives every restart without a list of who is in it: whoever has not proved itself since is.
-The row is written at an ordinary birth, and otherwise in the synced batch with which the replica leaves REPAIR.
+The row is written at an ordinary creation, and otherwise in the synced batch with which the replica leaves REPAIR.
 """
 
 from __future__ import annotations

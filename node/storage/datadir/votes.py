@@ -2,7 +2,8 @@
 
 A vote that is forgotten can be given twice, and then a term has two leaders (Raft section 5.2). Term and vote therefore
 stand in the database *and* here, both synced before any message of that term leaves: losing the write-ahead log of
-the database never forgets a vote. Rows of replicas that were removed stay, so that a second birth starts from them.
+the database never forgets a vote. Rows of replicas that were removed stay, so that a recreated replica starts from
+them.
 
     header, 20 bytes:  "QLVOTES" | version u8 | durable u64 | crc u32
     record, 36 bytes:  group id u64 | term u64 | vote u64 | durable u64 | crc u32        all big-endian

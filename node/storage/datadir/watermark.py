@@ -1,4 +1,4 @@
-"""The watermark: how far the database had certainly come, written outside of it.
+"""The durability marker (the `watermark` file): how far the database was synced, stored outside the database.
 
 RocksDB opens without a word after its write-ahead log was cut or deleted, so a node that lost part of its promises
 cannot learn it from the database. The watermark is one number per node (one write-ahead log serves all groups): a

@@ -1,4 +1,4 @@
-"""The seam between a node and its database: one ordered key-value store with four key spaces, shared by all groups.
+"""The storage interface: one ordered key-value store with four key spaces, shared by all Raft groups.
 
 Durability is in two steps, because group commit needs both: `write` makes a batch visible to reads at once and does
 not wait for the disk; `sync` makes every batch whose `write` had returned *before sync was called* survive a power

@@ -2,7 +2,7 @@
 
     LOG    version u8 | group id u64 | index u64                    -> stored entry (see entry.py)
     INDEX  version u8 | group id u64 | row u8 | index u64           -> SPARSE: milestone, EPOCH: term and first offset
-    STATE  version u8 | group id u64 | index u64 | part u32         -> part of a fold or a snapshot taken at `index`
+    STATE  version u8 | group id u64 | index u64 | part u32         -> part of a snapshot taken at `index`
     META   version u8 | group id u64 | row u8                       -> one small row (hard state, prefix, ...)
 
 In META the group id 0 (no group has it) holds the rows of the node as a whole.
@@ -49,7 +49,7 @@ class MetaRow(IntEnum):
     LAST = 7
     MISSING = 8
     DATABASE_ID = 128
-    BORN_UPTO = 129
+    CREATED_UPTO = 129
     OWNER = 130
     PEERS = 133  # 131 and 132 were these two when they counted otherwise: a node may go back to that, and return
     LINEAGE = 134

@@ -22,7 +22,8 @@ well.
 Every kind carries `base_offset`, so that the next offset survives when nothing but entries without records is left.
 
 Kinds and formats of later releases keep all this but the meaning of the payload, and never say who votes. So an entry
-that this release does not know is stored, sent and mended like any other, and stops its group only when it is applied.
+that this release does not know is stored, sent and repaired like any other, and stops its group only when it is
+applied.
 """
 
 from __future__ import annotations

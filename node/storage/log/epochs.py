@@ -1,5 +1,4 @@
-"""Which term began where: the small table that answers a term by index and where an epoch ended, without reading the
-log.
+"""The leader epoch table: finds the term of an index and the end offset of an epoch without reading the log.
 
     INDEX row EPOCH at the index of the term's first entry -> term u64 | first_offset i64
 

@@ -1,4 +1,4 @@
-"""Opening the log of a group: what stands in memory of it, put together from the rows and the entries at its end.
+"""Rebuilds a log's in-memory state from its metadata rows and its last entries.
 
 What cannot be rebuilt are the two small rows that say where the log begins and ends (`log_ends`). Everything else is
 checked against them and the entries: a damaged entry is noted and the log opens; a term table that cannot be read or
@@ -38,7 +38,7 @@ class StoredLog:
     damaged: set[int]
     """Damaged entries among those that were looked at: the ones at the end."""
     missing: set[int]
-    """Entries that were lost with a former database, as far as they are not mended."""
+    """Entries that were lost with a former database, as far as they are not repaired."""
     epochs_rebuilt: bool
     """The stored term table is wrong, and `epochs` is to be written in its place."""
 

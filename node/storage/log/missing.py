@@ -1,5 +1,4 @@
-"""The entries that a log has lost with a database, and that are to be mended: one small row, written by whoever copied
-the rest.
+"""Records which entries a salvage could not copy, so that they are repaired from other replicas.
 
     META row MISSING -> ranges, each first u64 | last u64, both inclusive
 

@@ -8,7 +8,7 @@ end of its loop turn.
 Damage. An entry that cannot be read is noted in `damaged`, whoever meets it: opening, a read here, or a thread
 (`note_damage`). Reading it raises EntryDamaged, everything else is served, and where the log begins and ends does not
 change. What another replica has under the same index and term takes its place: `repair_entries`. A log whose beginning
-or end cannot be told does not open: LogLost. `forget_log` lets it begin anew.
+or end cannot be told does not open: LogLost. `forget_log` resets it.
 
 Rules for the caller: a group's changes go into one batch until that is written; then into another. Between the change
 and the write everything may be read: entries of the open batch are always in memory.
@@ -79,7 +79,7 @@ class StoredRaftLog(LogView):
     def truncate(self, batch: WriteBatch, since: LogIndex, next_offset: int | None = None) -> None:
         """Drop the entries from `since` (inclusive) to the end; nothing to do when there are none. Reads a few entries.
 
-        Raises EntryDamaged, with nothing changed, when entries around `since` must be mended first; never where the
+        Raises EntryDamaged, with nothing changed, when entries around `since` must be repaired first; never where the
         caller knows the next offset before `since`.
         """
         assert since >= self._prefix.next_index, f"truncating at {since} a log that begins at {self._prefix.next_index}"
@@ -106,7 +106,7 @@ class StoredRaftLog(LogView):
         """Drop the entries up to `upto` (inclusive); nothing to do when they are gone. The space is given back later.
 
         Reads a few entries. `storage.reclaim` over `reclaimable()` gives the space back at once. Raises EntryDamaged,
-        with nothing changed, when entries around `upto` must be mended first.
+        with nothing changed, when entries around `upto` must be repaired first.
         """
         first = self._prefix.next_index
         if upto < first:
@@ -244,15 +244,15 @@ class StoredRaftLog(LogView):
 
 
 def delete_group(batch: WriteBatch, group_id: int) -> None:
-    """Delete what the group has in storage: log, indexes, folds and rows. Its term and vote stay, as in the votes file:
-    should this node ever have the group again, it has promised something there.
+    """Delete what the group has in storage: log, indexes, snapshots and rows. Its term and vote stay, as in the votes
+    file: should this node ever have the group again, it has promised something there.
     """
     forget_log(batch, group_id)
     batch.delete(Family.META, meta_key(group_id, MetaRow.REPLICA))
 
 
 def forget_log(batch: WriteBatch, group_id: int) -> None:
-    """Delete log, indexes, folds and configurations of a group whose log is lost: the replica begins anew, in REPAIR.
+    """Delete log, indexes, snapshots and configurations of a group whose log is lost: the replica is reset, in REPAIR.
 
     What says that it is here, and its term and vote, stays.
     """

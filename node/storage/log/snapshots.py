@@ -9,11 +9,11 @@ from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import index_of_log_key, state_key
 
 ASKED_MIN: Final = 1 << 15
-"""Indexes at the end of a log that are asked for one by one; further back only until there is a fold."""
+"""Indexes at the end of a log that are asked for one by one; further back only until there is a snapshot."""
 
 
 def find_snapshots(storage: Storage, group_id: int, first: int, last: int) -> tuple[list[int], str]:
-    """Indexes of the folds at `first` to `last`, both inclusive, and why one may be hidden; empty where none is.
+    """Indexes of the snapshots at `first` to `last`, both inclusive, and why one may be hidden; empty where none is.
 
     Beside damage, those in the midst of a long log are left out: it is then cut later than it might be.
 

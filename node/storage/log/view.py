@@ -36,7 +36,7 @@ class LogPlan:
     first_index: LogIndex
     last_index: LogIndex
     unsound: frozenset[LogIndex]
-    """Damage that is known of, or mended in a batch that may not be written yet: seeing it again is no news."""
+    """Damage that is known of, or repaired in a batch that may not be written yet: seeing it again is no news."""
     cuts: int
     """How often the log had dropped entries when the plan was made."""
 

@@ -1,4 +1,4 @@
-"""How many starts have ended in copying a broken database: reading it may end the process."""
+"""Counts the starts that crashed during a salvage: reading a corrupt database can kill the process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that is told to stop breaks off the copying of a damaged database, which may take hours.
+"""Interrupts a salvage, which may take hours, when the node is told to stop.
 
 To the salvage that is a disk that fails: what is copied from stays as it is, and nothing is held against it. Ending the
 process instead would count as an attempt (storage/startup/attempts.py), and the third one give up the group that it was
@@ -18,7 +18,7 @@ from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage, W
 
 
 class Interrupted(StorageFailed):
-    """A copy was broken off because the node stops; the next one begins anew."""
+    """A copy was broken off because the node stops; the next one starts over."""
 
 
 class _Copy:

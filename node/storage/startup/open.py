@@ -1,4 +1,4 @@
-"""Opening a data folder: who the node is, what it has voted, and whether its database is what it was.
+"""Opens a data folder: loads the node's identity and votes, and checks the database for lost writes.
 
 The order, each step standing on the ones before it:
 

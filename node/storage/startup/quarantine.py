@@ -27,17 +27,17 @@ class ScratchCopies:
         databases = self._data.glob(f"{QUARANTINE_NAME}/*/{DATABASE_NAME}/")
         return sorted(str(path.parent.relative_to(self._data)) for path in databases)
 
-    def twin(self, folder: str) -> DatabaseFolder:
+    def scratch_copy(self, folder: str) -> DatabaseFolder:
         """See Quarantine. Tables and logs take no room: RocksDB deletes them, and never changes them."""
         files = DataFolder(self._data / SCRATCH_COPIES_NAME / Path(folder).name)
-        twin = DatabaseFolder(files, self._opener)
-        twin.path.mkdir()
+        scratch = DatabaseFolder(files, self._opener)
+        scratch.path.mkdir()
         for file in (self._data / folder / DATABASE_NAME).iterdir():
             if file.suffix in (".sst", ".log"):
-                os.symlink(file.absolute(), twin.path / file.name)
+                os.symlink(file.absolute(), scratch.path / file.name)
             elif file.is_file():
-                shutil.copyfile(file, twin.path / file.name)
-        return twin
+                shutil.copyfile(file, scratch.path / file.name)
+        return scratch
 
     def free_bytes(self) -> int:
         """See Quarantine."""

@@ -4,8 +4,8 @@ What makes it safe. The identity of an entry is its group, index and term, and e
 Which term belongs to which index the term table says, and the row of the log's end carries the checksum of that table.
 So whatever older or deleted versions a broken database brings back: an entry is taken only if the log, as it once
 was, had exactly this one there. What is missing stays a damaged entry of the new log, to be fetched from a peer, and is
-noted with it (`missing`). Who votes follows from the entries as well: rows may come back from different times. A fold
-is known by index and term like an entry: one of a history that `cluster recover` gave up may come back.
+noted with it (`missing`). Who votes follows from the entries as well: rows may come back from different times. A
+snapshot is known by index and term like an entry: one of a history that `cluster recover` gave up may come back.
 
 Two callers with different rights. A database that opens and is whole, but holds a damaged table, is copied `as whole`:
 nothing that was promised is forgotten, replicas that were whole are. From one that does not open, no replica comes out
@@ -79,7 +79,7 @@ def copy_database(
     on_group: Callable[[int], None] = lambda _: None,
 ) -> Saved:
     """Copy all replicas of `source` into the new, empty `target`, synced. Blocks; memory for one slice of entries and
-    the folds of one group.
+    the snapshots of one group.
 
     Args:
         source: what is left; reads of it may fail.
@@ -116,7 +116,7 @@ class _Copy:
 
     def run(self, groups: Iterable[int]) -> Saved:
         self._target.begin_compaction()  # it is read again before it is complete
-        for row in (MetaRow.BORN_UPTO, MetaRow.OWNER, MetaRow.PEERS, MetaRow.LINEAGE) if self._as_whole else ():
+        for row in (MetaRow.CREATED_UPTO, MetaRow.OWNER, MetaRow.PEERS, MetaRow.LINEAGE) if self._as_whole else ():
             self._copy_row(NODE_WIDE, row)
         logs: dict[int, StoredLog] = {}
         for group_id in groups:
@@ -141,7 +141,7 @@ class _Copy:
     # --- one group ---
 
     def _copy_group(self, group_id: int) -> StoredLog:
-        """Copy rows, folds and entries of a replica; what makes a log of them comes last. Raises StorageCorrupt."""
+        """Copy rows, snapshots and entries of a replica; what makes a log of them comes last. Raises StorageCorrupt."""
         log = open_log(self._source, group_id, max_timestamp_of)
         if not self._as_whole and (log.epochs_rebuilt or bounds.read_last(self._source, group_id) is None):
             raise LogLost(group_id, "its term table does not match the end of its log")
@@ -154,7 +154,7 @@ class _Copy:
         elif first > 1:
             self._copy_first_configuration(group_id, first - 1, snapshot)
         else:
-            self._put_birth_configuration(group_id)
+            self._put_initial_configuration(group_id)
         for item in survey(self._source, group_id, first, last):
             if not isinstance(item, EntryDamaged) and belongs(log.epochs, item):
                 self._put(Family.LOG, log_key(group_id, item[1].index), item[1].data)
@@ -168,7 +168,7 @@ class _Copy:
 
     def _copy_first_configuration(self, group_id: int, index: int, snapshot: internal_pb2.GroupSnapshot | None) -> None:
         """Say who voted at `index`, before the log; the entries tell the rest. The row that has all of it may be older
-        than the log. A fold is committed, so a later one serves as well where that of `index` is lost.
+        than the log. A snapshot is committed, so a later one serves as well where that of `index` is lost.
         """
         rows = [row for row in configurations.read(self._source, group_id) if row[0] <= index][-1:]
         if snapshot is not None:
@@ -176,15 +176,15 @@ class _Copy:
         if rows:
             configurations.write(self._batch, group_id, rows)
 
-    def _put_birth_configuration(self, group_id: int) -> None:
-        """Say who voted when the replica was born; its log, which was never cut, may be later."""
+    def _put_initial_configuration(self, group_id: int) -> None:
+        """Say who voted when the replica was created; its log, which was never cut, may be later."""
         row = self._source.get(Family.META, meta_key(group_id, MetaRow.REPLICA))
-        born = internal_pb2.ReplicaDescriptor.FromString(row or b"")
-        configuration = internal_pb2.GroupConfiguration(voters=born.voters, learners=born.learners)
+        created = internal_pb2.ReplicaDescriptor.FromString(row or b"")
+        configuration = internal_pb2.GroupConfiguration(voters=created.voters, learners=created.learners)
         configurations.write(self._batch, group_id, [(0, configuration)])
 
     def _copy_snapshots(self, group_id: int, log: StoredLog) -> internal_pb2.GroupSnapshot | None:
-        """Copy the folds of this log that can be read. Returns the oldest of these."""
+        """Copy the snapshots of this log that can be read. Returns the oldest of these."""
         before = log.prefix.next_index - 1
         indexes, _ = find_snapshots(self._source, group_id, before, log.end.next_index - 1)
         oldest = None

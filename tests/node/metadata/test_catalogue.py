@@ -46,18 +46,18 @@ def test_a_created_topic_names_its_replicas_with_their_incarnations_and_bears_it
     assert topic is not None
     assert topic == change.topic == cluster.catalogue.topic_by_id(topic.topic_id)
     assert topic.configs == {"retention.ms": "5000"}
-    assert [group.group_id for group in change.born] == [18, 19, 20, 21]
-    for group in change.born:
+    assert [group.group_id for group in change.created] == [18, 19, 20, 21]
+    for group in change.created:
         assert [one.incarnation for one in group.placed] == [incarnation(node_id) for node_id in group.replicas]
         assert group.placed_on(group.replicas[0], incarnation(group.replicas[0])) == group.placed[0]
         assert group.placed_on(group.replicas[0], b"other incarnation") is None
-        assert group.votes_from_birth
+        assert group.votes_from_creation
         assert cluster.catalogue.group(group.group_id) == group
 
 
 def test_one_group_is_found_without_making_those_of_the_whole_topic(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(nodes=3)
-    born = cluster.create("orders", partitions=1024, replicas=3).born
+    born = cluster.create("orders", partitions=1024, replicas=3).created
 
     def all_of_them(_: Topic) -> None:
         raise AssertionError("every tick asks for every group: that would be quadratic in the partitions")
@@ -95,14 +95,14 @@ def test_a_name_created_again_is_a_new_topic_and_group_ids_are_never_reused() ->
     second = cluster.create("orders", partitions=2)
     assert first.topic is not None
     assert second.topic is not None
-    assert removed.removed == first.born
+    assert removed.removed == first.created
     assert first.topic.topic_id != second.topic.topic_id
-    assert {group.group_id for group in first.born}.isdisjoint(group.group_id for group in second.born)
+    assert {group.group_id for group in first.created}.isdisjoint(group.group_id for group in second.created)
     assert cluster.catalogue.topic_by_id(first.topic.topic_id) is None
-    gone = first.born[0].group_id
+    gone = first.created[0].group_id
     assert cluster.catalogue.group(gone) is None
     assert cluster.catalogue.allotted(gone), "allotted and not placed: it was removed"
-    assert not cluster.catalogue.allotted(second.born[-1].group_id + 1), "not allotted: perhaps not heard of yet"
+    assert not cluster.catalogue.allotted(second.created[-1].group_id + 1), "not allotted: perhaps not heard of yet"
 
 
 def test_deleting_or_altering_by_id_spares_a_later_topic_of_the_same_name() -> None:
@@ -129,7 +129,7 @@ def test_configs_are_set_and_reset() -> None:
     change = cluster.alter("orders", set={"retention.bytes": "9000"}, reset=["retention.ms"])
     assert change.topic is not None
     assert change.topic.configs == {"max.message.bytes": "1000", "retention.bytes": "9000"}
-    assert not change.born
+    assert not change.created
     assert not change.removed
 
 
@@ -216,7 +216,7 @@ def test_producer_id_blocks_never_overlap() -> None:
 
 def test_a_first_commit_is_remembered_and_does_not_disturb_a_decision_under_way() -> None:
     cluster = Cluster(nodes=3)
-    group_id = cluster.create("orders", partitions=2).born[1].group_id
+    group_id = cluster.create("orders", partitions=2).created[1].group_id
     decided = good(cluster.decide(name="later"))
     for _ in range(2):
         good(cluster.apply(report_placement=settled(group_id)))

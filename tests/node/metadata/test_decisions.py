@@ -46,9 +46,9 @@ def test_a_topic_that_was_misspelt_is_named(name: str, near: bool) -> None:
 
 def test_a_request_that_leaves_things_open_gets_the_defaults_that_the_cluster_allows() -> None:
     alone = Cluster(nodes=1).create("orders")
-    assert [group.replicas for group in alone.born] == [(1,)]
+    assert [group.replicas for group in alone.created] == [(1,)]
     three = Cluster(nodes=4).create("orders")
-    assert [len(group.replicas) for group in three.born] == [3]
+    assert [len(group.replicas) for group in three.created] == [3]
 
 
 def test_unfit_nodes_are_passed_over_where_others_have_room() -> None:
@@ -68,7 +68,7 @@ def test_unfit_nodes_are_passed_over_where_others_have_room() -> None:
 def test_nodes_that_are_drained_take_nothing() -> None:
     cluster = Cluster(nodes=3)
     good(cluster.drain(2))
-    assert [sorted(group.replicas) for group in cluster.create("orders", partitions=4).born] == [[1, 3]] * 4
+    assert [sorted(group.replicas) for group in cluster.create("orders", partitions=4).created] == [[1, 3]] * 4
     error = bad(cluster.decide(name="clicks", replicas=3))
     assert error.code == pb.INVALID_REPLICATION
     assert "besides the 1 being drained" in error.message

@@ -91,7 +91,7 @@ class TestAdmission:
         assert after.placed == before.placed[1:], "who stays keeps the entry that placed it"
         group = cluster.catalogue.group(after.group_id)
         assert group in change.moved
-        assert not change.born
+        assert not change.created
 
     def test_neither_incarnation_is_asked_to_hold_what_the_earlier_one_held(self) -> None:
         cluster = Cluster(nodes=3)
@@ -162,10 +162,10 @@ class TestWishes:
         assert after.placed == (PlacedReplica(4, incarnation(4), index), before.placed[1], before.placed[0])
         assert after.leaving == (before.placed[2],)
         assert (after.placement_version, after.settled, after.replicas_wanted) == (1, False, 3)
-        [group] = change.born
+        [group] = change.created
         assert group == cluster.catalogue.group(after.group_id)
-        assert change.moved == change.born
-        assert not group.votes_from_birth
+        assert change.moved == change.created
+        assert not group.votes_from_creation
 
     def test_a_wish_for_another_preferred_leader_bears_nothing(self) -> None:
         cluster = Cluster(nodes=3)
@@ -173,7 +173,7 @@ class TestWishes:
         change = good(cluster.move(before, [3, 2, 1]))
         assert partition(cluster).replicas == (3, 2, 1)
         assert partition(cluster).leaving == ()
-        assert not change.born
+        assert not change.created
 
     def test_who_leaves_keeps_its_replica_until_the_group_has_settled(self) -> None:
         cluster = Cluster(nodes=4)
@@ -194,7 +194,7 @@ class TestWishes:
         change = good(cluster.move(partition(cluster), [1, 2, 3]))
         assert partition(cluster).placed == before.placed
         assert [one.node_id for one in partition(cluster).leaving] == [4]
-        assert len(change.born) == 1, "it may have nothing left"
+        assert len(change.created) == 1, "it may have nothing left"
 
     def test_who_comes_back_after_it_has_left_is_born_anew(self) -> None:
         cluster = Cluster(nodes=4)
@@ -203,7 +203,7 @@ class TestWishes:
         cluster.report(partition(cluster))
         change = good(cluster.move(partition(cluster), [1, 2, 3]))
         assert partition(cluster).placed[2] == PlacedReplica(3, incarnation(3), len(cluster.payloads))
-        assert len(change.born) == 1
+        assert len(change.created) == 1
 
     def test_a_report_of_an_earlier_wish_settles_nothing(self) -> None:
         cluster = Cluster(nodes=4)

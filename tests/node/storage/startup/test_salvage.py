@@ -98,7 +98,7 @@ def fill(storage: Storage, repair_id: bytes) -> None:
             log.compact(batch, LogIndex(100))
         storage.write(batch)
     batch = storage.new_batch()
-    batch.put(Family.META, meta_key(NODE_WIDE, MetaRow.BORN_UPTO), (77).to_bytes(8, "big"))
+    batch.put(Family.META, meta_key(NODE_WIDE, MetaRow.CREATED_UPTO), (77).to_bytes(8, "big"))
     storage.write(batch)
     storage.sync()
 
@@ -157,8 +157,8 @@ def test_a_sound_database_is_copied_with_everything_but_the_wholeness_of_a_salva
         assert is_whole(target, group_id, b"r" * 16) == as_whole
         for family in (Family.LOG, Family.STATE):
             assert target.scan(family, *group_range(group_id)) == source.scan(family, *group_range(group_id))
-    born_upto = target.get(Family.META, meta_key(NODE_WIDE, MetaRow.BORN_UPTO))
-    assert born_upto == ((77).to_bytes(8, "big") if as_whole else None)
+    created_upto = target.get(Family.META, meta_key(NODE_WIDE, MetaRow.CREATED_UPTO))
+    assert created_upto == ((77).to_bytes(8, "big") if as_whole else None)
     assert target.database_id() == b"t" * 16
 
 
@@ -449,7 +449,7 @@ def test_a_node_starts_in_the_end_though_its_damaged_database_ends_whoever_copie
 
 
 def test_a_node_starts_in_repair_whatever_row_of_its_own_cannot_be_read() -> None:
-    machine = DamagedMachine({(Family.META, meta_key(NODE_WIDE, MetaRow.BORN_UPTO))})
+    machine = DamagedMachine({(Family.META, meta_key(NODE_WIDE, MetaRow.CREATED_UPTO))})
     machine.database.damaged = None
     assert machine.open().state is NodeState.REPAIR
 
