@@ -7,6 +7,7 @@ from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.descriptions import GroupDescription
 from quorumlog.errors import UnknownGroup, UnknownPartition
+from quorumlog.proto.text import printable
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
 
@@ -62,7 +63,8 @@ def run_describe(arguments: argparse.Namespace) -> int:
     if arguments.output == "json":
         print_json(group_json(described))
         return 0
-    print(f"group {described.group}, {described.state}, epoch {described.group_epoch}, lag {described.lag}\n")
+    name = printable(described.group)
+    print(f"group {name}, {described.state}, epoch {described.group_epoch}, lag {described.lag}\n")
     print_table(
         ("member", "client", "epoch", "partitions", "revoking"),
         [
@@ -144,7 +146,7 @@ def run_delete(arguments: argparse.Namespace) -> int:
     if arguments.output == "json":
         print_json({"group": arguments.group, "deleted": True})
     else:
-        print(f"group {arguments.group} deleted")
+        print(f"group {printable(arguments.group)} deleted")
     return 0
 
 

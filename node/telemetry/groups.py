@@ -98,7 +98,9 @@ def _hosted(broker: Broker) -> Iterator[_Hosted]:
 
 def _find(broker: Broker, consumed: TopicPartition) -> tuple[str, Partition] | None:
     topic = broker.catalogue.topic_by_id(consumed.topic_id)
-    return None if topic is None else (topic.name, topic.partitions[consumed.partition])
+    if topic is None or consumed.partition >= len(topic.partitions):  # this node may not know added partitions yet
+        return None
+    return topic.name, topic.partitions[consumed.partition]
 
 
 def _teller(broker: Broker, home: Partition, partition: Partition) -> int | None:

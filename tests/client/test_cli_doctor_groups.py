@@ -1,0 +1,29 @@
+"""What doctor says about groups of Kafka clients."""
+
+import shlex
+
+from quorumlog.cli.doctor.backlogs import diagnoses_of, seconds_to_judge
+from quorumlog.cli.doctor.consumers import GroupProgress
+from quorumlog.cli.doctor.sample import Sample
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import TopicPartition
+from tests.client.test_cli_doctor import healthy
+
+NAME = "it's; $(odd)"
+
+
+def lagging(at, *members):
+    return Sample(at, healthy(), {}, {NAME: GroupProgress(members, {}, {TopicPartition("orders", 0): 9})})
+
+
+def test_a_kafka_consumer_is_not_stuck_between_two_automatic_commits():
+    member = pb.GroupMember(kafka=True, owned=[{"topic": "orders"}])
+    first = lagging(0, member)
+    assert diagnoses_of(first, lagging(5, member)) == []
+    (stuck,) = diagnoses_of(first, lagging(seconds_to_judge(first), member))
+    assert "nothing was committed" in stuck.message
+
+
+def test_a_suggested_command_quotes_the_group_name():
+    (abandoned,) = diagnoses_of(lagging(0), lagging(0))
+    assert shlex.split(abandoned.fix)[-2:] == ["delete", NAME]
