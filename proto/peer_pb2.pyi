@@ -543,6 +543,9 @@ class AdminRequest(_message.Message):
         ALTER_TOPIC: AdminRequest._Kind.ValueType  # 2
         DELETE_TOPIC: AdminRequest._Kind.ValueType  # 3
         ADD_PARTITIONS: AdminRequest._Kind.ValueType  # 4
+        CREATE_QUEUE: AdminRequest._Kind.ValueType  # 5
+        ALTER_QUEUE: AdminRequest._Kind.ValueType  # 6
+        DELETE_QUEUE: AdminRequest._Kind.ValueType  # 7
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     UNSPECIFIED: AdminRequest.Kind.ValueType  # 0
@@ -550,6 +553,9 @@ class AdminRequest(_message.Message):
     ALTER_TOPIC: AdminRequest.Kind.ValueType  # 2
     DELETE_TOPIC: AdminRequest.Kind.ValueType  # 3
     ADD_PARTITIONS: AdminRequest.Kind.ValueType  # 4
+    CREATE_QUEUE: AdminRequest.Kind.ValueType  # 5
+    ALTER_QUEUE: AdminRequest.Kind.ValueType  # 6
+    DELETE_QUEUE: AdminRequest.Kind.ValueType  # 7
 
     KIND_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int

@@ -32,10 +32,13 @@ from quorumlog.node.broker.handlers.delete_records import DeleteRecordsHandler
 from quorumlog.node.broker.handlers.fetch import FetchHandler
 from quorumlog.node.broker.handlers.forwarding import TopicForwarder
 from quorumlog.node.broker.handlers.groups import GroupsHandler
+from quorumlog.node.broker.handlers.internal_producer import InternalProducer
 from quorumlog.node.broker.handlers.list_offsets import ListOffsetsHandler
 from quorumlog.node.broker.handlers.nodes import NodesHandler
 from quorumlog.node.broker.handlers.partition_reader import PartitionReader
 from quorumlog.node.broker.handlers.produce import ProduceHandler
+from quorumlog.node.broker.handlers.queue_admin import QueueAdminHandler
+from quorumlog.node.broker.handlers.queues import QueuesHandler
 from quorumlog.node.broker.handlers.status import StatusHandler
 from quorumlog.node.broker.handlers.subscribe import SubscribeHandler
 from quorumlog.node.broker.health.findings import Findings
@@ -170,6 +173,7 @@ class Broker(ReplicaHooks):
         self._build_leadership()
         self._build_repair(opened, cold_reader, quarantine)
         self._build_handlers(opened, cold_reader, group_settings)
+        self._build_queues()
         self._build_controller(opened)
         self._build_cleanup()
         self._build_health(opened)
@@ -303,7 +307,8 @@ class Broker(ReplicaHooks):
             rng=self._rng,
             incarnation=opened.identity.incarnation,
         )
-        self.forwarder = TopicForwarder(self.catalogue, self.cluster, self.admin, self._rng)
+        self.queue_admin = QueueAdminHandler(self.catalogue, self.cluster, self.admin.place_topic)
+        self.forwarder = TopicForwarder(self.catalogue, self.cluster, self.admin, self.queue_admin, self._rng)
         self.record_deletion = DeleteRecordsHandler(self.router, self.clock, self.cluster.catch_up)
         self.members = NodesHandler(
             node_id=self.node_id,
@@ -336,6 +341,27 @@ class Broker(ReplicaHooks):
             settings=group_settings or GroupSettings(retention_seconds=self.config.group_retention_seconds),
             catch_up=self.cluster.catch_up,
         )
+
+    def _build_queues(self) -> None:
+        self.internal_producer = InternalProducer(
+            router=self.router,
+            outbox=self.outbox,
+            producing=self.producing,
+            admin=self.admin,
+            clock=self.clock,
+            timers=self.timers,
+        )
+        self.queues = QueuesHandler(
+            router=self.router,
+            multi=self.multi,
+            cold=self._clients_reads,
+            producer=self.internal_producer,
+            catch_up=self.cluster.catch_up,
+            clock=self.clock,
+            timers=self.timers,
+            rng=self._rng,
+        )
+        self.producing.queue_refusal = self.queues.refusal
 
     def _build_controller(self, opened: Opened) -> None:
         self.upgrades = ClusterUpgrade(self.node_id, self.catalogue, self.cluster, self.liveness)
@@ -458,6 +484,8 @@ class Broker(ReplicaHooks):
             self.entry_repair.on_request(sender, question)
         for entries in packet.entries_answers:
             self.entry_repair.on_answer(sender, entries)
+        if packet.produce_requests or packet.produce_results:
+            self.internal_producer.on_packet(sender, packet)
         for payload in packet.coordination:
             self._on_coordination(sender, session_id, payload)
 
@@ -476,9 +504,11 @@ class Broker(ReplicaHooks):
             ]
             self.fetching.on_progress(partitions)
             self.subscribing.on_progress(partitions)
+            self.queues.on_progress(progressed.values())
             if again:  # a backlog may take minutes, and this node has to be heard meanwhile
                 break
             again = self.multi.pump()
+        self.queues.check_catalogue()
         self.transfers.check()
         self.producing.redirects.check()
         self.outbox.flush()

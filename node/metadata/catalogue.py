@@ -63,6 +63,7 @@ class Catalogue(CatalogueState):
             "change_voters": lambda _, command: membership.change_voters(self, command.change_voters),
             "add_partitions": lambda index, command: self._add_partitions(index, command.add_partitions),
             "raise_feature_level": lambda _, command: self._raise_feature_level(command.raise_feature_level),
+            "change_queues": lambda index, command: self._change_queues(index, command.change_queues),
             "skip_ids": lambda _, command: self._skip_ids(command.skip_ids),
         }
 
@@ -173,12 +174,33 @@ class Catalogue(CatalogueState):
         topic = self._find(command.name, command.topic_id)
         if isinstance(topic, pb.Error):
             return topic
+        for queue in self.queues_of(topic.topic_id):
+            self.remove_queue(queue.name)
         del self.topics[topic.name]
         del self._names_by_id[topic.topic_id]
         for partition in topic.partitions:
             del self._partitions_by_group[partition.group_id]
         self.catalogue_version += 1
         return CatalogueChange(removed=hosted_groups(topic), topic=topic)
+
+    def _change_queues(self, index: int, command: internal_pb2.ChangeQueues) -> Result:
+        if (conflict := self.outdated(command.catalogue_version, "a queue was changed")) is not None:
+            return conflict
+        # The leader has checked each part against this very version.
+        results = [self._create_topic(index, topic) for topic in command.topics]
+        for queue in command.put:
+            if queue.topic_id in self._names_by_id:
+                self.set_queue(queue)
+        for name in command.remove:
+            if (gone := self.queues.get(name)) is not None and gone.owns_topic:
+                results.append(self._delete_topic(internal_pb2.DeleteTopic(name=gone.topic, topic_id=gone.topic_id)))
+            self.remove_queue(name)
+        self.catalogue_version += len(command.put) + len(command.remove)  # queue ids are taken from the versions
+        changes = [result for result in results if isinstance(result, CatalogueChange)]
+        return CatalogueChange(
+            born=tuple(group for change in changes for group in change.born),
+            removed=tuple(group for change in changes for group in change.removed),
+        )
 
     def _skip_ids(self, command: internal_pb2.SkipIds) -> Result:
         if command.count > PRODUCER_IDS_MAX - self.next_producer_id:
@@ -244,6 +266,7 @@ class Catalogue(CatalogueState):
             voters=self.voters,
             voters_version=self.voters_version,
             draining=sorted(self.draining),
+            queues=[self.queues[name] for name in sorted(self.queues)],
             feature_level=stored_level(self.feature_level),
         )
         return state.SerializeToString(deterministic=True)
@@ -267,6 +290,9 @@ class Catalogue(CatalogueState):
         self._partitions_by_group = {}
         for topic in state.topics:
             self.set_topic(loaded_topic(topic))
+        self.queues, self._queues_by_topic = {}, {}
+        for queue in state.queues:
+            self.set_queue(queue)
 
     def digest(self) -> bytes:
         """Return a hash of the state; see `StateMachine.digest`."""

@@ -50,6 +50,8 @@ class CatalogueState:
         self.voters_version = 0
         self.draining: set[int] = set()
         """Nodes on which nothing is placed any more."""
+        self.queues: dict[str, pb.Queue] = {}
+        self._queues_by_topic: dict[bytes, tuple[pb.Queue, ...]] = {}
         self._names_by_id: dict[bytes, str] = {}
         self._partitions_by_group: dict[int, tuple[str, int]] = {}
 
@@ -72,6 +74,10 @@ class CatalogueState:
         """Return the topic of this id, if there is one."""
         name = self._names_by_id.get(topic_id)
         return self.topics[name] if name is not None else None
+
+    def queues_of(self, topic_id: bytes) -> tuple[pb.Queue, ...]:
+        """Return the queues that read a topic."""
+        return self._queues_by_topic.get(topic_id, ())
 
     def no_topic(self, name: str) -> pb.Error:
         """Return the error for a topic that is not there, with the name that was probably meant."""
@@ -178,3 +184,15 @@ class CatalogueState:
         """Let these nodes vote in `__cluster`; sorted."""
         self.voters = voters
         self.voters_version += 1
+
+    def set_queue(self, queue: pb.Queue) -> None:
+        """Add a queue, or replace the one of its name."""
+        self.remove_queue(queue.name)
+        self.queues[queue.name] = queue
+        self._queues_by_topic[queue.topic_id] = (*self.queues_of(queue.topic_id), queue)
+
+    def remove_queue(self, name: str) -> None:
+        """Remove a queue, if it exists."""
+        queue = self.queues.pop(name, None)
+        if queue and (rest := tuple(one for one in self._queues_by_topic.pop(queue.topic_id) if one is not queue)):
+            self._queues_by_topic[queue.topic_id] = rest

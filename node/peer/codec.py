@@ -33,6 +33,9 @@ def frame_of(packets: Iterable[Packet], incarnation: bytes) -> peer_pb2.Frame:
         frame.snapshot_answers.extend(packet.snapshot_answers)
         frame.entries_requests.extend(packet.entries_requests)
         frame.entries_answers.extend(packet.entries_answers)
+        if packet.produce_requests or packet.produce_results:
+            frame.produce_requests.extend(packet.produce_requests)
+            frame.produce_results.extend(packet.produce_results)
     return frame
 
 
@@ -50,6 +53,8 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
         snapshot_answers=list(frame.snapshot_answers),
         entries_requests=list(frame.entries_requests),
         entries_answers=list(frame.entries_answers),
+        produce_requests=frame.produce_requests[:],
+        produce_results=frame.produce_results[:],
         sequence=frame.sequence,
         promised=frame.promised,
         wall_ms=frame.wall_ms,

@@ -132,7 +132,12 @@ class Retention:
         if upto >= replica.log.first_index():
             retained = replica.log.next_offset_before(LogIndex(upto + 1))
             start = max(start, retained)
-        if start > retained:  # records were deleted before they expired
+        if queues := self._catalogue.queues_of(topic.topic_id):
+            if any(queue.queue_id not in replica.partition.queues.by_id for queue in queues):
+                return False  # a new queue does not hold the log back yet
+            unwanted = replica.high_watermark if any(queue.owns_topic for queue in queues) else start
+            start = max(replica.partition.log_start_offset, replica.partition.queues.clamp(unwanted))
+        if start > retained or queues:  # records go before they expire, or a queue keeps them longer
             first_readable = replica.log.locate(start)
             upto = replica.applied if first_readable is None else min(first_readable - 1, replica.applied)
         self._note_held(replica, slowest, match_index, upto)

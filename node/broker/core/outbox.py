@@ -38,6 +38,8 @@ class Packet:
     snapshot_answers: list[peer_pb2.SnapshotAnswer] = field(default_factory=list)
     entries_requests: list[peer_pb2.EntriesRequest] = field(default_factory=list)
     entries_answers: list[peer_pb2.EntriesAnswer] = field(default_factory=list)
+    produce_requests: list[bytes] = field(default_factory=list)
+    produce_results: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
     entries: int = 0
     sequence: int = 0
@@ -94,6 +96,12 @@ class Outbox:
         packet.entries_answers.append(answer)
         packet.entries += len(answer.entries)
         self._filled(peer, packet, sum(map(len, answer.entries)) + len(answer.snapshot.data))
+
+    def produce_request(self, peer: int, request: bytes) -> None:
+        """Add a request of this node's internal producer, on the bulk lane."""
+        packet = self._bulk[peer]
+        packet.produce_requests.append(request)
+        self._filled(peer, packet, len(request))
 
     def _filled(self, peer: int, packet: Packet, size_bytes: int) -> None:
         packet.size_bytes += size_bytes

@@ -136,8 +136,7 @@ class AdminHandler:
         if (created := self._catalogue.topic_by_id(topic_id)) is not None:
             reply(client_pb2.CreateTopicResponse(topic=self.topic_metadata(created)))
             return
-        decide = partial(decisions.create_topic, self._catalogue, request, rng=self._rng, now_ms=self._clock.wall_ms())
-        decision = self._place(decide)
+        decision = self.place_topic(request)
         if isinstance(decision, client_pb2.Error):
             self._cluster.refuse(decision, lambda error: reply(client_pb2.CreateTopicResponse(error=error)))
             return
@@ -178,6 +177,11 @@ class AdminHandler:
             decide_again=lambda: self._add_partitions(request, reply),
             reply=lambda topic, error: reply(client_pb2.AddPartitionsResponse(topic=topic, error=error)),
         )
+
+    def place_topic(self, request: client_pb2.CreateTopicRequest) -> internal_pb2.CreateTopic | client_pb2.Error:
+        """Decide on a new topic. Only on the leader of `__cluster`."""
+        decide = partial(decisions.create_topic, self._catalogue, request, rng=self._rng, now_ms=self._clock.wall_ms())
+        return self._place(decide)
 
     def _place(self, decide: Callable[..., _Placed | client_pb2.Error]) -> _Placed | client_pb2.Error:
         decision = decide(unfit=self.unfit())

@@ -78,6 +78,11 @@ class DeleteRecordsHandler:
             hint = f"give an offset from 0 to {end}"
             done(make_error(pb.OUT_OF_RANGE, message, hint=hint, log_start_offset=start, log_end_offset=end))
             return
+        assert replica.partition is not None
+        if (unsettled := replica.partition.queues.clamp(offset)) < offset:
+            message = f"a queue on topic {found.topic.name!r} has unsettled messages from offset {unsettled} on"
+            done(make_error(pb.INVALID_REQUEST, message, hint="process them first, or run quorumlog queue purge"))
+            return
         if offset <= start or request.validate_only:
             done(max(offset, start))
             return

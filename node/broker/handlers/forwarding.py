@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.metadata_group import MetadataGroup
 from quorumlog.node.broker.handlers.admin import AdminHandler
+from quorumlog.node.broker.handlers.queue_admin import REQUEST_TYPES, QueueAdminHandler
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.decisions import draw_id
 from quorumlog.node.metadata.features import FeatureLevel
@@ -24,7 +25,13 @@ from quorumlog.proto.peer_pb2 import AdminRequest
 TIMEOUT_SECONDS: Final = 10.0
 """Long enough for an election."""
 
-_Response = pb.CreateTopicResponse | pb.AlterTopicResponse | pb.AddPartitionsResponse | pb.DeleteTopicResponse
+_Response = (
+    pb.CreateTopicResponse
+    | pb.AlterTopicResponse
+    | pb.AddPartitionsResponse
+    | pb.DeleteTopicResponse
+    | pb.QueueResponse
+)
 _ResponseT = TypeVar(
     "_ResponseT", pb.CreateTopicResponse, pb.AlterTopicResponse, pb.AddPartitionsResponse, pb.DeleteTopicResponse
 )
@@ -33,10 +40,18 @@ _ResponseT = TypeVar(
 class TopicForwarder:
     """Both ends of a forwarded request. Below feature level KAFKA a node that does not lead answers NOT_LEADER."""
 
-    def __init__(self, catalogue: Catalogue, cluster: MetadataGroup, admin: AdminHandler, rng: random.Random) -> None:
+    def __init__(
+        self,
+        catalogue: Catalogue,
+        cluster: MetadataGroup,
+        admin: AdminHandler,
+        queues: QueueAdminHandler,
+        rng: random.Random,
+    ) -> None:
         self._catalogue = catalogue
         self._cluster = cluster
         self._admin = admin
+        self._queues = queues
         self._rng = rng
         cluster.serve_request = self._serve
 
@@ -116,3 +131,5 @@ class TopicForwarder:
             self._admin.add_partitions(pb.AddPartitionsRequest.FromString(request.request), reply)
         elif request.kind == AdminRequest.DELETE_TOPIC:
             self._admin.delete_topic(pb.DeleteTopicRequest.FromString(request.request), on_deleted)
+        elif request.kind in REQUEST_TYPES:
+            self._queues.on_forwarded(request, reply)

@@ -60,6 +60,8 @@ class ProduceHandler:
         self._limits = limits
         self.produced = ProduceStats()
         self.redirects = Redirects(clock)
+        self.queue_refusal: Callable[[Found, client_pb2.RecordBatch], client_pb2.Error | None] = lambda *_: None
+        """Says why a queue on the topic cannot take a batch."""
 
     def produce(self, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
         """Append every batch of the request; `reply` gets one result per batch, each when it is decided, in any
@@ -133,6 +135,8 @@ class ProduceHandler:
             judgement = replica.partition.judge(header)
             if judgement.verdict is not Verdict.APPEND:
                 return self._answer_judgement(found, replica, header, judgement, request.attempt, answer)
+        if (full_queue := self.queue_refusal(found, batch)) is not None:
+            return self._refuse(found, replica, full_queue, answer)
         return self._append(found, replica, header, batch, answer)
 
     def _send_on(self, found: Found, answer: _Answer) -> None:

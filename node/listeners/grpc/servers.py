@@ -20,6 +20,7 @@ from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.listeners.grpc.observing import CallWatch
+from quorumlog.node.listeners.grpc.queues_service import QueuesService
 from quorumlog.node.net.access import Guard
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import Meter
@@ -32,6 +33,7 @@ from quorumlog.proto.client_pb2_grpc import (
     add_AdminServicer_to_server,
     add_GroupsServicer_to_server,
     add_LogServicer_to_server,
+    add_QueuesServicer_to_server,
 )
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 
@@ -77,6 +79,7 @@ class Servers:
         server = self._server(meter, meter.size_bytes_max, self._api.observer)
         add_LogServicer_to_server(LogService(self._api), server)
         add_GroupsServicer_to_server(GroupsService(self._api), server)
+        add_QueuesServicer_to_server(QueuesService(self._api), server)
         add_AdminServicer_to_server(AdminService(self._api, self._host), server)
         health_pb2_grpc.add_HealthServicer_to_server(HealthService(self._api.host), server)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)

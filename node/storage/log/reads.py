@@ -202,7 +202,7 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
             if entries and size_bytes > plan.size_bytes_max:
                 break
             entries.append(entry)
-            if size_bytes >= plan.size_bytes_max:
+            if size_bytes >= plan.size_bytes_max or header.next_offset == plan.limit_offset:
                 break
     except EntryDamaged:
         if not entries:

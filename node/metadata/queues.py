@@ -1,0 +1,192 @@
+"""Decisions of the leader of `__cluster` about queues: defaults and checks of a policy, create, alter and delete."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Callable
+from itertools import islice
+from typing import Final
+
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ChangeQueues, CreateTopic
+from quorumlog.proto.names import NAME_CHARACTERS_MAX, NameInvalid, check_topic_name
+from quorumlog.proto.queue_headers import PRIORITY_MAX
+
+DEAD_SUFFIX: Final = ".dead"
+LEASE_MS_MIN: Final = 100
+DURATION_MS_MAX: Final = 366 * 24 * 3600 * 1000
+TAGS_MAX: Final = 64
+QUEUES_PER_TOPIC_MAX: Final = 64
+_FIXED: Final = ("max_priority", "tags", "ordered_by_key")
+
+PlaceTopic = Callable[[pb.CreateTopicRequest], CreateTopic | pb.Error]
+Decision = ChangeQueues | pb.Error
+
+
+def no_queue(catalogue: CatalogueState, name: str, queue_id: int = 0) -> pb.Error:
+    """The error for a queue that does not exist."""
+    name, hint = name[: NAME_CHARACTERS_MAX + 1], None
+    if queue_id:
+        return make_error(pb.UNKNOWN_QUEUE, f"queue {name!r} was deleted", hint="create it, and start a new worker")
+    if name in catalogue.topics:
+        hint = f"that is a topic; attach a queue to it: quorumlog queue create {name} --topic {name}"
+    elif near := difflib.get_close_matches(name, islice(catalogue.queues, NAMES_COMPARED_MAX), n=1, cutoff=0.8):
+        hint = f"did you mean {near[0]!r}? Otherwise create it: quorumlog queue create NAME"
+    return make_error(pb.UNKNOWN_QUEUE, f"queue {name!r} does not exist", hint=hint)
+
+
+def with_defaults(name: str, given: pb.QueuePolicy) -> pb.QueuePolicy:
+    """The policy with every default written out."""
+    policy = pb.QueuePolicy(
+        lease_ms=30_000, max_attempts=8, backoff_min_ms=1000, backoff_max_ms=600_000, dead_letters=name + DEAD_SUFFIX
+    )
+    policy.MergeFrom(given)
+    return policy
+
+
+def create_queue(catalogue: CatalogueState, request: pb.CreateQueueRequest, place: PlaceTopic) -> Decision:
+    """Decide on a queue, its topic and its dead-letter queue. The queue itself comes first in `put`."""
+    if (error := catalogue.require(FeatureLevel.QUEUES, "creating a queue")) is not None:
+        return error
+    if request.name in catalogue.queues:
+        return make_error(pb.QUEUE_EXISTS, f"queue {request.name!r} already exists")
+    change = ChangeQueues(catalogue_version=catalogue.catalogue_version)
+    return _add(catalogue, change, request, place) or _add_dead_letters(catalogue, change, place) or change
+
+
+def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place: PlaceTopic) -> Decision:
+    """Decide on a changed policy."""
+    if (current := catalogue.queues.get(request.name)) is None:
+        return no_queue(catalogue, request.name)
+    names = [name for name in pb.QueuePolicy.DESCRIPTOR.fields_by_name if name not in _FIXED]
+    if wrong := [name for name in request.fields if name not in names]:
+        return _invalid(f"{wrong[0][:40]!r} cannot be altered", f"these can: {', '.join(names)}")
+    if not request.fields:
+        return _invalid("no setting to alter was given", "name at least one")
+    change = ChangeQueues(catalogue_version=catalogue.catalogue_version, put=[current])
+    policy = change.put[0].policy
+    for name in request.fields:
+        policy.ClearField(name)  # type: ignore[arg-type] # checked above
+    given = [field.name for field, _ in request.policy.ListFields() if field.name in request.fields]
+    FieldMask(paths=given).MergeMessage(request.policy, policy)
+    policy.CopyFrom(with_defaults(request.name, policy))
+    return _check_policy(policy) or _add_dead_letters(catalogue, change, place) or change
+
+
+def delete_queue(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> Decision:
+    """Decide on deleting a queue, with its topic if it owns it. Its dead-letter queue stays."""
+    queue = catalogue.queues.get(request.name)
+    if queue is None or request.queue_id not in (0, queue.queue_id):
+        return no_queue(catalogue, request.name, request.queue_id)
+    for other in catalogue.queues.values():
+        if other.policy.dead_letters == queue.name:
+            message = f"queue {queue.name!r} holds the dead letters of queue {other.name!r}"
+            return _invalid(message, f"delete or alter {other.name} first, or purge {queue.name} instead")
+        if queue.owns_topic and other is not queue and other.topic_id == queue.topic_id:
+            return _invalid(f"queue {other.name!r} reads the topic of queue {queue.name!r}", "delete that one first")
+    return ChangeQueues(catalogue_version=catalogue.catalogue_version, remove=[queue.name])
+
+
+def _add(
+    catalogue: CatalogueState, change: ChangeQueues, request: pb.CreateQueueRequest, place: PlaceTopic
+) -> pb.Error | None:
+    name = request.name
+    try:
+        check_topic_name(name)
+    except NameInvalid as invalid:
+        return make_error(pb.INVALID_NAME, invalid.message.replace("topic name", "queue name"), hint=invalid.hint)
+    queue = change.put.add(
+        name=name,
+        queue_id=change.catalogue_version + len(change.put) + 1,
+        topic=request.topic or name,
+        owns_topic=not request.topic,
+        policy=with_defaults(name, request.policy),
+        start_offsets=request.start_offsets,
+    )
+    if (error := _check_policy(queue.policy)) is not None:
+        return error
+    if request.topic:
+        return _attach(catalogue, queue, request)
+    if name in catalogue.topics:
+        hint = f"choose another name, or attach a queue to it: quorumlog queue create {name} --topic {name}"
+        return make_error(pb.TOPIC_EXISTS, f"a topic named {name!r} already exists", hint=hint)
+    if request.start_offsets or queue.policy.tags:
+        return _invalid(
+            "tags and a start position need an existing topic", "create a topic, and pass topic= or --topic"
+        )
+    topic = place(
+        pb.CreateTopicRequest(
+            name=name, partitions=request.partitions, replicas=request.replicas, configs=request.configs
+        )
+    )
+    if isinstance(topic, pb.Error):
+        return topic
+    topic.catalogue_version += len(change.topics)  # each one raises the version
+    change.topics.append(topic)
+    queue.topic_id = topic.topic_id
+    return None
+
+
+def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueRequest) -> pb.Error | None:
+    if (topic := catalogue.topic(request.topic)) is None:
+        return catalogue.no_topic(request.topic)
+    if topic.internal:
+        return _invalid(f"topic {topic.name!r} is internal", "name another topic")
+    if request.partitions or request.replicas or request.configs:
+        return _invalid("topic excludes partitions, replicas and configs", "leave them out: the topic has its own")
+    if len(request.start_offsets) > len(topic.partitions):
+        return _invalid("there are more start offsets than partitions", "give one for each partition")
+    if len(catalogue.queues_of(topic.topic_id)) >= QUEUES_PER_TOPIC_MAX:
+        return _invalid(f"topic {topic.name!r} already has {QUEUES_PER_TOPIC_MAX} queues", "delete one first")
+    queue.topic_id = topic.topic_id
+    return None
+
+
+def _add_dead_letters(catalogue: CatalogueState, change: ChangeQueues, place: PlaceTopic) -> pb.Error | None:
+    queue = change.put[0]
+    name = queue.policy.dead_letters
+    target = catalogue.queues.get(name)
+    if name == queue.name or (target is not None and target.topic_id == queue.topic_id):
+        return _invalid(f"queue {queue.name!r} would receive its own dead letters", "name a queue on another topic")
+    if target is not None and target.policy.tags:
+        return _invalid(f"the tag filter of queue {name!r} would skip dead letters", "name a queue without tags")
+    if not name or target is not None:
+        return None
+    request = pb.CreateQueueRequest(
+        name=name,
+        policy=pb.QueuePolicy(max_attempts=0, dead_letters=""),
+        replicas=len(change.topics[0].placements[0].replicas) if change.topics else 0,
+        configs={"max.message.bytes": str(MESSAGE_BYTES_MAX)},
+    )
+    if (error := _add(catalogue, change, request, place)) is not None:
+        error.message = f"the dead-letter queue cannot be created: {error.message}"
+    return error
+
+
+def _check_policy(policy: pb.QueuePolicy) -> pb.Error | None:
+    if not LEASE_MS_MIN <= policy.lease_ms <= DURATION_MS_MAX:
+        return _invalid(f"a lease of {policy.lease_ms} ms is out of range", f"use {LEASE_MS_MIN} ms to one year")
+    if not policy.backoff_min_ms <= policy.backoff_max_ms <= DURATION_MS_MAX:
+        message = f"a backoff from {policy.backoff_min_ms} to {policy.backoff_max_ms} ms is not possible"
+        return _invalid(message, "give the shorter time first, and at most one year")
+    if policy.max_priority > PRIORITY_MAX:
+        return _invalid(f"priorities={policy.max_priority} is out of range", f"use at most {PRIORITY_MAX}")
+    if policy.max_priority and policy.ordered_by_key:
+        return _invalid("priorities and ordering by key exclude each other", "use one of them, or two queues")
+    if len(policy.tags) > TAGS_MAX or not all(0 < len(tag) <= NAME_CHARACTERS_MAX for tag in policy.tags):
+        return _invalid(
+            "the tags are not valid", f"use up to {TAGS_MAX}, of 1 to {NAME_CHARACTERS_MAX} characters each"
+        )
+    if policy.tags and not policy.drop_head and (policy.HasField("max_length") or policy.HasField("max_bytes")):
+        return _invalid("a full queue with tags would reject records of other tags too", "set overflow to drop-head")
+    return None
+
+
+def _invalid(message: str, hint: str) -> pb.Error:
+    return make_error(pb.INVALID_CONFIG, message, hint=hint)

@@ -1,0 +1,163 @@
+"""The messages that were never handed out: a cursor and counters for each priority, and nothing per message.
+
+The leader scans each new record once for its tag, priority and size. So producers and followers need to know nothing
+about queues, and one batch may mix priorities.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from hashlib import blake2b
+from typing import Final
+
+from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.message import NO_TTL, Message
+from quorumlog.node.queues.state import BLOCK_OFFSETS, QueueState
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from quorumlog.proto.queue_headers import PRIORITY, TAG, TTL
+
+DIGITS_MAX: Final = 18
+
+
+class Backlog:
+    """One priority; see `QueueBacklog`."""
+
+    def __init__(self, stored: internal_pb2.QueueBacklog) -> None:
+        self.priority = stored.priority
+        self.cursor = stored.cursor
+        self.count = stored.count
+        self.size_bytes = stored.size_bytes
+        self.blocks = deque(stored.blocks)
+        self.new_blocks: list[int] = []
+        self.head: Message | None = None
+        """The message at the cursor, once it was read."""
+        self.returned: list[int] = []
+        """A heap of the open offsets of this priority that are ready. Stale ones are skipped."""
+        self.changed = False
+
+
+class Backlogs:
+    """The backlogs of one queue."""
+
+    def __init__(self, policy: pb.QueuePolicy, state: QueueState, log: QueueLog) -> None:
+        self._log = log
+        self._tags = frozenset(tag.encode() for tag in policy.tags)
+        self._max_priority = policy.max_priority
+        self._ordered = policy.ordered_by_key
+        self.scanned = max(state.scanned, log.start)
+        self.by_priority = {key: Backlog(state.backlogs[key]) for key in sorted(state.backlogs, reverse=True)}
+        """Highest first."""
+        self.count = sum(backlog.count for backlog in self.by_priority.values())
+        self.size_bytes = sum(backlog.size_bytes for backlog in self.by_priority.values())
+        self.taken = 0
+        """How many messages the cursors have passed in this term."""
+
+    def of(self, priority: int) -> Backlog:
+        """The backlog of a priority."""
+        if priority not in self.by_priority:
+            self.by_priority[priority] = Backlog(internal_pb2.QueueBacklog(priority=priority))
+            self.by_priority = dict(sorted(self.by_priority.items(), reverse=True))
+        return self.by_priority[priority]
+
+    def message_at(self, offset: int) -> Message | None:
+        """Read a record; None if the tag filter excludes it. Malformed options are ignored. Raises NotLoaded."""
+        record, appended_ms = self._log.read(offset)
+        priority, ttl_ms, key_hash, wanted = 0, NO_TTL, 0, not self._tags
+        for header in record.headers or ():
+            name = header.name
+            if name == PRIORITY:
+                priority = min(_number(header.value, 0), self._max_priority)
+            elif name == TTL:
+                ttl_ms = _number(header.value, NO_TTL)
+            elif name == TAG and header.value in self._tags:
+                wanted = True
+        if not wanted:
+            return None
+        if self._ordered and record.HasField("key"):
+            key_hash = int.from_bytes(blake2b(record.key, digest_size=8).digest()) | 1
+        return Message(offset, priority, len(record.value), appended_ms, ttl_ms, key_hash)
+
+    def scan(self, count_max: int) -> None:
+        """Count new records. Raises NotLoaded."""
+        for offset in range(self.scanned, min(self._log.end, self.scanned + count_max)):
+            message = self.message_at(offset)
+            self.scanned = offset + 1
+            if message is None:
+                continue
+            backlog = self.of(message.priority)
+            if not backlog.count:
+                backlog.cursor, backlog.head = offset, message
+            block = offset // BLOCK_OFFSETS
+            if not backlog.blocks or backlog.blocks[-1] != block:
+                if not backlog.count:
+                    backlog.blocks.clear()
+                backlog.blocks.append(block)
+                backlog.new_blocks.append(block)
+            self._count(backlog, 1, message.size_bytes)
+
+    def _count(self, backlog: Backlog, count: int, size_bytes: int) -> None:
+        backlog.count += count
+        backlog.size_bytes += size_bytes
+        backlog.changed = True
+        self.count += count
+        self.size_bytes += size_bytes
+
+    def head(self, backlog: Backlog) -> Message | None:
+        """The first message of a backlog. Raises NotLoaded."""
+        while backlog.head is None and backlog.count:
+            if backlog.blocks[0] < backlog.cursor // BLOCK_OFFSETS:
+                backlog.blocks.popleft()
+                continue
+            backlog.cursor = max(backlog.cursor, backlog.blocks[0] * BLOCK_OFFSETS)
+            message = self.message_at(backlog.cursor)
+            if message is not None and message.priority == backlog.priority:
+                backlog.head = message
+            else:
+                backlog.cursor += 1
+        return backlog.head
+
+    def take(self, head: Message) -> None:
+        """Move the cursor past the head of its backlog."""
+        backlog = self.by_priority[head.priority]
+        assert backlog.head is head
+        backlog.head, backlog.cursor = None, head.offset + 1
+        self._count(backlog, -1, -head.size_bytes)
+        self.taken += 1
+
+    def holds(self, message: Message) -> bool:
+        """Whether the message is still ahead of its cursor."""
+        backlog = self.of(message.priority)
+        return message.offset >= (backlog.cursor if backlog.count else self.scanned)
+
+    def floor(self) -> int:
+        """No message below this offset is in a backlog."""
+        return min((self.scanned, *(backlog.cursor for backlog in self.by_priority.values() if backlog.count)))
+
+    def purge(self) -> int:
+        """Drop everything, and return how much. Unscanned records count even if the tag filter would exclude them."""
+        purged = self.count + self._log.end - self.scanned
+        self.scanned = self._log.end
+        self.taken += purged
+        for backlog in self.by_priority.values():
+            backlog.head, backlog.cursor = None, self.scanned
+            self._count(backlog, -backlog.count, -backlog.size_bytes)
+        return purged
+
+    def write_changes(self, update: internal_pb2.QueueUpdate) -> None:
+        """Move what has changed into an update."""
+        update.scanned = self.scanned
+        for one in self.by_priority.values():
+            if one.changed:
+                update.backlogs.add(
+                    priority=one.priority,
+                    cursor=one.cursor,
+                    count=one.count,
+                    size_bytes=one.size_bytes,
+                    blocks=one.new_blocks,
+                )
+                one.changed, one.new_blocks = False, []
+
+
+def _number(text: bytes, default: int) -> int:
+    return int(text) if len(text) <= DIGITS_MAX and text.isdigit() else default

@@ -1,0 +1,135 @@
+"""The unary calls on a dispatcher: Receive, Settle, PeekQueue and PurgeQueue. Each replies once."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, Generic, TypeVar
+
+from quorumlog.node.queues.dispatcher import OPEN_MAX, STEP_MAX, Dispatcher
+from quorumlog.node.queues.leases import check_settlements
+from quorumlog.node.queues.message import Status
+from quorumlog.node.queues.workers import UNWRITTEN_BYTES_MAX, Send
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+WAIT_MS_MAX: Final = 60_000
+
+_Response = TypeVar("_Response", pb.WorkResponse, pb.PurgeQueueResponse)
+
+
+class _Call(Generic[_Response]):
+    """A call that the dispatcher fails if it closes first."""
+
+    def __init__(self, dispatcher: Dispatcher, response: _Response, reply: Callable[[_Response], None]) -> None:
+        self.response: _Response = response
+        self._dispatcher = dispatcher
+        self._reply: Callable[[_Response], None] = reply
+
+    def repeat(self, step: Callable[[], None] | None) -> None:
+        self._dispatcher.calls[self.fail] = step
+        self._dispatcher.wake()
+
+    def after_commit(self, action: Callable[[], None]) -> None:
+        self.repeat(None)
+        self._dispatcher.table.after_commit.append(action)
+
+    def answer(self) -> None:
+        self._dispatcher.calls.pop(self.fail, None)
+        self._reply(self.response)
+
+    def fail(self, error: pb.Error) -> None:
+        self.response = type(self.response)(error=error)
+        self.answer()
+
+
+def receive(dispatcher: Dispatcher, request: pb.ReceiveRequest, reply: Send) -> Callable[[], None]:
+    """Lease messages. Returns how to cancel the wait."""
+    count, wait_ms = min(request.max_messages or 1, STEP_MAX), min(request.max_wait_ms, WAIT_MS_MAX)
+    return partial(dispatcher.workers.detach, dispatcher.workers.poll(count, wait_ms / 1000, reply))
+
+
+def settle(dispatcher: Dispatcher, settlements: Sequence[pb.Settlement], reply: Send) -> None:
+    """Apply settlements, and reply after their commit."""
+    call, pending = _Call(dispatcher, pb.WorkResponse(), reply), deque(settlements)
+    reopened: list[int] = []
+
+    def step() -> None:
+        while pending:
+            one = pending[0]
+            if one.action != pb.Settlement.REOPEN:
+                accepted = dispatcher.leases.settle(dispatcher.workers.polled, one)
+            elif len(dispatcher.table.open) >= OPEN_MAX:
+                message = f"queue {dispatcher.queue.name!r} has {OPEN_MAX} open messages"
+                call.fail(make_error(pb.QUEUE_FULL, message, hint="let workers process them, then redrive the rest"))
+                return
+            elif accepted := _reopen(dispatcher, one.lease):
+                reopened.append(one.lease.offset)
+            if not accepted:
+                call.response.refused.append(one.lease.offset)
+            pending.popleft()
+        dispatcher.workers.watch_leases()
+        call.after_commit(answer)
+
+    def answer() -> None:
+        call.response.refused.extend(offset for offset in reopened if offset < dispatcher.log.start)
+        call.answer()
+
+    if (error := check_settlements(settlements, on_stream=False)) is not None:
+        call.fail(error)
+    else:
+        call.repeat(step)
+
+
+def _reopen(dispatcher: Dispatcher, lease: pb.Lease) -> bool:
+    """The lease's epoch is that of the record, which proves that the offset was not reused."""
+    log, offset = dispatcher.log, lease.offset
+    if not log.start <= offset < log.end or log.read(offset)[0].leader_epoch != lease.leader_epoch:
+        return False
+    if (message := dispatcher.backlogs.message_at(offset)) is None:
+        return False
+    current = dispatcher.table.open.get(offset)
+    if not dispatcher.backlogs.holds(message) and (current is None or current.status is Status.DYING):
+        message.appended_ms = dispatcher.clock.wall_ms()  # its time to live starts again
+        dispatcher.table.reopen(message)
+    return True
+
+
+def purge(dispatcher: Dispatcher, reply: Callable[[pb.PurgeQueueResponse], None]) -> None:
+    """Drop the messages that wait."""
+    call = _Call(dispatcher, pb.PurgeQueueResponse(purged=dispatcher.table.purge()), reply)
+    call.after_commit(call.answer)
+
+
+def peek(dispatcher: Dispatcher, request: pb.PeekQueueRequest, reply: Send) -> None:
+    """Read unsettled messages in offset order."""
+    call, table, backlogs = _Call(dispatcher, pb.WorkResponse(), reply), dispatcher.table, dispatcher.backlogs
+    found, count = call.response.deliveries, min(request.max_messages or 1, STEP_MAX)
+    offset, end, size_bytes = request.offset, dispatcher.log.end, 0
+
+    def step() -> None:
+        nonlocal offset, size_bytes
+        if dispatcher.log.problem:
+            call.fail(make_error(pb.STORAGE_CORRUPT, dispatcher.log.problem))
+            return
+        floor = backlogs.floor()
+        candidates = sorted((*table.open, floor))
+        for _ in range(STEP_MAX):
+            if offset < floor:
+                offset = candidates[bisect_left(candidates, offset)]
+            if offset >= end or len(found.records) == count or size_bytes >= UNWRITTEN_BYTES_MAX:
+                call.answer()
+                return
+            message = table.open.get(offset) or backlogs.message_at(offset)
+            if message is not None and (offset in table.open or backlogs.holds(message)):
+                record, _ = dispatcher.log.read(offset)
+                found.records.append(record)
+                found.attempts.append(message.failures + 1)
+                found.redelivered.append(message.redelivered)
+                size_bytes += record.ByteSize()
+            offset += 1
+        dispatcher.wake()
+
+    call.repeat(step)

@@ -1,0 +1,321 @@
+"""The dispatcher of one queue on one partition, for one term of its leader: it hands messages to workers.
+
+A delivery is not committed before it is sent. Instead the log holds a window: how many messages a leader may deliver
+beyond the committed cursors. A new leader marks that many as redelivered, and lets the known workers claim what they
+hold before it delivers anything. All changes are replicated in updates, of which one is in flight.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict, deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Final
+
+from quorumlog.node.clock import ClusterClock
+from quorumlog.node.queues.backlog import Backlogs
+from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
+from quorumlog.node.queues.leases import Leases
+from quorumlog.node.queues.log import NotLoaded, QueueLog
+from quorumlog.node.queues.message import NO_TTL, Message, Status
+from quorumlog.node.queues.state import QueueState
+from quorumlog.node.queues.table import MessageTable
+from quorumlog.node.queues.workers import Worker, Workers
+from quorumlog.node.timers import Timer, Timers
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from quorumlog.proto.errors import make_error
+
+OPEN_MAX: Final = 100_000
+"""Open messages; beyond it no new ones are delivered."""
+BLOCKED_MAX: Final = 10_000
+"""Of those, messages that wait for their key."""
+DYING_MAX: Final = 10_000
+STEP_MAX: Final = 2048
+"""Messages that one step handles before the event loop gets its turn."""
+WINDOW_MIN: Final = 32
+WINDOW_MAX: Final = 8192
+RECONNECT_SECONDS: Final = 2.0
+"""How long a new leader waits for the workers of the previous one."""
+LAZY_COMMIT_SECONDS: Final = 1.0
+"""For progress that nobody waits for."""
+RETRY_SECONDS: Final = 0.05
+TIMER_SECONDS_MAX: Final = 60.0
+"""Due times are looked at this often, because the wall clock may jump."""
+
+
+class Dispatcher:
+    """Runs on the node's timers. Call `wake` when the log has changed, and send no requests before `ready`."""
+
+    def __init__(
+        self,
+        queue: pb.Queue,
+        route: Route | None,
+        state: QueueState,
+        log: QueueLog,
+        clock: ClusterClock,
+        timers: Timers,
+        rng: random.Random,
+    ) -> None:
+        self.queue = queue
+        self.log = log
+        self.backlogs = Backlogs(queue.policy, state, log)
+        self.table = MessageTable(self.backlogs, state, log)
+        self.leases = Leases(queue.policy, self.table, log, clock, rng)
+        self.workers = Workers(state.workers, self.table, self.leases, clock, self.wake)
+        self.ready = False
+        self.calls: dict[Callable[[pb.Error], None], Callable[[], None] | None] = {}
+        """Unanswered calls: how to fail each, and its next step if it waits for records."""
+        self._mover = DeadLetterMover(self.table, log, clock, self.wake)
+        self._state = state
+        self.clock = clock
+        self._timers = timers
+        self._timer: Timer | None = None
+        self._closed = self._committing = False
+        self._window = state.window
+        self._committed_taken = 0
+        self._inherited_end = self._seen_end = log.end
+        self._inherited: dict[int, int] = defaultdict(int)
+        self._awaited_until = self._commit_at = inf
+        self._admitted: deque[tuple[int, int]] = deque()
+        """End offset and size of the batches that are not scanned yet, under `max_bytes`."""
+        self.configure(queue, route)
+        self._run()
+
+    def configure(self, queue: pb.Queue, route: Route | None) -> None:
+        """Take over an altered policy. Without a route, dead letters are dropped."""
+        policy, lease_ms = queue.policy, self.leases.policy.lease_ms
+        self.queue, self.leases.policy = queue, policy
+        self._mover.route, self.table.keeps_dead_letters = route, route is not None
+        self._ttl_ms = policy.ttl_ms if policy.HasField("ttl_ms") else inf
+        self._max_length = policy.max_length if policy.HasField("max_length") else inf
+        self._max_bytes = policy.max_bytes if policy.HasField("max_bytes") else inf
+        if lease_ms != policy.lease_ms:
+            self.workers.on_lease_changed()
+        self.wake()
+
+    def close(self, error: pb.Error) -> None:
+        """Stop, and give the error to everybody who waits."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        self.workers.close(error)
+        while self.calls:
+            self.calls.popitem()[0](error)
+
+    def wake(self, seconds: float = 0) -> None:
+        """Run within that time."""
+        if self._closed or seconds == inf:
+            return
+        due = self.clock.now() + (min(max(seconds, 0.001), TIMER_SECONDS_MAX) if seconds else 0)
+        if self._timer is None or due < self._timer.due:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._timers.at(due, self._run)
+
+    def _run(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if not self.log.writable:
+            self.wake(RETRY_SECONDS)
+            return
+        with suppress(NotLoaded):
+            self._scan()
+        with suppress(NotLoaded):
+            self.ready = self.ready or self._inherit()
+        if not self.ready:
+            return
+        now_ms = self.clock.earlier_wall_ms()
+        if (due_ms := self.table.release_due(now_ms)) is not None:
+            self.wake((due_ms - now_ms) / 1000)
+        if not self._awaits_workers():
+            with suppress(NotLoaded):
+                if self._deliver(now_ms):
+                    self.workers.end_polls()
+                    self._drop(now_ms)
+        self.workers.expire_leases()
+        for step in (self._mover.run, *self.calls.values()):
+            with suppress(NotLoaded):
+                if step is not None:
+                    step()
+        self._seen_end = self.log.end
+        self._commit()
+
+    def _scan(self) -> None:
+        self.backlogs.scan(2 * STEP_MAX)
+        if self.backlogs.scanned < self.log.end:
+            self.wake()
+        while self._admitted and self._admitted[0][0] <= self.backlogs.scanned:
+            self._admitted.popleft()
+
+    def _inherit(self) -> bool:
+        """Open every message that the previous leader may have delivered. False if more must be scanned first."""
+        for priority, backlog in self.backlogs.by_priority.items():
+            while self._inherited[priority] < self._window:
+                message = self.backlogs.head(backlog)
+                if message is None or message.offset >= self._inherited_end:
+                    break
+                self._inherited[priority] += 1
+                message.redelivered = True
+                if self.table.take(message):
+                    self.table.enqueue(message)
+        self._awaited_until = self.clock.now() + RECONNECT_SECONDS
+        priorities = range(self.queue.policy.max_priority + 1)
+        complete = all(self._inherited[priority] == self._window for priority in priorities)
+        return complete or self.backlogs.scanned >= self._inherited_end
+
+    def _awaits_workers(self) -> bool:
+        if not self.workers.awaited:
+            return False
+        left = self._awaited_until - self.clock.now()
+        if left <= 0 or not (self.table.counts[Status.READY] or self.table.counts[Status.DELAYED]):
+            self.workers.stop_awaiting()
+            return False
+        self.wake(left)
+        return True
+
+    def _deliver(self, now_ms: int) -> bool:
+        """Hand out messages. False if a worker waits for one that will be available shortly."""
+        if not self.workers.waiting:
+            return True
+        unscanned = self.backlogs.scanned < self.log.end
+        if self.table.counts[Status.RETURNING]:
+            return False  # a returned message keeps its place
+        if self.queue.policy.max_priority and self.backlogs.scanned < self._inherited_end and not self.log.problem:
+            return False  # a higher priority may still turn up
+        chosen: dict[Worker, tuple[list[Message], list[pb.Record]]] = defaultdict(lambda: ([], []))
+        try:
+            return self._choose(chosen, now_ms) and not (unscanned and self.workers.waiting)
+        finally:
+            if chosen:
+                self.workers.deliver(chosen)
+
+    def _choose(self, chosen: dict[Worker, tuple[list[Message], list[pb.Record]]], now_ms: int) -> bool:
+        table, waiting, steps = self.table, self.workers.waiting, 0
+        for backlog in self.backlogs.by_priority.values():
+            while waiting and (message := table.front(backlog)) is not None:
+                if message is backlog.head and self._table_full:
+                    break
+                if (steps := steps + 1) > STEP_MAX:
+                    self.wake()
+                    return False
+                # A message that has just arrived has not waited, so even a TTL of 0 lets it reach an idle worker.
+                if self._expires_ms(message) <= now_ms and message.offset < self._seen_end:
+                    table.take(message)
+                    table.kill(message, "expired")
+                    continue
+                if self.backlogs.taken - self._committed_taken >= self._window:
+                    self._commit_at = -inf
+                    return False
+                record, _ = self.log.read(message.offset)
+                if not table.take(message):
+                    continue
+                table.move(message, Status.LEASED)
+                worker = next(iter(waiting))
+                messages, records = chosen[worker]
+                messages.append(message)
+                records.append(record)
+                worker.credit -= 1
+                worker.unwritten_bytes += record.ByteSize()
+                del waiting[worker]
+                if worker.wants_more:
+                    waiting[worker] = None
+        return True
+
+    @property
+    def _table_full(self) -> bool:
+        return len(self.table.open) >= OPEN_MAX or self.table.counts[Status.BLOCKED] >= BLOCKED_MAX
+
+    def _expires_ms(self, message: Message) -> float:
+        return message.appended_ms + (self._ttl_ms if message.ttl_ms == NO_TTL else min(message.ttl_ms, self._ttl_ms))
+
+    def _drop(self, now_ms: int) -> None:
+        """Remove expired and overflowing messages from the front, lowest priority first."""
+        table, steps = self.table, 0
+        for backlog in reversed(self.backlogs.by_priority.values()):
+            while (message := table.front(backlog)) is not None and table.counts[Status.DYING] < DYING_MAX:
+                left_ms = self._expires_ms(message) - now_ms
+                over = table.length > self._max_length or table.size_bytes > self._max_bytes
+                if left_ms > 0 and not (over and self.queue.policy.drop_head):
+                    self.wake(left_ms / 1000)
+                    break
+                if (steps := steps + 1) > STEP_MAX:
+                    self.wake()
+                    return
+                table.take(message)
+                table.kill(message, "overflow" if left_ms > 0 else "expired")
+
+    def _commit(self) -> None:
+        if self._committing or self._closed:
+            return
+        now = self.clock.now()
+        if self.backlogs.scanned != self._state.scanned or self.backlogs.taken != self._committed_taken:
+            self._commit_at = min(self._commit_at, now + LAZY_COMMIT_SECONDS)
+        if not (self.table.needs_commit or self.workers.changes or self._commit_at <= now):
+            self.wake(self._commit_at - now)
+            return
+        demand = self.workers.demand()
+        window = min(WINDOW_MIN + 4 * demand, WINDOW_MAX) if demand else 0
+        update = internal_pb2.QueueUpdate(queue_id=self.queue.queue_id, window=window)
+        self.workers.write_changes(update)
+        actions = self.table.write_changes(update)
+        # The next leader may find either window.
+        self._committing, self._commit_at, self._window = True, inf, min(self._window, window)
+        self.log.commit(update, partial(self._on_committed, window, self.backlogs.taken, actions))
+
+    def _on_committed(self, window: int, taken: int, actions: list[Callable[[], None]]) -> None:
+        self._committing, self._window, self._committed_taken = False, window, taken
+        for action in actions:
+            if not self._closed:
+                action()
+        self.wake()
+
+    def refusal(self, log_end: int, count: int, size_bytes: int) -> pb.Error | None:
+        """QUEUE_FULL if a batch must not be appended at `log_end`. The last batch may exceed `max_bytes`."""
+        if not rejects_when_full(self.queue.policy):
+            return None
+        while self._admitted and self._admitted[-1][0] > log_end:
+            self._admitted.pop()  # it was not appended after all
+        room = self._max_length - self.table.length - (log_end - self.backlogs.scanned)
+        limit = f"max_length={self._max_length}"
+        if self.table.size_bytes + sum(size for _, size in self._admitted) >= self._max_bytes:
+            room, limit = 0, f"max_bytes={self._max_bytes}"
+        if count <= room:
+            self._admitted.append((log_end + count, size_bytes))
+            return None
+        error = make_error(pb.QUEUE_FULL, f"queue {self.queue.name!r} is full ({limit})")
+        error.room = int(max(room, 0))
+        return error
+
+    def stats(self) -> pb.QueueStats:
+        """Counts as of now; records that are not scanned yet count as ready."""
+        table, counts = self.table, self.table.counts
+        heads = [backlog.head for backlog in self.backlogs.by_priority.values() if backlog.head is not None]
+        oldest_ms = min((message.appended_ms for message in (*heads, *table.open.values())), default=inf)
+        problem = self.log.problem or self._mover.problem
+        if not problem and self._table_full:
+            problem = (
+                f"new messages wait, because {len(table.open)} are leased, delayed or behind their key; "
+                "fix the failing jobs, or add partitions"
+            )
+        return pb.QueueStats(
+            source=pb.QueuePartition(queue=self.queue.name, queue_id=self.queue.queue_id),
+            ready=table.length - counts[Status.DELAYED] + self.log.end - self.backlogs.scanned,
+            leased=counts[Status.LEASED],
+            delayed=counts[Status.DELAYED],
+            dying=counts[Status.DYING],
+            workers=len(self.workers.streams),
+            oldest_age_ms=int(max(0, self.clock.wall_ms() - oldest_ms)),
+            floor_offset=self._state.floor(),
+            totals=self._state.totals,
+            problem=problem,
+        )
+
+
+def rejects_when_full(policy: pb.QueuePolicy) -> bool:
+    """Whether producing to the queue's topic can fail with QUEUE_FULL."""
+    return not policy.drop_head and (policy.HasField("max_length") or policy.HasField("max_bytes"))

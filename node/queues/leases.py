@@ -1,0 +1,153 @@
+"""Leases: who holds a message, and what an ack, a nack or an expiry does to it. They live in the leader's memory."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from typing import Final
+
+from quorumlog.node.clock import ClusterClock
+from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.message import Message, Status
+from quorumlog.node.queues.table import MessageTable
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+DELAY_MS_MAX: Final = 366 * 24 * 3600 * 1000
+JITTER: Final = 0.25
+"""A backoff is longer by up to this share."""
+
+
+class Holder:
+    """The leases of one stream, or of all Receive calls."""
+
+    def __init__(self) -> None:
+        self.held: dict[int, Message] = {}
+        """Oldest lease first."""
+        self.renewed_at = float("-inf")
+
+
+def check_settlements(settlements: Iterable[pb.Settlement], *, on_stream: bool) -> pb.Error | None:
+    """Why a request must be refused as a whole."""
+    for one in settlements:
+        if not pb.Settlement.ACK <= one.action <= pb.Settlement.REOPEN:
+            return make_error(pb.UNSUPPORTED_VERSION, f"settlement action {one.action} is not known")
+        if one.lease.leader_epoch <= 0:
+            return make_error(pb.INVALID_REQUEST, "a settlement has no lease", hint="copy the lease from the delivery")
+        if one.delay_ms > DELAY_MS_MAX:
+            return make_error(
+                pb.INVALID_REQUEST, f"a delay of {one.delay_ms} ms is too long", hint="use at most a year"
+            )
+        if on_stream and one.action == pb.Settlement.REOPEN:
+            return make_error(pb.INVALID_REQUEST, "REOPEN is not possible on a stream", hint="call Settle")
+    return None
+
+
+class Leases:
+    """The lease rules of one queue."""
+
+    def __init__(
+        self, policy: pb.QueuePolicy, table: MessageTable, log: QueueLog, clock: ClusterClock, rng: random.Random
+    ) -> None:
+        self.policy = policy
+        self._table = table
+        self._log = log
+        self._clock = clock
+        self._rng = rng
+        self._next_serial = 1
+
+    def grant(self, holder: Holder, messages: list[Message], deliveries: pb.Deliveries) -> None:
+        """Give LEASED messages to a holder, and describe the leases."""
+        term, now = self._log.term, self._clock.now()
+        deliveries.leader_epoch, deliveries.first_serial = term, self._next_serial
+        deliveries.attempts.extend([message.failures + 1 for message in messages])
+        deliveries.redelivered.extend([message.redelivered for message in messages])
+        for serial, message in enumerate(messages, self._next_serial):
+            message.holder, message.token, message.leased_at, message.redelivered = holder, (term, serial), now, True
+            holder.held[message.offset] = message
+        self._next_serial += len(messages)
+
+    def _valid(self, lease: pb.Lease) -> Message | None:
+        """The message, if the lease is current. One of an earlier leader is, until something else happens to it."""
+        message = self._table.open.get(lease.offset)
+        if message is None or not self._log.continues(lease.leader_epoch):
+            return None
+        if message.token is not None:
+            valid = message.status is Status.LEASED and message.token == (lease.leader_epoch, lease.serial)
+        else:
+            waits = message.redelivered and message.status in (Status.READY, Status.DELAYED)
+            valid = waits and lease.leader_epoch < self._log.term and lease.attempt == message.failures + 1
+        return message if valid else None
+
+    def claim(self, holder: Holder, lease: pb.Lease) -> Message | None:
+        """Renew a lease for a holder. None if it was lost."""
+        if (message := self._valid(lease)) is not None:
+            self._table.move(message, Status.LEASED)
+            message.holder, message.token = holder, (lease.leader_epoch, lease.serial)
+            message.leased_at, message.not_before_ms = self._clock.now(), 0
+            holder.held[message.offset] = message
+        return message
+
+    def ack(self, holder: Holder, offsets: Iterable[int]) -> list[int]:
+        """Settle delivered messages, whoever holds them. Returns those that the holder did not."""
+        table, refused, acked = self._table, [], 0
+        for offset in offsets:
+            message = table.open.get(offset)
+            if message is None or message.holder is not holder:
+                refused.append(offset)
+            if message is not None and message.redelivered:
+                table.settle(message)
+                acked += 1
+        if acked:
+            table.totals["acked"] += acked
+        return refused
+
+    def settle(self, holder: Holder, settlement: pb.Settlement) -> bool:
+        """Apply any settlement but REOPEN. False if the lease was lost; repeating an ack succeeds."""
+        lease, action = settlement.lease, settlement.action
+        message = self.claim(holder, lease)
+        if action == pb.Settlement.ACK and self._log.continues(lease.leader_epoch):
+            if lease.offset not in self._table.open:
+                return 0 <= lease.offset < self._log.end
+            self.ack(holder, (lease.offset,))
+        elif message is None:
+            pass
+        elif action == pb.Settlement.NACK:
+            delay_ms = settlement.delay_ms if settlement.HasField("delay_ms") else self._backoff_ms(message.failures)
+            self.fail(message, settlement.reason, delay_ms)
+        elif action == pb.Settlement.REJECT:
+            message.failures += 1
+            self._table.kill(message, "rejected", settlement.reason)
+        elif action == pb.Settlement.RELEASE:
+            self._table.enqueue(message)
+        return message is not None
+
+    def _backoff_ms(self, failures: int) -> int:
+        doubled = self.policy.backoff_min_ms << min(failures, 64)
+        return min(round(doubled * (1 + JITTER * self._rng.random())), self.policy.backoff_max_ms)
+
+    def fail(self, message: Message, error: str, delay_ms: int = 0) -> None:
+        """Count a failed attempt."""
+        message.failures += 1
+        if 0 < self.policy.max_attempts <= message.failures:
+            self._table.kill(message, "max_attempts", error)
+        else:
+            self._table.retry(message, self._clock.wall_ms() + delay_ms if delay_ms else 0)
+
+    def release_all(self, holder: Holder) -> None:
+        """Requeue what a holder has, without counting an attempt."""
+        for message in list(holder.held.values()):
+            self._table.enqueue(message)
+
+    def expire(self, holder: Holder) -> tuple[list[int], float]:
+        """End a holder's overdue leases. Returns their offsets, and when the next one ends."""
+        expired, due, now = [], float("inf"), self._clock.now()
+        for message in holder.held.values():
+            ends_at = max(message.leased_at, holder.renewed_at) + self.policy.lease_ms / 1000
+            if ends_at > now:
+                due = ends_at
+                break
+            expired.append(message)
+        for message in expired:
+            self.fail(message, "the lease expired")
+        return [message.offset for message in expired], due

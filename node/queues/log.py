@@ -1,0 +1,77 @@
+"""What a dispatcher needs of the log under it, and an implementation in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from quorumlog.node.queues.state import QueueState
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+
+
+class NotLoaded(Exception):
+    """The record is not in memory. The log wakes its dispatchers when it is worth asking again."""
+
+
+class QueueLog(Protocol):
+    """A partition during one term of its leader."""
+
+    term: int
+    problem: str
+    """Why a record cannot be read; usually empty."""
+
+    @property
+    def start(self) -> int:
+        """The first offset."""
+
+    @property
+    def end(self) -> int:
+        """The offset after the last committed record."""
+
+    @property
+    def writable(self) -> bool:
+        """False while leadership is being transferred."""
+
+    def continues(self, term: int) -> bool:
+        """Whether offsets still name the records that they named in `term`. An unsafe recovery reuses offsets."""
+
+    def read(self, offset: int) -> tuple[pb.Record, int]:
+        """The record, and its append time in milliseconds. Raises NotLoaded."""
+
+    def commit(self, update: internal_pb2.QueueUpdate, done: Callable[[], None]) -> None:
+        """Replicate an update, then call `done`; never, if the term ends first."""
+
+
+class MemoryLog:
+    """A QueueLog for one queue that is not replicated. Wake the dispatcher after `append`."""
+
+    def __init__(self) -> None:
+        self.state = QueueState(0, 0)
+        self.term = 1
+        self.problem = ""
+        self.writable = True
+        self.start = self.end = 0
+        self._records: dict[int, tuple[pb.Record, int]] = {}
+
+    def append(self, record: pb.Record, now_ms: int) -> None:
+        """Take over a record, and set its offset."""
+        record.offset = self.end
+        self._records[self.end] = record, now_ms
+        self.end += 1
+
+    def continues(self, term: int) -> bool:
+        """See QueueLog."""
+        return True
+
+    def read(self, offset: int) -> tuple[pb.Record, int]:
+        """See QueueLog."""
+        return self._records[offset]
+
+    def commit(self, update: internal_pb2.QueueUpdate, done: Callable[[], None]) -> None:
+        """Apply the update at once, and free the settled prefix."""
+        self.state.apply(update)
+        for offset in range(self.start, self.state.floor()):
+            del self._records[offset]
+            self.start = offset + 1
+        done()

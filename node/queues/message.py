@@ -1,0 +1,72 @@
+"""What a leader knows about one unsettled message. Its content stays in the log."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import IntEnum
+from struct import Struct
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from quorumlog.node.queues.leases import Holder
+
+ERROR_CHARACTERS_MAX: Final = 500
+NO_TTL: Final = -1
+REASONS: Final = ("", "rejected", "max_attempts", "expired", "overflow")
+"""Why a message is dead-lettered. The position is stored."""
+
+_ROW: Final = Struct(">BIqqQQqB")
+"""The fields from `priority` to `reason`; `error` follows as UTF-8."""
+
+
+class Status(IntEnum):
+    """Where an open message is. Those below LEASED count towards the queue's length."""
+
+    READY = 0
+    BLOCKED = 1
+    """Waits for the previous message with its key."""
+    DELAYED = 2
+    RETURNING = 3
+    """Becomes ready with the next commit."""
+    LEASED = 4
+    DYING = 5
+    SETTLED = 6
+
+
+@dataclass(slots=True, eq=False)
+class Message:
+    """The fields up to `error` are replicated."""
+
+    offset: int
+    priority: int
+    size_bytes: int
+    appended_ms: int
+    ttl_ms: int
+    key_hash: int
+    """0 unless it is ordered by key."""
+    failures: int = 0
+    not_before_ms: int = 0
+    reason: str = ""
+    error: str = ""
+    status: Status = Status.READY
+    stored: bool = False
+    """Whether an update has carried its row."""
+    redelivered: bool = False
+    holder: Holder | None = None
+    token: tuple[int, int] | None = None
+    """Leader epoch and serial of its latest lease that this leader knows."""
+    leased_at: float = 0.0
+
+    def row(self) -> bytes:
+        """The stored form."""
+        fixed = self.priority, self.size_bytes, self.appended_ms, self.ttl_ms, self.key_hash
+        return _ROW.pack(*fixed, self.failures, self.not_before_ms, REASONS.index(self.reason)) + self.error.encode()
+
+    @classmethod
+    def from_row(cls, offset: int, row: bytes) -> Message:
+        """A message that an earlier leader has stored."""
+        *fields, reason = _ROW.unpack_from(row)
+        message = cls(offset, *fields)
+        message.reason, message.error = REASONS[reason], row[_ROW.size :].decode()
+        message.stored = message.redelivered = True
+        return message

@@ -1,0 +1,207 @@
+"""The leader's table of open messages: those that have left their backlog and are not settled.
+
+It runs ahead of the replicated state, and collects the difference for the next update. A failed attempt, a dead letter
+and the release of a key take effect only after that update is committed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
+from heapq import heappop, heappush
+
+from quorumlog.node.queues.backlog import Backlog, Backlogs
+from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.message import ERROR_CHARACTERS_MAX, Message, Status
+from quorumlog.node.queues.state import QueueState
+from quorumlog.proto import internal_pb2
+
+
+class MessageTable:
+    """The open messages of one queue, and their transitions."""
+
+    def __init__(self, backlogs: Backlogs, state: QueueState, log: QueueLog) -> None:
+        self._backlogs = backlogs
+        self._log = log
+        self.open: dict[int, Message] = {}
+        self.counts = [0] * len(Status)
+        self._sizes = [0] * len(Status)
+        self.keeps_dead_letters = False
+        self.dying: deque[Message] = deque()
+        """Committed as dying, and not yet on their way."""
+        self.totals: Counter[str] = Counter()
+        """Since the last update."""
+        self.after_commit: list[Callable[[], None]] = []
+        """Run once the next update is committed."""
+        self._changed: dict[int, Message] = {}
+        self._settled: list[int] = []
+        self._delayed: list[tuple[int, int]] = []
+        self._by_key: dict[int, list[Message]] = {}
+        for offset in sorted(state.open):
+            if offset < log.start:  # a trim overtook its reopening
+                self._settled.append(offset)
+            elif self._insert(message := Message.from_row(offset, state.open[offset])):
+                self.enqueue(message)
+
+    @property
+    def length(self) -> int:
+        """Scanned messages that wait."""
+        return self._backlogs.count + sum(self.counts[: Status.LEASED])
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of their values."""
+        return self._backlogs.size_bytes + sum(self._sizes[: Status.LEASED])
+
+    def front(self, backlog: Backlog) -> Message | None:
+        """The next message of a priority; a returned one keeps its old place. Raises NotLoaded."""
+        returned = backlog.returned
+        while returned:
+            message = self.open.get(returned[0])
+            if message is not None and message.status is Status.READY:
+                return message
+            heappop(returned)
+        return self._backlogs.head(backlog)
+
+    def take(self, message: Message) -> bool:
+        """Open a message that `front` gave. False if it must wait for its key; otherwise the caller moves it on."""
+        if message.offset in self.open:
+            heappop(self._backlogs.of(message.priority).returned)
+            return True
+        self._backlogs.take(message)
+        self._changed[message.offset] = message
+        return self._insert(message)
+
+    def _insert(self, message: Message) -> bool:
+        self.open[message.offset] = message
+        self.counts[message.status] += 1
+        self._sizes[message.status] += message.size_bytes
+        if message.key_hash:
+            same_key = self._by_key.setdefault(message.key_hash, [])
+            same_key.append(message)
+            if len(same_key) > 1 and not message.reason:
+                self.move(message, Status.BLOCKED)
+                return False
+        return True
+
+    def move(self, message: Message, status: Status) -> None:
+        """Change the status, and end any lease."""
+        if message.holder is not None:
+            del message.holder.held[message.offset]
+            message.holder = None
+        self.counts[message.status] -= 1
+        self._sizes[message.status] -= message.size_bytes
+        self.counts[status] += 1
+        self._sizes[status] += message.size_bytes
+        message.status = status
+
+    def enqueue(self, message: Message) -> None:
+        """Let a message wait for what its fields say: the dead-letter queue, its retry time, or a worker."""
+        if message.status is Status.SETTLED:
+            return
+        if message.reason:
+            self.move(message, Status.DYING)
+            self.dying.append(message)
+        elif message.not_before_ms:
+            self.move(message, Status.DELAYED)
+            heappush(self._delayed, (message.not_before_ms, message.offset))
+        else:
+            self.move(message, Status.READY)
+            heappush(self._backlogs.of(message.priority).returned, message.offset)
+
+    def _enqueue_after_commit(self, message: Message, status: Status) -> None:
+        self.move(message, status)
+        self._changed[message.offset] = message
+        self.after_commit.append(partial(self.enqueue, message))
+
+    def retry(self, message: Message, not_before_ms: int) -> None:
+        """Deliver it again from that time on; 0: at once."""
+        message.not_before_ms = not_before_ms
+        self.totals["retried"] += 1
+        self._enqueue_after_commit(message, Status.DELAYED if not_before_ms else Status.RETURNING)
+
+    def kill(self, message: Message, reason: str, error: str = "") -> None:
+        """Dead-letter it, or drop it if the queue keeps no dead letters."""
+        self.totals[reason] += 1
+        if self.keeps_dead_letters:
+            message.reason, message.error = reason, error[:ERROR_CHARACTERS_MAX]
+            self._enqueue_after_commit(message, Status.DYING)
+        else:
+            self.settle(message)
+
+    def settle(self, message: Message) -> None:
+        """Remove it for good."""
+        self.move(message, Status.SETTLED)
+        del self.open[message.offset]
+        self._changed.pop(message.offset, None)
+        if message.stored:
+            self._settled.append(message.offset)
+        if message.key_hash:
+            self.after_commit.append(partial(self._release_key, message))
+
+    def _release_key(self, message: Message) -> None:
+        same_key = self._by_key[message.key_hash]
+        same_key.remove(message)
+        if not same_key:
+            del self._by_key[message.key_hash]
+        elif same_key[0].status is Status.BLOCKED:
+            self.enqueue(same_key[0])
+
+    def reopen(self, message: Message) -> None:
+        """Deliver a settled or dying message again, with all its attempts."""
+
+        def on_committed() -> None:
+            if message.status is Status.SETTLED:
+                return
+            if message.offset < self._log.start:  # a trim was committed first
+                self.settle(message)
+            elif message.status is Status.RETURNING and message.token is None:
+                self.enqueue(message)
+
+        if (dying := self.open.get(message.offset)) is not None:
+            self.settle(dying)
+        if message.offset in self._settled:
+            self._settled.remove(message.offset)
+        message.status, message.redelivered, message.stored = Status.RETURNING, True, True
+        self._insert(message)
+        self._changed[message.offset] = message
+        self.after_commit.append(on_committed)
+
+    def release_due(self, now_ms: int) -> int | None:
+        """Make delayed messages ready. Returns when the next one is due."""
+        while self._delayed and self._delayed[0][0] <= now_ms:
+            due_ms, offset = heappop(self._delayed)
+            message = self.open.get(offset)
+            if message is not None and message.status is Status.DELAYED and message.not_before_ms == due_ms:
+                message.not_before_ms = 0
+                self.enqueue(message)
+        return self._delayed[0][0] if self._delayed else None
+
+    def purge(self) -> int:
+        """Drop all messages that wait, and return their number."""
+        waiting = [message for message in self.open.values() if message.status < Status.LEASED]
+        for message in waiting:
+            self.settle(message)
+        self._delayed.clear()
+        purged = len(waiting) + self._backlogs.purge()
+        self.totals["purged"] += purged
+        return purged
+
+    @property
+    def needs_commit(self) -> bool:
+        """Whether anything but deliveries has happened. Those are covered by the window."""
+        return bool(self.after_commit or self._settled or self.totals)
+
+    def write_changes(self, update: internal_pb2.QueueUpdate) -> list[Callable[[], None]]:
+        """Move what has changed into an update. Returns what to run after its commit."""
+        self._backlogs.write_changes(update)
+        update.open_offsets.extend(self._changed)
+        update.open_rows.extend([message.row() for message in self._changed.values()])
+        for message in self._changed.values():
+            message.stored = True
+        update.settled.extend(self._settled)
+        update.totals.update(self.totals)
+        actions = self.after_commit
+        self._changed, self._settled, self.totals, self.after_commit = {}, [], Counter(), []
+        return actions

@@ -1,0 +1,224 @@
+"""The workers of one queue on one leader: their streams and Receive calls, with credit and flow control."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Final
+
+from quorumlog.node.clock import Clock
+from quorumlog.node.queues.leases import Holder, Leases, check_settlements
+from quorumlog.node.queues.message import Message
+from quorumlog.node.queues.table import MessageTable
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from quorumlog.proto.errors import make_error
+
+UNWRITTEN_BYTES_MAX: Final = 1 << 20
+"""A worker gets nothing more while this much waits for its connection."""
+
+Send = Callable[[pb.WorkResponse], None]
+
+
+class Worker:
+    """A stream, or with `worker_id` 0 one Receive call. A response with an error is its last."""
+
+    def __init__(self, worker_id: int, holder: Holder, send: Send) -> None:
+        self.worker_id = worker_id
+        self.holder = holder
+        self.credit = 0
+        self.registered = False
+        """The next leader would wait for it."""
+        self.silent = False
+        """It let a lease expire. More messages would only lose an attempt each, until it is heard again."""
+        self.closed = False
+        self.unwritten_bytes = 0
+        self.unwritten: deque[int] = deque()
+        self._send = send
+
+    @property
+    def wants_more(self) -> bool:
+        """Whether it can take a message now."""
+        return self.credit > 0 and self.unwritten_bytes < UNWRITTEN_BYTES_MAX and self.registered and not self.silent
+
+    def send(self, response: pb.WorkResponse) -> None:
+        """Send, unless it has gone."""
+        if not self.closed:
+            self.closed = not self.worker_id or response.HasField("error")
+            self._send(response)
+
+
+class Workers:
+    """Handles what workers say. The dispatcher decides what they get."""
+
+    def __init__(
+        self, known: set[int], table: MessageTable, leases: Leases, clock: Clock, wake: Callable[[float], None]
+    ) -> None:
+        self.streams: dict[int, Worker] = {}
+        self.awaited = set(known)
+        """Workers of the previous leader that have not reconnected yet."""
+        self.waiting: dict[Worker, None] = {}
+        """Those that want messages, in round-robin order."""
+        self.polled = Holder()
+        self.changes: dict[int, bool] = {}
+        """Worker ids that have come (True) or gone since the last update."""
+        self._polls: dict[Worker, float] = {}
+        self._table = table
+        self._leases = leases
+        self._clock = clock
+        self._wake = wake
+        self._expiry_at = inf
+
+    def attach(self, request: pb.WorkOpen, send: Send) -> Worker:
+        """Open a stream. Pass its first request to `on_request` too."""
+        worker = Worker(request.worker_id, Holder(), send)
+        lost = [lease.offset for lease in request.held if self._leases.claim(worker.holder, lease) is None]
+        if (previous := self.streams.get(worker.worker_id)) is not None:
+            self._leases.release_all(previous.holder)
+            self.detach(previous, make_error(pb.NOT_YET_AVAILABLE, "the worker has opened another stream"))
+        self.streams[worker.worker_id] = worker
+        self.awaited.discard(worker.worker_id)
+        self.changes[worker.worker_id] = True
+        self._table.after_commit.append(partial(self._on_registered, worker))
+        self.watch_leases()
+        worker.send(pb.WorkResponse(lost=lost, lease_ms=self._leases.policy.lease_ms))
+        return worker
+
+    def _on_registered(self, worker: Worker) -> None:
+        worker.registered = True
+        self._review(worker)
+
+    def _review(self, worker: Worker) -> None:
+        if worker.wants_more and not worker.closed:
+            self.waiting[worker] = None
+        else:
+            self.waiting.pop(worker, None)
+        self._wake(0)
+
+    def on_request(self, worker: Worker, request: pb.WorkRequest) -> None:
+        """Handle a message of a stream. Credit counts at once; the answer waits for the commit."""
+        if worker.closed:
+            return
+        if (error := check_settlements(request.settlements, on_stream=True)) is not None:
+            self.detach(worker, error)
+            return
+        holder = worker.holder
+        refused = self._leases.ack(holder, request.acks)
+        refused += [one.lease.offset for one in request.settlements if not self._leases.settle(holder, one)]
+        worker.credit, worker.silent = max(0, worker.credit + request.credit), False
+        if request.renew:
+            holder.renewed_at = self._clock.now()
+            worker.send(pb.WorkResponse(lease_ms=self._leases.policy.lease_ms))
+        if request.release_all:
+            worker.credit = 0
+            self._leases.release_all(holder)
+        if request.sequence:
+            response = pb.WorkResponse(committed=request.sequence, refused=refused)
+            self._table.after_commit.append(partial(worker.send, response))
+        self.watch_leases()
+        self._review(worker)
+
+    def on_written(self, worker: Worker) -> None:
+        """The oldest unwritten response with deliveries has left the node."""
+        was_full = worker.unwritten_bytes >= UNWRITTEN_BYTES_MAX
+        worker.unwritten_bytes -= worker.unwritten.popleft()
+        if was_full:
+            self._review(worker)
+
+    def detach(self, worker: Worker, error: pb.Error | None = None) -> None:
+        """End a stream or a Receive call. What a stream still holds has failed an attempt."""
+        if self.streams.get(worker.worker_id) is worker:
+            del self.streams[worker.worker_id]
+            self.changes[worker.worker_id] = False
+            for message in list(worker.holder.held.values()):
+                self._leases.fail(message, "the worker disconnected")
+        self._polls.pop(worker, None)
+        if error is not None:
+            worker.send(pb.WorkResponse(error=error))
+        worker.closed = True
+        self._review(worker)
+
+    def suspend(self, worker: Worker) -> None:
+        """Deliver nothing more to a stream, but keep its leases for the next leader."""
+        worker.closed = True
+        self._review(worker)
+
+    def poll(self, count: int, wait_seconds: float, reply: Send) -> Worker:
+        """Begin a Receive call."""
+        worker = Worker(0, self.polled, reply)
+        worker.credit, worker.registered = count, True
+        self._polls[worker] = self._clock.now() + wait_seconds
+        self._review(worker)
+        return worker
+
+    def end_polls(self) -> None:
+        """There is nothing to deliver: answer the Receive calls whose time is up."""
+        now = self._clock.now()
+        for worker, deadline in list(self._polls.items()):
+            if deadline <= now:
+                worker.send(pb.WorkResponse())
+                self.detach(worker)
+            else:
+                self._wake(deadline - now)
+
+    def deliver(self, chosen: dict[Worker, tuple[list[Message], list[pb.Record]]]) -> None:
+        """Send one response to each worker. All leases come first, because a send may call back."""
+        responses = []
+        for worker, (messages, records) in chosen.items():
+            response = pb.WorkResponse(lease_ms=0 if worker.worker_id else self._leases.policy.lease_ms)
+            response.deliveries.records.extend(records)
+            self._leases.grant(worker.holder, messages, response.deliveries)
+            worker.unwritten.append(worker.unwritten_bytes - sum(worker.unwritten))
+            responses.append((worker, response))
+        self.watch_leases()
+        for worker, response in responses:
+            worker.send(response)
+            if not worker.worker_id:
+                self.detach(worker)
+
+    def watch_leases(self) -> None:
+        """A lease may have begun just now."""
+        self._expiry_at = min(self._expiry_at, self._clock.now() + self._leases.policy.lease_ms / 1000)
+
+    def on_lease_changed(self) -> None:
+        """Tell the streams, and give them one period of the new length to adapt."""
+        self.watch_leases()
+        for worker in list(self.streams.values()):
+            worker.holder.renewed_at = self._clock.now()
+            worker.send(pb.WorkResponse(lease_ms=self._leases.policy.lease_ms))
+
+    def expire_leases(self) -> None:
+        """End overdue leases, and wake the dispatcher for the next one."""
+        if self._expiry_at <= self._clock.now():
+            _, self._expiry_at = self._leases.expire(self.polled)
+            for worker in list(self.streams.values()):
+                lost, due = self._leases.expire(worker.holder)
+                self._expiry_at = min(self._expiry_at, due)
+                if lost:
+                    worker.silent = True
+                    self._review(worker)
+                    worker.send(pb.WorkResponse(lost=lost))
+        self._wake(self._expiry_at - self._clock.now())
+
+    def stop_awaiting(self) -> None:
+        """Give up on the workers that have not reconnected."""
+        self.changes.update(dict.fromkeys(sorted(self.awaited), False))
+        self.awaited.clear()
+
+    def demand(self) -> int:
+        """How many messages the workers can hold together."""
+        streams = sum(worker.credit + len(worker.holder.held) for worker in self.streams.values())
+        return streams + sum(worker.credit for worker in self._polls)
+
+    def write_changes(self, update: internal_pb2.QueueUpdate) -> None:
+        """Move what has changed into an update."""
+        for worker_id, attached in self.changes.items():
+            (update.attached if attached else update.detached).append(worker_id)
+        self.changes.clear()
+
+    def close(self, error: pb.Error) -> None:
+        """End all streams and calls."""
+        for worker in (*self.streams.values(), *self._polls):
+            worker.send(pb.WorkResponse(error=error))
