@@ -22,10 +22,11 @@ from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.chaos.run.schedule import check_kinds, faults_in
 from quorumlog.chaos.run.setup import NETWORKS
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, check_workloads
-from quorumlog.cli.arguments import add_output, duration, user_path, whole
+from quorumlog.cli.arguments import add_output, duration, whole
 from quorumlog.cli.errors import INTERRUPTED, UsageError
 from quorumlog.cli.output import print_json
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto.paths import user_path
 
 NODES_MAX = 9
 EXIT_CODES = (
