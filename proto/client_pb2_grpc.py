@@ -1922,3 +1922,261 @@ class Queues:
             timeout,
             metadata,
             _registered_method=True)
+
+
+class SchedulingStub:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Delayed, scheduled and half messages; request and reply
+
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Resolve = channel.unary_unary(
+                '/quorumlog.v1.Scheduling/Resolve',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ResolveRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.ResolveResponse.FromString,
+                _registered_method=True)
+        self.ListSchedules = channel.unary_unary(
+                '/quorumlog.v1.Scheduling/ListSchedules',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ListSchedulesRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.ListSchedulesResponse.FromString,
+                _registered_method=True)
+        self.Checks = channel.unary_unary(
+                '/quorumlog.v1.Scheduling/Checks',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ChecksRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.ChecksResponse.FromString,
+                _registered_method=True)
+        self.Inbox = channel.stream_stream(
+                '/quorumlog.v1.Scheduling/Inbox',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.InboxRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.InboxResponse.FromString,
+                _registered_method=True)
+        self.Reply = channel.unary_unary(
+                '/quorumlog.v1.Scheduling/Reply',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ReplyRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.ReplyResponse.FromString,
+                _registered_method=True)
+
+
+class SchedulingServicer:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Delayed, scheduled and half messages; request and reply
+
+    """
+
+    def Resolve(self, request, context):
+        """These two go to the leader of the partition. To create a timer, produce a DelayedBatch.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListSchedules(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Checks(self, request, context):
+        """Half messages that are due for a check-back. Poll every node about once a second, and answer with Resolve.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Inbox(self, request_iterator, context):
+        """Receives replies, on any node. Send one message and keep the stream open.
+        A request is a record with the header ql-reply-to: "<node_id>.<inbox_id in hex>.<request_id>".
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Reply(self, request, context):
+        """Call the node named in ql-reply-to. If the inbox is not there, try the others: the requester may have reconnected.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_SchedulingServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Resolve': grpc.unary_unary_rpc_method_handler(
+                    servicer.Resolve,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ResolveRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.ResolveResponse.SerializeToString,
+            ),
+            'ListSchedules': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSchedules,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ListSchedulesRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.ListSchedulesResponse.SerializeToString,
+            ),
+            'Checks': grpc.unary_unary_rpc_method_handler(
+                    servicer.Checks,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ChecksRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.ChecksResponse.SerializeToString,
+            ),
+            'Inbox': grpc.stream_stream_rpc_method_handler(
+                    servicer.Inbox,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.InboxRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.InboxResponse.SerializeToString,
+            ),
+            'Reply': grpc.unary_unary_rpc_method_handler(
+                    servicer.Reply,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ReplyRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.ReplyResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'quorumlog.v1.Scheduling', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('quorumlog.v1.Scheduling', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Scheduling:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Delayed, scheduled and half messages; request and reply
+
+    """
+
+    @staticmethod
+    def Resolve(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Scheduling/Resolve',
+            quorumlog_dot_proto_dot_client__pb2.ResolveRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.ResolveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSchedules(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Scheduling/ListSchedules',
+            quorumlog_dot_proto_dot_client__pb2.ListSchedulesRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.ListSchedulesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Checks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Scheduling/Checks',
+            quorumlog_dot_proto_dot_client__pb2.ChecksRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.ChecksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Inbox(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/quorumlog.v1.Scheduling/Inbox',
+            quorumlog_dot_proto_dot_client__pb2.InboxRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.InboxResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Reply(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Scheduling/Reply',
+            quorumlog_dot_proto_dot_client__pb2.ReplyRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.ReplyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -585,3 +585,91 @@ class QueuesServicer(metaclass=_abc_1.ABCMeta):
         """Drops all messages that are ready or wait for a retry."""
 
 def add_QueuesServicer_to_server(servicer: QueuesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class SchedulingStub:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Delayed, scheduled and half messages; request and reply
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> SchedulingAsyncStub: ...
+    Resolve: _grpc.UnaryUnaryMultiCallable[_client_pb2.ResolveRequest, _client_pb2.ResolveResponse]
+    """These two go to the leader of the partition. To create a timer, produce a DelayedBatch."""
+    ListSchedules: _grpc.UnaryUnaryMultiCallable[_client_pb2.ListSchedulesRequest, _client_pb2.ListSchedulesResponse]
+    Checks: _grpc.UnaryUnaryMultiCallable[_client_pb2.ChecksRequest, _client_pb2.ChecksResponse]
+    """Half messages that are due for a check-back. Poll every node about once a second, and answer with Resolve."""
+    Inbox: _grpc.StreamStreamMultiCallable[_client_pb2.InboxRequest, _client_pb2.InboxResponse]
+    """Receives replies, on any node. Send one message and keep the stream open.
+    A request is a record with the header ql-reply-to: "<node_id>.<inbox_id in hex>.<request_id>".
+    """
+    Reply: _grpc.UnaryUnaryMultiCallable[_client_pb2.ReplyRequest, _client_pb2.ReplyResponse]
+    """Call the node named in ql-reply-to. If the inbox is not there, try the others: the requester may have reconnected."""
+
+@_typing.type_check_only
+class SchedulingAsyncStub(SchedulingStub):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Delayed, scheduled and half messages; request and reply
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Resolve: _aio.UnaryUnaryMultiCallable[_client_pb2.ResolveRequest, _client_pb2.ResolveResponse]  # type: ignore[assignment]
+    """These two go to the leader of the partition. To create a timer, produce a DelayedBatch."""
+    ListSchedules: _aio.UnaryUnaryMultiCallable[_client_pb2.ListSchedulesRequest, _client_pb2.ListSchedulesResponse]  # type: ignore[assignment]
+    Checks: _aio.UnaryUnaryMultiCallable[_client_pb2.ChecksRequest, _client_pb2.ChecksResponse]  # type: ignore[assignment]
+    """Half messages that are due for a check-back. Poll every node about once a second, and answer with Resolve."""
+    Inbox: _aio.StreamStreamMultiCallable[_client_pb2.InboxRequest, _client_pb2.InboxResponse]  # type: ignore[assignment]
+    """Receives replies, on any node. Send one message and keep the stream open.
+    A request is a record with the header ql-reply-to: "<node_id>.<inbox_id in hex>.<request_id>".
+    """
+    Reply: _aio.UnaryUnaryMultiCallable[_client_pb2.ReplyRequest, _client_pb2.ReplyResponse]  # type: ignore[assignment]
+    """Call the node named in ql-reply-to. If the inbox is not there, try the others: the requester may have reconnected."""
+
+class SchedulingServicer(metaclass=_abc_1.ABCMeta):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Delayed, scheduled and half messages; request and reply
+    """
+
+    @_abc_1.abstractmethod
+    def Resolve(
+        self,
+        request: _client_pb2.ResolveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.ResolveResponse, _abc.Awaitable[_client_pb2.ResolveResponse]]:
+        """These two go to the leader of the partition. To create a timer, produce a DelayedBatch."""
+
+    @_abc_1.abstractmethod
+    def ListSchedules(
+        self,
+        request: _client_pb2.ListSchedulesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.ListSchedulesResponse, _abc.Awaitable[_client_pb2.ListSchedulesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def Checks(
+        self,
+        request: _client_pb2.ChecksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.ChecksResponse, _abc.Awaitable[_client_pb2.ChecksResponse]]:
+        """Half messages that are due for a check-back. Poll every node about once a second, and answer with Resolve."""
+
+    @_abc_1.abstractmethod
+    def Inbox(
+        self,
+        request_iterator: _MaybeAsyncIterator[_client_pb2.InboxRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_client_pb2.InboxResponse], _abc.AsyncIterator[_client_pb2.InboxResponse]]:
+        """Receives replies, on any node. Send one message and keep the stream open.
+        A request is a record with the header ql-reply-to: "<node_id>.<inbox_id in hex>.<request_id>".
+        """
+
+    @_abc_1.abstractmethod
+    def Reply(
+        self,
+        request: _client_pb2.ReplyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.ReplyResponse, _abc.Awaitable[_client_pb2.ReplyResponse]]:
+        """Call the node named in ql-reply-to. If the inbox is not there, try the others: the requester may have reconnected."""
+
+def add_SchedulingServicer_to_server(servicer: SchedulingServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -2080,6 +2080,7 @@ class PartitionSnapshot(_message.Message):
     LAST_APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
     PRODUCER_TIME_MS_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
+    TIMERS_FIELD_NUMBER: _builtins.int
     FORGOTTEN_PRODUCER_ID_MAX_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     log_start_offset: _builtins.int
@@ -2094,6 +2095,8 @@ class PartitionSnapshot(_message.Message):
 
     @_builtins.property
     def queues(self) -> Global___QueuesSnapshot: ...
+    @_builtins.property
+    def timers(self) -> Global___TimersSnapshot: ...
     def __init__(
         self,
         *,
@@ -2103,11 +2106,12 @@ class PartitionSnapshot(_message.Message):
         last_append_time_ms: _builtins.int = ...,
         producer_time_ms: _builtins.int = ...,
         queues: Global___QueuesSnapshot | None = ...,
+        timers: Global___TimersSnapshot | None = ...,
         forgotten_producer_id_max: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues", "timers", b"timers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "timers", b"timers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
     _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015
@@ -2226,21 +2230,25 @@ class QueueCommand(_message.Message):
 
     CONFIGURE_FIELD_NUMBER: _builtins.int
     UPDATE_FIELD_NUMBER: _builtins.int
+    TIMERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def configure(self) -> Global___ConfigureQueues: ...
     @_builtins.property
     def update(self) -> Global___QueueUpdate: ...
+    @_builtins.property
+    def timers(self) -> Global___TimerCommand: ...
     def __init__(
         self,
         *,
         configure: Global___ConfigureQueues | None = ...,
         update: Global___QueueUpdate | None = ...,
+        timers: Global___TimerCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "configure", b"configure", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "configure", b"configure", "timers", b"timers", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "configure", b"configure", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "configure", b"configure", "timers", b"timers", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["configure", "update"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["configure", "update", "timers"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -2443,3 +2451,325 @@ class QueuesSnapshot(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___QueuesSnapshot: _TypeAlias = QueuesSnapshot  # noqa: Y015
+
+@_typing.final
+class TimerCommand(_message.Message):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Timers: see node/scheduling/state.py
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STORE_FIELD_NUMBER: _builtins.int
+    FIRE_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    DELETE_SCHEDULE_FIELD_NUMBER: _builtins.int
+    DISCARD_FIELD_NUMBER: _builtins.int
+    cancel: _builtins.int
+    commit: _builtins.int
+    delete_schedule: _builtins.str
+    discard: _builtins.int
+    """its record was lost in an unsafe recovery"""
+    @_builtins.property
+    def store(self) -> Global___StoreTimers: ...
+    @_builtins.property
+    def fire(self) -> Global___FireTimers: ...
+    def __init__(
+        self,
+        *,
+        store: Global___StoreTimers | None = ...,
+        fire: Global___FireTimers | None = ...,
+        cancel: _builtins.int = ...,
+        commit: _builtins.int = ...,
+        delete_schedule: _builtins.str = ...,
+        discard: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "command", b"command", "commit", b"commit", "delete_schedule", b"delete_schedule", "discard", b"discard", "fire", b"fire", "store", b"store"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "command", b"command", "commit", b"commit", "delete_schedule", b"delete_schedule", "discard", b"discard", "fire", b"fire", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["store", "fire", "cancel", "commit", "delete_schedule", "discard"]  # noqa: Y015
+    _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
+
+Global___TimerCommand: _TypeAlias = TimerCommand  # noqa: Y015
+
+@_typing.final
+class StoreTimers(_message.Message):
+    """New timers, or pending ones that are copied forward so that the log before them can be dropped."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class HalvesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> Global___HalfMessageState: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: Global___HalfMessageState | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class SchedulesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> _client_pb2.Schedule: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _client_pb2.Schedule | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    IDS_FIELD_NUMBER: _builtins.int
+    DUE_MS_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    HALVES_FIELD_NUMBER: _builtins.int
+    SCHEDULES_FIELD_NUMBER: _builtins.int
+    BATCH_HEADER_FIELD_NUMBER: _builtins.int
+    batch_header: _builtins.bytes
+    """packed, of an idempotent producer: the records use up its sequence numbers"""
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def due_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def records(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """a quorumlog.v1.Record each"""
+
+    @_builtins.property
+    def halves(self) -> _containers.MessageMap[_builtins.int, Global___HalfMessageState]: ...
+    @_builtins.property
+    def schedules(self) -> _containers.MessageMap[_builtins.int, _client_pb2.Schedule]: ...
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.int] | None = ...,
+        due_ms: _abc.Iterable[_builtins.int] | None = ...,
+        records: _abc.Iterable[_builtins.bytes] | None = ...,
+        halves: _abc.Mapping[_builtins.int, Global___HalfMessageState] | None = ...,
+        schedules: _abc.Mapping[_builtins.int, _client_pb2.Schedule] | None = ...,
+        batch_header: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_header", b"batch_header", "due_ms", b"due_ms", "halves", b"halves", "ids", b"ids", "records", b"records", "schedules", b"schedules"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreTimers: _TypeAlias = StoreTimers  # noqa: Y015
+
+@_typing.final
+class FireTimers(_message.Message):
+    """Takes effect only if the very next entry is the batch with this CRC."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class NextDueMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    IDS_FIELD_NUMBER: _builtins.int
+    BATCH_CRC_FIELD_NUMBER: _builtins.int
+    NEXT_DUE_MS_FIELD_NUMBER: _builtins.int
+    batch_crc: _builtins.int
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def next_due_ms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """of schedules"""
+
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.int] | None = ...,
+        batch_crc: _builtins.int = ...,
+        next_due_ms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_crc", b"batch_crc", "ids", b"ids", "next_due_ms", b"next_due_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FireTimers: _TypeAlias = FireTimers  # noqa: Y015
+
+@_typing.final
+class HalfMessageState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKER_FIELD_NUMBER: _builtins.int
+    PREPARED_MS_FIELD_NUMBER: _builtins.int
+    CHECK_AFTER_MS_FIELD_NUMBER: _builtins.int
+    checker: _builtins.str
+    prepared_ms: _builtins.int
+    check_after_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        checker: _builtins.str = ...,
+        prepared_ms: _builtins.int = ...,
+        check_after_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_after_ms", b"check_after_ms", "checker", b"checker", "prepared_ms", b"prepared_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HalfMessageState: _TypeAlias = HalfMessageState  # noqa: Y015
+
+@_typing.final
+class TimerBlock(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    PLANES_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    count: _builtins.int
+    @_builtins.property
+    def planes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """for each byte of each column, lowest first: `count` bytes, or one if all are equal"""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        count: _builtins.int = ...,
+        planes: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "number", b"number", "planes", b"planes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimerBlock: _TypeAlias = TimerBlock  # noqa: Y015
+
+@_typing.final
+class TimersSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class HalvesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> Global___HalfMessageState: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: Global___HalfMessageState | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class SchedulesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
+        def value(self) -> _client_pb2.Schedule: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _client_pb2.Schedule | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NEXT_ID_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    HALVES_FIELD_NUMBER: _builtins.int
+    SCHEDULES_FIELD_NUMBER: _builtins.int
+    FIRING_FIELD_NUMBER: _builtins.int
+    CANCELLED_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_ID_FIELD_NUMBER: _builtins.int
+    next_id: _builtins.int
+    forgotten_id: _builtins.int
+    """the highest id that has left `cancelled`"""
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimerBlock]: ...
+    @_builtins.property
+    def halves(self) -> _containers.MessageMap[_builtins.int, Global___HalfMessageState]: ...
+    @_builtins.property
+    def schedules(self) -> _containers.MessageMap[_builtins.int, _client_pb2.Schedule]: ...
+    @_builtins.property
+    def firing(self) -> Global___FireTimers:
+        """the last entry, if it was one"""
+
+    @_builtins.property
+    def cancelled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the most recent ones, oldest first"""
+
+    def __init__(
+        self,
+        *,
+        next_id: _builtins.int = ...,
+        blocks: _abc.Iterable[Global___TimerBlock] | None = ...,
+        halves: _abc.Mapping[_builtins.int, Global___HalfMessageState] | None = ...,
+        schedules: _abc.Mapping[_builtins.int, _client_pb2.Schedule] | None = ...,
+        firing: Global___FireTimers | None = ...,
+        cancelled: _abc.Iterable[_builtins.int] | None = ...,
+        forgotten_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["firing", b"firing"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cancelled", b"cancelled", "firing", b"firing", "forgotten_id", b"forgotten_id", "halves", b"halves", "next_id", b"next_id", "schedules", b"schedules"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimersSnapshot: _TypeAlias = TimersSnapshot  # noqa: Y015

@@ -27,7 +27,7 @@ def is_internal(topic: str) -> bool:
 
 def check_topic_name(name: str) -> None:
     """Raise NameInvalid unless a user may create a topic called `name`."""
-    _check("topic", name)
+    check_name("topic", name)
     if is_internal(name):
         raise NameInvalid(
             f"topic name {name!r} begins with {INTERNAL_PREFIX!r}, which is reserved for internal topics",
@@ -37,10 +37,11 @@ def check_topic_name(name: str) -> None:
 
 def check_group_name(name: str) -> None:
     """Raise NameInvalid unless a consumer group may be called `name`."""
-    _check("group", name)
+    check_name("group", name)
 
 
-def _check(what: str, name: str) -> None:
+def check_name(what: str, name: str) -> None:
+    """Raise NameInvalid unless `name` follows the rules; `what` is the kind of thing that it names."""
     if not name:
         raise NameInvalid(f"the {what} name is empty", f"give the {what} a name")
     if len(name) > NAME_CHARACTERS_MAX:

@@ -1,0 +1,1 @@
+"""Delayed, scheduled and half messages: records that are stored now and appended later."""
