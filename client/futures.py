@@ -63,6 +63,7 @@ class Completion:
         assert not self._done, "finished twice"
         self.error = error
         self._done = True
+        self.loop = None  # so that it can be pickled
 
     def call_back(self) -> None:
         """Wake everybody, now that it is done. Not under a lock: a callback may wait for whoever wants that."""
@@ -81,9 +82,10 @@ class Completion:
                 signal handler that has interrupted a send.
             ForkedProcess: as `on_done`.
         """
+        loop = self.loop  # first: `finish` clears it
         if self._done:
             return
-        if (running := asyncio._get_running_loop()) is not None and self.loop in (None, running):
+        if (running := asyncio._get_running_loop()) is not None and loop in (None, running):
             raise InvalidRequest(f"{what} would block a running event loop", hint="await the future instead")
         check_uninterrupted()
         latch = Latch()

@@ -59,6 +59,10 @@ class Record(NamedTuple, Generic[V, K]):
         return f"Record({self.topic}[{self.partition}]@{self.offset}, {key}, {value}, {len(self.headers)} headers)"
 
 
+if not TYPE_CHECKING:  # as in `Typed`, which a named tuple cannot inherit
+    Record.__class_getitem__ = classmethod(GenericAlias)
+
+
 def _summary(name: str, content: object) -> str:
     if content is None:
         return f"no {name}"

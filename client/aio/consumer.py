@@ -40,6 +40,7 @@ class Consumer(Subscription, Typed[V, K]):
         self._chunk: Chunk | None = None
         self._records: Iterator[Record[Any, Any]] = iter(())
         self._close_requested = False
+        self._stopped = False
         self._loops = 0
         """How many `for` loops have started."""
         self._loop_open = False
@@ -83,7 +84,8 @@ class Consumer(Subscription, Typed[V, K]):
 
         The one before is finished: its records are done.
         """
-        if self._ended and not self._stopping:
+        if self._ended and not self._stopped:
+            self._stopped = self._stopping
             return None
         self._check_usable()
         self._cluster.pool.check_loop()
@@ -130,6 +132,7 @@ class Consumer(Subscription, Typed[V, K]):
 
     async def _end(self) -> None:
         """Iteration is over. A group member leaves, unless a manual commit may still come."""
+        self._stopped = self._stopping
         if self._close_requested or (self._membership is not None and self._settings.commit == "after"):
             self._ended = True
             await self.close()
@@ -148,8 +151,8 @@ class Consumer(Subscription, Typed[V, K]):
 
     @property
     def stopped(self) -> bool:
-        """Whether `stop` was called; the condition for a loop around `poll`."""
-        return self._stopping
+        """Whether reading has ended because of `stop`. Use it as the condition of a loop around `poll`."""
+        return self._stopped
 
     def _start_loop(self) -> Callable[[bool], None]:
         """Return the `on_end` for a new `for` loop."""

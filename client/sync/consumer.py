@@ -110,7 +110,7 @@ class Consumer(Typed[V, K]):
 
     @property
     def stopped(self) -> bool:
-        """Whether `stop` was called; the condition for a loop around `poll`."""
+        """Whether reading has ended because of `stop`. Use it as the condition of a loop around `poll`."""
         return self._consumer.stopped
 
     def assignment(self) -> set[TopicPartition]:

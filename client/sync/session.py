@@ -5,7 +5,7 @@ import contextlib
 import logging
 import weakref
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from quorumlog.aio import lifetime
 from quorumlog.aio.client import Client as AsyncClient
@@ -115,6 +115,9 @@ class Session:
             backend.close(timeout)
         finally:
             self._closed = True
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a quorumlog client, producer or consumer cannot be pickled: connect in each process")
 
     def _backend(self) -> _Backend:
         backend = self._backends.get(PROCESS.generation)

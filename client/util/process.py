@@ -76,11 +76,12 @@ _os_exit: Callable[[int], NoReturn] | None = None
 
 def on_exit(hook: Callable[[], None]) -> Callable[[], None]:
     """Call `hook` when the process ends. Hooks that were added later run first."""
+    if not _EXIT_HOOKS:
+        atexit.register(_run_exit_hooks)  # not at import: it must run before logging and tracing shut down
     _EXIT_HOOKS.append(hook)
     return hook
 
 
-@atexit.register
 def _run_exit_hooks() -> None:
     for hook in reversed(_EXIT_HOOKS):
         hook()

@@ -575,3 +575,23 @@ async def _commit_again(scene: Scene, cursor: Cursor, offset: int) -> None:
     cursor.move(Offset(0))
     cursor.reading.handed = Mark(offset, 1)
     await scene.membership.commit(20.0)
+
+
+@pytest.mark.parametrize(
+    ("auto_commit", "committed", "expected"),
+    [(True, 0, 42), (True, 7, 7), (False, 0, 0)],
+    ids=["nobody-else-had-it", "another-member-committed", "on-lost-may-have-discarded-work"],
+)
+def test_where_a_partition_continues_after_the_session_expired(auto_commit, committed, expected):
+    async def scenario():
+        async with joined(auto_commit=auto_commit) as scene:
+            await scene.hand_out(P, 41)
+            scene.coordinator.say(error=make_error(pb.UNKNOWN_MEMBER, "removed"))
+            assert await scene.told.get() == ("lost", {P})
+            await scene.coordinator.hears("join")
+            scene.coordinator.welcome("m2", 3)
+            scene.coordinator.assign(4, {P: committed})
+            assert await scene.told.get() == ("assign", {P})
+            assert scene.fetch.cursors[P].fetch_offset == expected
+
+    asyncio.run(scenario())

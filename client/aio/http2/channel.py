@@ -4,6 +4,7 @@ import asyncio
 import base64
 import math
 import os
+import re
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
@@ -111,9 +112,9 @@ class Channel:
     async def _connect(self) -> str:
         """Try each IP address of the host. Returns "", or the failure in the words that `rpc_failed` looks for."""
         host, _, port = self._address.rpartition(":")
-        host = host.strip("[]")
+        host = re.sub("^(dns|ipv[46]):", "", host).strip("[]")
         if not port.isdecimal() or int(port) > 65535:
-            return "DNS resolution failed: invalid port"
+            return "a forked process and gevent need an address of the form host:port"
         try:
             found = await in_thread(partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM))
         except (OSError, UnicodeError) as error:

@@ -1,0 +1,96 @@
+"""The transport of forked processes and gevent, against grpcio's server."""
+
+import asyncio
+import contextlib
+import random
+
+import grpc
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import quorumlog
+from quorumlog.aio.http2 import hpack
+from quorumlog.aio.http2.channel import Channel
+
+
+def test_headers_with_huffman_codes_and_table_references_are_decoded():
+    decoder = hpack.Decoder()  # RFC 7541, C.4
+    assert decoder.decode(bytes.fromhex("828684418cf1e3c2e5f23a6ba0ab90f4ff"))[0] == (b":method", b"GET")
+    second = decoder.decode(bytes.fromhex("828684be5886a8eb10649cbf"))
+    assert second[3:] == [(b":authority", b"www.example.com"), (b"cache-control", b"no-cache")]
+
+
+@given(st.integers(0, 20_000))
+def test_headers_of_any_length_round_trip(length):
+    headers = [(b"name", bytes(length))]
+    assert hpack.Decoder().decode(hpack.encode(headers)) == headers
+
+
+@contextlib.asynccontextmanager
+async def echo():
+    async def handle(request, context):
+        if request == b"fail":
+            await context.abort(grpc.StatusCode.ABORTED, "é 100%", (("why-bin", bytes(range(256))),))
+        if request == b"hang":
+            await asyncio.Event().wait()
+        return request
+
+    server = grpc.aio.server(options=[("grpc.max_concurrent_streams", 2), ("grpc.http.overload_protection", 0)])
+    methods = {"Echo": grpc.unary_unary_rpc_method_handler(handle)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("test", methods)])
+    channel = Channel(f"localhost:{server.add_insecure_port('127.0.0.1:0')}", None, 4 << 20)
+    await server.start()
+    try:
+        yield channel.unary_unary("/test/Echo", bytes, bytes)
+    finally:
+        await channel.close()
+        await server.stop(None)
+
+
+def test_calls_keep_to_the_servers_limits_and_report_its_errors():
+    async def main():
+        async with echo() as call:
+            requests = [b"", *(random.Random(seed).randbytes(3 << 20) for seed in range(7))]
+            assert await asyncio.gather(*map(call, requests)) == requests
+            with pytest.raises(grpc.aio.AioRpcError, match="DEADLINE_EXCEEDED"):
+                await call(b"hang", timeout=0.05)
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await call(b"fail")
+            assert (caught.value.code(), caught.value.details()) == (grpc.StatusCode.ABORTED, "é 100%")
+            assert caught.value.trailing_metadata()["why-bin"] == bytes(range(256))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("reply", "cause"), [(b"HTTP/1.1 400 Bad\r\n", "invalid HTTP/2"), (bytes.fromhex("000000040000000000"), "ping")]
+)
+def test_a_wrong_or_silent_server_fails_the_call(reply, cause, monkeypatch):
+    if cause == "ping":
+        monkeypatch.setattr("quorumlog.aio.http2.connection.KEEPALIVE_SECONDS", 0.02)
+
+    async def serve(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            writer.write(reply)
+            await reader.read()
+
+    async def main():
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+            channel = Channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", None, 100)
+            with pytest.raises(grpc.aio.AioRpcError, match=cause):
+                await channel.unary_unary("/test/Echo", bytes, bytes)(b"")
+            await channel.close()
+
+    asyncio.run(main())
+
+
+def test_the_client_survives_a_restart_of_the_nodes(cluster, monkeypatch):
+    monkeypatch.setattr("quorumlog.aio.channels.grpcio_can_run", lambda: False)
+    cluster.create("t", 1)
+    with quorumlog.connect(cluster.bootstrap) as client:
+        producer, consumer = client.producer(), client.consumer("t")
+        for value in (b"before", b"after"):
+            producer.send("t", value).result(20)
+            assert next(consumer).value == value
+            cluster.restart()

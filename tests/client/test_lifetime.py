@@ -1,0 +1,125 @@
+"""Clients that are dropped, blocked, or used from the wrong place, and trouble that lasts."""
+
+import asyncio
+import gc
+import logging
+import threading
+
+import pytest
+
+import quorumlog
+from tests.client.test_consuming import until
+from tests.integration.cluster import free_ports
+
+
+@pytest.fixture(autouse=True)
+def partition(cluster):
+    return cluster.create("t", 1)[0]
+
+
+def test_dropped_producers_and_clients_deliver_and_release_everything(cluster):
+    client = quorumlog.connect(cluster.bootstrap)
+    thread, pool, lifetime = client._portal._thread, client._client._cluster.pool, client._client._lifetime
+    client.producer().send("t", b"a")
+    until(lambda: not lifetime.producers())
+    producer = client.producer()
+    del client
+    gc.collect()
+    producer.send("t", b"b")
+    del producer
+    thread.join(20)
+    assert (thread.is_alive(), pool.closed, cluster.values("t")) == (False, True, [b"a", b"b"])
+
+
+def test_a_dropped_asyncio_client_closes_its_connections(cluster):
+    async def main():
+        client = await quorumlog.aio.connect(cluster.bootstrap)
+        pool = client._cluster.pool
+        await client.producer().send("t", b"v")
+        del client
+        await asyncio.to_thread(until, lambda: gc.collect() is not None and pool.closed)
+
+    asyncio.run(main())
+    assert cluster.values("t") == [b"v"]
+
+
+@pytest.mark.parametrize("steps", range(5))
+def test_the_end_of_asyncio_run_delivers_what_is_buffered(cluster, caplog, steps):
+    async def main():
+        await (await quorumlog.aio.connect(cluster.bootstrap)).producer().send("t", b"v")
+        for _ in range(steps):
+            await asyncio.sleep(0)
+
+    asyncio.run(main())
+    assert cluster.values("t") == [b"v"]
+    assert "not delivered" not in caplog.text
+
+
+def test_what_cannot_be_delivered_without_close_is_logged(cluster, caplog, monkeypatch):
+    async def main():
+        await (await quorumlog.aio.connect(cluster.bootstrap)).producer().send("t", b"v")
+
+    monkeypatch.setattr("quorumlog.aio.lifetime.EXIT_SECONDS", 0.05)
+    cluster.hold_acks = asyncio.Event()
+    asyncio.run(main())
+    assert "event loop ended without closing its client: 1 record(s)" in caplog.text
+    quorumlog.connect(cluster.bootstrap).producer(delivery_timeout=0.05).send("t", b"v")
+    until(lambda: "dropped without close(): 1 record(s)" in caplog.text)
+
+
+def test_only_the_clients_own_event_loop_is_special(cluster):
+    async def cell():
+        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+            with quorumlog.connect(cluster.bootstrap) as blocking:
+                assert blocking.producer().send("t", b"v").result(20).offset == 0
+            with pytest.raises(quorumlog.InvalidRequest, match="await the future"):
+                (await client.producer().send("t", b"v")).result()
+            with pytest.raises(quorumlog.InvalidRequest, match="another event loop"):
+                await asyncio.to_thread(asyncio.run, client.topics.list())
+
+    asyncio.run(cell())
+
+
+def test_calls_time_out_while_a_callback_blocks_the_client(cluster, monkeypatch):
+    release = threading.Event()
+    with quorumlog.connect(cluster.bootstrap) as client, monkeypatch.context() as patch:
+        patch.setattr("quorumlog.sync.portal.BLOCKED_SECONDS", 0)
+        client._portal.hand_over(lambda: release.wait(60))
+        for call in (client.topics.list, client.producer().flush, client.consumer("t").poll):
+            with pytest.raises(quorumlog.TimedOut, match="a callback blocks"):
+                call(timeout=0.01)
+        release.set()
+
+
+def test_a_logging_handler_can_send_while_the_client_logs(cluster):
+    log = logging.getLogger("quorumlog")
+
+    class Sending(logging.Handler):
+        def emit(self, record):
+            if record.msg == "first":
+                client._portal.hand_over(lambda: log.warning("second"))
+            producer.send("t", record.msg, timeout=20).result(20)
+
+    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+        log.addHandler(handler := Sending())
+        try:
+            log.warning("first")
+            until(lambda: cluster.values("t") == [b"first", b"second"])
+        finally:
+            log.removeHandler(handler)
+
+
+def test_an_unreachable_advertised_address_is_named(cluster, partition, caplog, monkeypatch):
+    monkeypatch.setattr("quorumlog.aio.trouble.LASTING_SECONDS", 0)
+    partition.leader = f"127.0.0.1:{free_ports(1)[0]}"
+    cause = f"advertises {partition.leader}"
+    with quorumlog.connect(cluster.bootstrap) as client:
+        consumer, producer = client.consumer("t"), client.producer()
+        until(lambda: consumer.poll(timeout=0.05) == [] and cause in caplog.text)
+        producer.send("t", b"v")
+        until(producer._producer._core.trouble)
+        with pytest.raises(quorumlog.TimedOut, match=cause):
+            producer.flush(timeout=0)
+        with pytest.raises(quorumlog.DeliveryFailed, match=cause):
+            producer.close(timeout=0)
+    assert caplog.text.count(cause) == 1
