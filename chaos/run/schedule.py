@@ -200,14 +200,14 @@ def _aimed_at(parameters: dict[str, Any]) -> Iterator[int]:
 def _planned(entry: object, where: str) -> Planned:
     wanted = {"at_seconds": (int, float), "fault": (str,), "parameters": (dict,), "seconds": (int, float)}
     if not isinstance(entry, dict) or set(entry) != set(wanted):
-        raise ScheduleInvalid(f"{where} is no fault", hint="each has exactly " + ", ".join(wanted))
+        raise ScheduleInvalid(f"{where} has missing or unknown keys", hint="each has exactly " + ", ".join(wanted))
     for name, types in wanted.items():
         if type(entry[name]) not in types or (float in types and not 0 <= entry[name] < math.inf):
             raise ScheduleInvalid(f"{where}: {name} = {entry[name]!r} is not possible", hint="see a schedule.json")
     (kind,) = check_kinds([entry["fault"]])
     if not any(_is_like(entry["parameters"], example) for example in _examples(kind)):
         raise ScheduleInvalid(
-            f"{where}: {json.dumps(entry['parameters'])} are no parameters of {kind}",
+            f"{where}: {json.dumps(entry['parameters'])} are not valid parameters of {kind}",
             hint=f"these are: {json.dumps(next(_examples(kind)))}",
         )
     return Planned(float(entry["at_seconds"]), entry["fault"], entry["parameters"], float(entry["seconds"]))

@@ -131,4 +131,4 @@ def _parse(path: Path, lines: Iterator[Line], options: argparse.Namespace, warn:
             raise CommandFailed("it is a JSON array, not JSON Lines", JSON_HINT)
         if options.key_field is None and is_export(first):
             chosen = "records"
-    return parse_export(lines) if chosen == "records" else parse_json_lines(lines, options.key_field)
+    return parse_export(lines, warn) if chosen == "records" else parse_json_lines(lines, options.key_field)

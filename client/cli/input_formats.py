@@ -98,17 +98,20 @@ def is_export(line: bytes) -> bool:
     return isinstance(document, dict) and document.keys() >= _EXPORT_FIELDS
 
 
-def parse_export(lines: Iterable[Line]) -> Iterator[InputRecord]:
+def parse_export(lines: Iterable[Line], warn: Warn) -> Iterator[InputRecord]:
     """Yield the records that `consume --output json` wrote. Only the value is required."""
     for number, line in lines:
         if line.strip():
             try:
-                yield _exported_record(number, _load_json(number, line, _JSON))
+                record = _exported_record(number, _load_json(number, line, _JSON))
             except ValueError as error:
                 raise CommandFailed(
                     f"line {number} is not an exported record: {error}",
                     "--format records reads the output of consume --output json; use --format jsonl for other JSON",
                 ) from None
+            if record.timestamp and 1e6 <= record.timestamp < 1e7:
+                warn(number, "has a timestamp_ms in 1970; it looks like seconds, not milliseconds")
+            yield record
 
 
 def _exported_record(number: int, fields: Any) -> InputRecord:

@@ -7,6 +7,7 @@ from importlib.metadata import entry_points
 
 from quorumlog import errors
 from quorumlog.cli import program
+from quorumlog.cli.examples import examples_section
 from quorumlog.node.config.explain import as_toml
 from quorumlog.node.config.settings import FIELDS, Setting, setting_of
 from quorumlog.node.metadata.configs import CONFIGS
@@ -51,6 +52,8 @@ def describe_command(words, about, parser):
     actions = [one for one in parser._actions if not isinstance(one, hidden) and one.help != argparse.SUPPRESS]
     actions.sort(key=lambda one: bool(one.option_strings))
     yield table(["Argument", "Meaning"], [(usage(one), (one.help or "") % vars(one)) for one in actions])
+    if not any(subcommands(parser)) and (examples := examples_section(" ".join(words))):
+        yield f"```text{examples}```"
     if parser.epilog:
         yield f"```text\n{parser.epilog.strip()}\n```" if "\n" in parser.epilog else escape(parser.epilog)
     for name, summary, child in subcommands(parser):

@@ -1,5 +1,6 @@
 """The pytest plugin, as a user's test suite sees it."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import quorumlog
+from tests.integration.cluster import eventually
 
 
 def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quorumlog_client):
@@ -47,10 +49,26 @@ def test_fails(quorumlog_cluster):
 
 
 @pytest.mark.slow
-def test_a_failed_test_shows_the_logs_and_leaves_no_node(tmp_path):
-    (tmp_path / "test_user.py").write_text(USER_TESTS)
+def test_the_guide_passes_and_a_failed_test_shows_the_logs_and_leaves_no_node(tmp_path):
+    guide = (Path(__file__).parents[2] / "docs/pytest-plugin.md").read_text()
+    (tmp_path / "test_user.py").write_text(USER_TESTS + re.search(r"```python(.*?)```", guide, re.DOTALL)[1])
     command = [sys.executable, "-m", "pytest", "--strict-markers"]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
-    for expected in ("1 failed, 1 passed", "saw 1 node", "Captured quorumlog node 1"):
+    for expected in ("1 failed, 2 passed", "saw 1 node", "Captured quorumlog node 1"):
         assert expected in output
     assert not Path("/proc", (tmp_path / "pid").read_text()).exists()
+
+
+DYING_PROGRAM = """
+import os, quorumlog.testing
+with quorumlog.testing.LocalCluster(1) as cluster:
+    print(cluster._dev.nodes[1].pid, end="", flush=True)
+    os._exit(0)
+"""
+
+
+@pytest.mark.slow
+def test_nodes_stop_when_their_owner_dies(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    pid = subprocess.check_output([sys.executable, "-c", DYING_PROGRAM], text=True)
+    eventually("the node exits", lambda: not Path("/proc", pid).exists())
