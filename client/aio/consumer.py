@@ -11,6 +11,7 @@ from typing import Any, Self
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.subscription import ConsumerSettings, Subscription
+from quorumlog.aio.table_read import TableRead
 from quorumlog.aio.timeouts import within
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.consumer.cursor import Chunk
@@ -227,6 +228,22 @@ class Consumer(Subscription, Typed[V, K]):
         """
         self.check_max_records(max_records)
         return await self.next_list(Deadline(limit("timeout", timeout)), max_records)
+
+    async def to_arrow(self, *, max_records: int | None = None, timeout: Timeout = None) -> Any:
+        """Read until the consumer's `stop`, `max_records` or `timeout`, and return a `pyarrow.Table`.
+
+        The columns are the fields of `Record`. Keys and values are binary; with a codec their type is inferred.
+        If the call fails, the consumer goes back to where the call started.
+
+        Raises:
+            InvalidRequest: the `arrow` extra is missing, nothing would end the read, or the consumer is in a group
+                without `commit="manual"`.
+        """
+        read = TableRead(self._settings, max_records, timeout)
+        with read.rewind_on_error(self.seek):
+            while not read.done:
+                read.add(await self.next_list(read.deadline, read.remaining))
+            return read.builder.take()
 
     @staticmethod
     def check_max_records(max_records: int) -> None:

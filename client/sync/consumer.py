@@ -4,11 +4,12 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consumer import Consumer as AsyncConsumer
 from quorumlog.aio.consumer import Pausable
+from quorumlog.aio.table_read import TableRead
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.errors import leaving
 from quorumlog.records import K, Record, TopicPartition, Typed, V
@@ -73,6 +74,14 @@ class Consumer(Typed[V, K]):
         """Return up to `max_records` records, an empty list if none came; see `quorumlog.aio.Consumer.poll`."""
         AsyncConsumer.check_max_records(max_records)
         return self._list(Deadline(limit("timeout", timeout)), max_records)
+
+    def to_arrow(self, *, max_records: int | None = None, timeout: Timeout = None) -> Any:
+        """Read records into a `pyarrow.Table`; see `quorumlog.aio.Consumer.to_arrow`."""
+        read = TableRead(self._consumer._settings, max_records, timeout)
+        with read.rewind_on_error(self.seek):
+            while not read.done:
+                read.add(self._list(read.deadline, read.remaining))
+            return read.builder.take()
 
     def _list(self, deadline: Deadline, max_records: int | None) -> list[Record[V, K]]:
         consumer = self._consumer

@@ -1,10 +1,13 @@
 """Converts records to Arrow tables and Parquet files. pyarrow is optional and imported on first use."""
 
+import dataclasses
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+
+from google.protobuf.message import Message
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
@@ -24,6 +27,8 @@ class TableBuilder:
             ) from None
         self._pa = pa
         self._batches: list[Any] = []
+        # Keys and values from a codec. Their type is inferred at the end, from all rows.
+        self._decoded: dict[str, list[Any]] = {}
         self.rows = self.size_bytes = 0
         self.schema = pa.schema(
             {
@@ -39,11 +44,17 @@ class TableBuilder:
             }
         )
 
-    def add(self, records: Sequence[Record]) -> None:
+    def add(self, records: Sequence[Record[Any, Any]]) -> None:
         """Append records as rows."""
         if records:
             columns: dict[str, Any] = dict(zip(Record._fields, zip(*records, strict=True), strict=True))
             columns["timestamp"] = [round(seconds * 1000) for seconds in columns["timestamp"]]
+            for name in ("key", "value"):
+                if name not in self._decoded and set(map(type, columns[name])) - {bytes, type(None)}:
+                    self._decoded[name] = [cell for batch in self._batches for cell in batch[name].to_pylist()]
+                if name in self._decoded:
+                    self._decoded[name] += map(_plain, columns[name])
+                    columns[name] = [None] * len(records)
             batch = self._pa.RecordBatch.from_pydict(columns, schema=self.schema)
             self._batches.append(batch)
             self.rows += len(records)
@@ -51,9 +62,29 @@ class TableBuilder:
 
     def take(self) -> Any:
         """Return the rows as a `pyarrow.Table`, and start empty again."""
-        batches, self._batches = self._batches, []
+        table = self._pa.Table.from_batches(self._batches, self.schema)
+        for name, cells in self._decoded.items():
+            try:
+                table = table.set_column(self.schema.get_field_index(name), name, self._pa.array(cells))
+            except (self._pa.ArrowException, OverflowError) as error:
+                raise InvalidRequest(
+                    f"the decoded {name}s do not fit one Arrow type: {error}",
+                    hint=f"leave out {name}_codec to get bytes",
+                ) from error
+        self._batches, self._decoded = [], {}
         self.rows = self.size_bytes = 0
-        return self._pa.Table.from_batches(batches, self.schema)
+        return table
+
+
+def _plain(value: Any) -> Any:
+    """Return a dataclass, pydantic model or protobuf message as a dict, which Arrow makes a struct."""
+    if dataclasses.is_dataclass(type(value)):
+        return dataclasses.asdict(value)
+    if isinstance(value, Message):
+        from google.protobuf.json_format import MessageToDict
+
+        return MessageToDict(value, always_print_fields_with_no_presence=True, preserving_proto_field_name=True)
+    return value.model_dump() if hasattr(value, "model_dump") else value
 
 
 @contextmanager

@@ -69,11 +69,11 @@ import _thread, sys, threading
 from quorumlog.cli import produce
 from quorumlog.cli.main import main
 
-def lines_of(source, read=produce.lines_of):
+def read_records(*arguments, read=produce.read_records):
     threading.Timer(0.3, _thread.interrupt_main).start()
-    return read(source)
+    return read(*arguments)
 
-produce.lines_of = lines_of
+produce.read_records = read_records
 sys.exit(main())
 """
 

@@ -131,7 +131,7 @@ def test_a_terminal_is_shown_a_transfer_while_it_is_under_way(
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     assert main(["cluster", "transfer", "orders", "0", "--to", "3"]) == code
     first_line = capsys.readouterr().err.partition("\n")[0]
-    assert first_line.split("\r\x1b[K") == ["", "handing orders[0] to node 3", then]
+    assert first_line.split("\r\x1b[K") == ["", "transferring the leadership of orders[0] to node 3", then]
 
 
 ON_ITS_WAY = MovingPartition("orders", 0, replicas=(3,), leaving=(4,), replicas_wanted=1, settled=False)

@@ -1,15 +1,19 @@
 """Files into topics and out again, and mistyped input, against a real node."""
 
+import asyncio
+import dataclasses
 import json
 import secrets
 import sys
 import time
 
 import pyarrow.parquet
+import pydantic
 import pytest
 
 import quorumlog
 from quorumlog.cli.main import main
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.testing import LocalCluster
 
 
@@ -136,6 +140,53 @@ def test_parquet_export_keeps_every_field_and_commits_only_on_success(run, clien
     assert as_records(pyarrow.parquet.read_table("a.parquet")) == stored(client, awkward)
     run(f"consume {awkward} -g export --parquet b.parquet")
     assert pyarrow.parquet.read_table("b.parquet").num_rows == 0
+
+
+def test_to_arrow_reads_in_parts_and_commits_only_when_told(client, awkward):
+    with client.consumer(awkward, group="arrow", commit="manual", stop="latest") as consumer:
+        parts = [consumer.to_arrow(max_records=4), consumer.to_arrow(), consumer.to_arrow()]
+        assert client.groups.describe("arrow").lag == 5
+        consumer.commit()
+    assert [part.num_rows for part in parts] == [4, 1, 0]
+    assert as_records(pyarrow.concat_tables(parts)) == stored(client, awkward)
+    assert client.groups.describe("arrow").lag == 0
+    with client.consumer(awkward, start="latest") as consumer:
+        assert consumer.to_arrow(timeout="10ms").num_rows == 0
+    for options, cause in [({}, "never return"), ({"group": "arrow", "stop": "latest"}, "automatic commits")]:
+        with client.consumer(awkward, **options) as consumer, pytest.raises(quorumlog.InvalidRequest, match=cause):
+            consumer.to_arrow()
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        dataclasses.make_dataclass("Row", [("partition", int)]),
+        pydantic.create_model("Row", partition=int),
+        pb.TopicPartition,
+    ],
+)
+def test_to_arrow_makes_structs_of_decoded_values(client, kind):
+    topic = new_topic(client)
+    with client.producer(value_codec=kind) as producer:
+        producer.send(topic, None).result()
+        producer.send(topic, kind(partition=7))
+    with client.consumer(topic, stop="latest", value_codec=kind) as consumer:
+        assert consumer.to_arrow().flatten()["value.partition"].to_pylist() == [None, 7]
+
+
+def test_a_failed_to_arrow_skips_nothing(node, client):
+    topic = new_topic(client)
+    with client.producer() as producer:
+        producer.send_many(topic, [b"1", b'"a"'])
+
+    async def read():
+        async with quorumlog.aio.connect(node.bootstrap) as other:
+            consumer = other.consumer(topic, stop="latest", value_codec=quorumlog.JSON)
+            with pytest.raises(quorumlog.InvalidRequest, match="one Arrow type"):
+                await consumer.to_arrow()
+            return await consumer.to_arrow(max_records=1)
+
+    assert asyncio.run(read())["value"].to_pylist() == [1]
 
 
 def test_last_records_and_relative_times_over_several_topics(run, client):
