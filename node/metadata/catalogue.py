@@ -198,7 +198,7 @@ class Catalogue(CatalogueState):
         self.catalogue_version += len(command.put) + len(command.remove)  # queue ids are taken from the versions
         changes = [result for result in results if isinstance(result, CatalogueChange)]
         return CatalogueChange(
-            born=tuple(group for change in changes for group in change.born),
+            created=tuple(group for change in changes for group in change.created),
             removed=tuple(group for change in changes for group in change.removed),
         )
 
