@@ -41,6 +41,7 @@ from quorumlog.proto.compression import inflate
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.items import count_items
+from quorumlog.proto.kafka_records import decode_records, inflate_records
 
 __all__ = [
     "APPEND_TIME",
@@ -56,6 +57,7 @@ __all__ = [
     "RecordHeaders",
     "check_batch",
     "check_crc",
+    "check_size",
     "decode_columns",
     "encode_columns",
     "header_for",
@@ -257,12 +259,22 @@ def open_batch(
     batch: pb.RecordBatch, limits: BatchLimits, *, flags_allowed: int = FLAGS_FROM_CLIENTS | CONTROL
 ) -> RecordColumns:
     """Return the records of a batch that was fetched, after the checks of `check_batch`; raises what that raises."""
+    if batch.format == pb.KAFKA:
+        header, payload = _verified(batch, limits, flags_allowed, pb.KAFKA)
+        data = inflate_records(header.compression, payload, limits.inflated_size_bytes_max)
+        return _stamped(batch, decode_records(data, header.count, header.first_timestamp_ms, limits.headers_max))
     header, columns = _checked(batch, limits, flags_allowed)
     return _records(batch, header, columns)
 
 
 def open_headers_apart(batch: pb.RecordBatch, limits: BatchLimits) -> tuple[RecordColumns, Sequence[pb.RecordHeaders]]:
     """As `open_batch`, but headers stay as they were parsed: as objects they would take as much memory again."""
+    if batch.format == pb.KAFKA:
+        records, rows = open_batch(batch, limits), pb.Columns().headers
+        for index, pairs in enumerate(records.headers):
+            if pairs:
+                rows.add(record=index, headers=[pb.Header(name=name, value=value) for name, value in pairs])
+        return records._replace(headers=[()] * batch.count), rows
     header, columns = _checked(batch, limits, FLAGS_FROM_CLIENTS | CONTROL)
     headers = list(columns.headers)
     columns.ClearField("headers")
@@ -270,13 +282,28 @@ def open_headers_apart(batch: pb.RecordBatch, limits: BatchLimits) -> tuple[Reco
 
 
 def _records(batch: pb.RecordBatch, header: BatchHeader, columns: pb.Columns) -> RecordColumns:
-    records = read_columns(columns, header.first_timestamp_ms)
-    if header.flags & APPEND_TIME:
-        return records._replace(timestamps_ms=[batch.append_time_ms] * header.count)
+    return _stamped(batch, read_columns(columns, header.first_timestamp_ms))
+
+
+def _stamped(batch: pb.RecordBatch, records: RecordColumns) -> RecordColumns:
+    if batch.flags & APPEND_TIME:
+        return records._replace(timestamps_ms=[batch.append_time_ms] * batch.count)
     return records
 
 
-def _checked(batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int) -> tuple[BatchHeader, pb.Columns]:
+def check_size(header: BatchHeader, size_bytes: int, limits: BatchLimits) -> None:
+    """Raise BatchInvalid if a payload of that size, or its record count, is over the limits."""
+    if size_bytes > limits.size_bytes_max:
+        message = f"a batch of {size_bytes} bytes; {limits.size_bytes_max} are allowed"
+        raise BatchInvalid(pb.RECORD_TOO_LARGE, message)
+    if header.count > limits.records_max:
+        message = f"a batch of {header.count} records; {limits.records_max} are allowed"
+        raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "send smaller batches, or raise batch_records_max of the node")
+
+
+def _verified(
+    batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int, format_allowed: int
+) -> tuple[BatchHeader, bytes]:
     header, payload = header_of(batch), batch.payload
     if len(UnknownFieldSet(batch)):
         raise BatchInvalid(
@@ -284,13 +311,8 @@ def _checked(batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int) -> 
             "the batch has a field that is not known here",
             "upgrade the client or the node, whichever is older",
         )
-    _check_header(header, flags_allowed)
-    if len(payload) > limits.size_bytes_max:
-        message = f"a batch of {len(payload)} bytes; {limits.size_bytes_max} are allowed"
-        raise BatchInvalid(pb.RECORD_TOO_LARGE, message)
-    if header.count > limits.records_max:
-        message = f"a batch of {header.count} records; {limits.records_max} are allowed"
-        raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "send smaller batches, or raise batch_records_max of the node")
+    _check_header(header, flags_allowed, format_allowed)
+    check_size(header, len(payload), limits)
     if not batch.HasField("crc"):
         raise BatchInvalid(
             pb.BATCH_INVALID, "the batch has no CRC", "set crc as described in client.proto, or send rows"
@@ -299,6 +321,11 @@ def _checked(batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int) -> 
     if crc != batch.crc:
         message = f"the batch of {header.count} records has CRC {crc:08x}, but says {batch.crc:08x}"
         raise BatchInvalid(pb.BATCH_CORRUPT, message)
+    return header, payload
+
+
+def _checked(batch: pb.RecordBatch, limits: BatchLimits, flags_allowed: int) -> tuple[BatchHeader, pb.Columns]:
+    header, payload = _verified(batch, limits, flags_allowed, pb.COLUMNS)
     opened = inflate(header.compression, payload, limits.inflated_size_bytes_max, limits.ratio_max)
     if len(opened) > 2 * limits.items_max:  # an item has two bytes at least
         _check_items(opened, limits.items_max)
@@ -320,10 +347,12 @@ def _check_items(payload: bytes, items_max: int) -> None:
         raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "send smaller batches")
 
 
-def _check_header(header: BatchHeader, flags_allowed: int) -> None:
-    if header.format != pb.COLUMNS:
+def _check_header(header: BatchHeader, flags_allowed: int, format_allowed: int) -> None:
+    if header.format != format_allowed:
         raise BatchInvalid(
-            pb.UNSUPPORTED_VERSION, f"batch format {header.format} is not known", f"use {pb.COLUMNS} (COLUMNS), or rows"
+            pb.UNSUPPORTED_VERSION,
+            f"batch format {header.format} is not accepted",
+            f"use {pb.COLUMNS} (COLUMNS), or rows",
         )
     if header.flags & ~flags_allowed:
         refused = header.flags & ~flags_allowed

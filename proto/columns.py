@@ -90,11 +90,12 @@ def _encode_headers(columns: pb.Columns, headers: Mapping[int, Sequence[tuple[st
             continue
         row = columns.headers.add(record=record)
         for name, value in headers[record]:
-            _check_header_name(name, record)
+            check_header_name(name, record)
             row.headers.add(name=name, value=value)
 
 
-def _check_header_name(name: str, record: int) -> None:
+def check_header_name(name: str, record: int) -> None:
+    """Raise BatchInvalid for a reserved name that this version does not know."""
     if name.startswith(RESERVED_HEADER_PREFIX) and name not in _RESERVED_HEADERS_KNOWN:
         raise BatchInvalid(
             pb.UNSUPPORTED_VERSION,
@@ -169,7 +170,7 @@ def _check_headers(columns: pb.Columns, payload: bytes, count: int) -> None:
     if RESERVED_HEADER_PREFIX.encode() in payload:
         for row in columns.headers:
             for header in row.headers:
-                _check_header_name(header.name, row.record)
+                check_header_name(header.name, row.record)
 
 
 def check_timestamps(columns: pb.Columns, first_timestamp_ms: int, max_timestamp_ms: int) -> None:

@@ -13,6 +13,8 @@ unopened.
 """
 
 import zlib
+from functools import cache
+from importlib.util import find_spec
 from typing import Any, Final
 
 from quorumlog.proto import client_pb2 as pb
@@ -48,6 +50,12 @@ def _cramjam(codec: int) -> Any:
     except ImportError:
         raise CodecUnavailable(pb.Compression.Name(pb.Compression.ValueType(codec))) from None
     return cramjam
+
+
+@cache
+def has_all_codecs() -> bool:
+    """Whether the compression library is installed."""
+    return find_spec("cramjam") is not None
 
 
 def require_codec(codec: int) -> None:

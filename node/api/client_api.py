@@ -102,8 +102,18 @@ class ClientApi:
             protocol_version=PROTOCOL_VERSION, cluster_id=cluster_id, node_id=node_id, version=self.host.version
         )
 
-    def produce(self, context: RequestContext, request: pb.ProduceRequest, reply: Reply[pb.ProduceResult]) -> None:
-        """Append batches. `reply` gets one result per batch, in any order."""
+    def produce(
+        self,
+        context: RequestContext,
+        request: pb.ProduceRequest,
+        reply: Reply[pb.ProduceResult],
+        *,
+        validated: bool = False,
+    ) -> None:
+        """Append batches. `reply` gets one result per batch, in any order.
+
+        `validated` means that the listener has checked every record, and sealed the batches itself.
+        """
         with self.serving(context, "produce") as broker:
             # Each batch keeps its share of the request's memory until it is answered, beyond the next request.
             reservation, batches = context.reservation, len(request.batches)
@@ -115,9 +125,9 @@ class ClientApi:
                 reply(result)
 
             if self.observer is None:
-                broker.producing.produce(request, release_and_reply)
+                broker.producing.produce(request, release_and_reply, validated)
             else:
-                self.observer.produce(broker, request, release_and_reply)
+                self.observer.produce(broker, request, release_and_reply, validated)
 
     def fetch(self, context: RequestContext, request: pb.FetchRequest, reply: Reply[pb.FetchResponse]) -> Cancel:
         """Read records, with a long poll."""

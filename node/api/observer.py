@@ -18,7 +18,9 @@ class Observer(Protocol):
     def on_call(self, method: str, status: str, began: float) -> None:
         """A call of the client contract has ended with a status of gRPC."""
 
-    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
+    def produce(
+        self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply, validated: bool = False
+    ) -> list[int]:
         """Do what `ProduceHandler.produce` does, and watch."""
 
     def on_fetched(self, response: client_pb2.FetchResponse) -> None:

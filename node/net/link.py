@@ -34,6 +34,9 @@ class Link(Protocol):
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
         """Run `action` on the event loop, unless the node has stopped."""
 
+    def warn(self, message: str) -> None:
+        """Log a fault of the client, under a rate limit."""
+
     def close(self, reason: str | None = None) -> None:
         """Close the connection. The first reason is logged."""
 

@@ -196,6 +196,9 @@ class _TcpLink(asyncio.Protocol):
         if not self._owner.stopped:
             action()
 
+    def warn(self, message: str) -> None:
+        self._owner.warn(f"{self.listener} client at {self._address}: {message}")
+
     def close(self, reason: str | None = None) -> None:
         if reason is not None and not self._closed:
             self._owner.warn(f"closed the {self.listener} connection from {self._address}: {reason}")

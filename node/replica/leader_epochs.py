@@ -1,11 +1,11 @@
 """Maps Raft terms to Kafka's 32-bit leader epochs, keeping their order.
 
-After `cluster recover` the upper bits of a term hold the time, in eighths of a second, which needs 54 bits.
+After `cluster recover` the upper bits of a term hold the time and the node, which needs 54 bits.
 """
 
 from typing import Final
 
-from quorumlog.node.replica.replica import RECOVERED_TERMS
+from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
 
 _ERAS_PER_SECOND: Final = 8
 _FIRST_SECOND: Final = 1_600_000_000
@@ -19,3 +19,13 @@ def kafka_epoch(term: int) -> int:
         return term
     era, elections = divmod(term, RECOVERED_TERMS)
     return min(RECOVERED_TERMS + max(0, era // _ERAS_PER_SECOND - _FIRST_SECOND) + elections, _EPOCH_MAX)
+
+
+def term_of(epoch: int, replica: Replica) -> int:
+    """Return the term of a Kafka epoch. For one that the log lacks, return a term at the same place in its history."""
+    if epoch < RECOVERED_TERMS:
+        return epoch
+    term: int = replica.raft.term
+    while kafka_epoch(term) > epoch:
+        term, _ = replica.log.epoch_end_offset(term - 1) or (0, 0)
+    return term + epoch - kafka_epoch(term)

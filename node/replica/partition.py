@@ -12,12 +12,13 @@ from quorumlog.node.replica.producers import (
     ProducedBatch,
     Producer,
     Producers,
+    Verdict,
     after_batch,
     judge,
 )
 from quorumlog.node.state_machine import parse_whole
 from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, payload_of
-from quorumlog.proto import internal_pb2
+from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.batch import BatchHeader, read_stored_header
 from quorumlog.raft.types import EntryKind
 
@@ -51,6 +52,8 @@ class PartitionMachine:
         self.producer_time_ms = 0
         self.queues = PartitionQueues()
         self._producers = Producers()
+        self._forgotten_id_max: int | None = None
+        """The highest expired producer id. Tracked from the first Kafka batch on, so never at feature level 1."""
         self._overlay: dict[int, Producer] = {}
 
     def apply(self, header: EntryHeader, data: bytes) -> object:
@@ -64,6 +67,8 @@ class PartitionMachine:
         self._pass_time(header.append_time_ms)
         if header.kind is EntryKind.RECORDS:
             batch = read_stored_header(data, HEADER_BYTES)
+            if self._forgotten_id_max is None and batch.format == client_pb2.KAFKA:
+                self._forgotten_id_max = 0
             if batch.producer_id:
                 known = self._producers.get(batch.producer_id)
                 self._producers[batch.producer_id] = after_batch(
@@ -78,7 +83,9 @@ class PartitionMachine:
         elif header.kind is EntryKind.QUEUE:
             self.queues.apply(parse_whole(internal_pb2.QueueCommand(), payload_of(data), "a queue command"))
         if self.producer_time_ms // PURGE_PERIOD_MS != before_ms // PURGE_PERIOD_MS:
-            self._producers.forget_idle(self.producer_time_ms)
+            forgotten_id = self._producers.forget_idle(self.producer_time_ms)
+            if self._forgotten_id_max is not None:
+                self._forgotten_id_max = max(self._forgotten_id_max, forgotten_id)
         return result
 
     def _apply_control(self, control: internal_pb2.ControlRecord) -> Trimmed | None:
@@ -97,6 +104,8 @@ class PartitionMachine:
     def judge(self, batch: BatchHeader) -> Judgement:
         """What the leader does with a batch of an idempotent producer, by the log up to its very end."""
         producer = self._overlay.get(batch.producer_id) or self._producers.get(batch.producer_id)
+        if producer is None and batch.format == client_pb2.KAFKA and batch.producer_id <= (self._forgotten_id_max or 0):
+            return Judgement(Verdict.APPEND)  # as Kafka does: some clients never recover from UNKNOWN_PRODUCER_ID
         return judge(producer, batch.producer_epoch, batch.base_sequence, batch.count)
 
     def snapshot_tail(self, header: EntryHeader, batch: BatchHeader) -> None:
@@ -120,6 +129,7 @@ class PartitionMachine:
             producers=self._producers.stored(),
             last_append_time_ms=self.last_append_time_ms,
             producer_time_ms=self.producer_time_ms,
+            forgotten_producer_id_max=self._forgotten_id_max,
             queues=self.queues.stored(),
         )
         return snapshot.SerializeToString(deterministic=True)
@@ -128,6 +138,8 @@ class PartitionMachine:
         """Replace the state by the one in `snapshot`."""
         state = internal_pb2.PartitionSnapshot.FromString(snapshot)
         self.next_offset = state.next_offset
+        tracked = state.HasField("forgotten_producer_id_max")
+        self._forgotten_id_max = state.forgotten_producer_id_max if tracked else None
         self.log_start_offset = state.log_start_offset
         self.last_append_time_ms = state.last_append_time_ms
         # Snapshots from before it was kept apart measured producers by the append time itself.

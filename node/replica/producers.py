@@ -166,17 +166,18 @@ class Producers(MutableMapping[int, Producer]):
             self._encode_oldest()
         return [self._quiet[producer_id][1] for producer_id in sorted(self._quiet)]
 
-    def forget_idle(self, now_ms: int) -> None:
-        """Forget those whose time is over, as of the partition's time `now_ms`."""
+    def forget_idle(self, now_ms: int) -> int:
+        """Forget those whose time is over, as of the partition's time `now_ms`. Returns the highest id, or 0."""
         active_ms = {producer_id: kept[0] for producer_id, kept in self._quiet.items()}
         active_ms |= {producer_id: producer.last_active_ms for producer_id, producer in self._recent.items()}
         oldest_ms = now_ms - PRODUCER_TTL_MS
         if len(active_ms) > PRODUCERS_MAX:
             crowded_out_ms = sorted(active_ms.values())[-PRODUCERS_MAX]
             oldest_ms = max(oldest_ms, min(crowded_out_ms, now_ms - PRODUCER_TTL_MS_MIN))
-        for producer_id, last_ms in active_ms.items():
-            if last_ms < oldest_ms:
-                del self[producer_id]
+        idle = [producer_id for producer_id, last_ms in active_ms.items() if last_ms < oldest_ms]
+        for producer_id in idle:
+            del self[producer_id]
+        return max(idle, default=0)
 
     def _encode_oldest(self) -> None:
         producer_id = next(iter(self._recent))

@@ -12,14 +12,17 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from quorumlog.proto import client_pb2
+from quorumlog.proto.batch import BatchLimits, open_headers_apart
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, CodecUnavailable, inflate
 from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.kafka_records import inflate_records
 from quorumlog.proto.telemetry import trace_carrier
 
 OPENED_SIZE_BYTES_MAX: Final = 2 << 20
 HEADERS_MAX: Final = 4096
 """Of one batch, and as many records."""
 
+_KAFKA_LIMITS: Final = BatchLimits(OPENED_SIZE_BYTES_MAX, OPENED_SIZE_BYTES_MAX, 0, HEADERS_MAX, HEADERS_MAX)
 _NAME: Final = b"traceparent"
 TRACESTATE_CHARACTERS_MAX: Final = 512
 """What W3C asks every system to pass on."""
@@ -44,6 +47,9 @@ def _with_headers(
     if isinstance(records, client_pb2.Rows):
         return records.records
     try:
+        if records.format == client_pb2.KAFKA:
+            traced = _NAME in inflate_records(records.compression, records.payload, OPENED_SIZE_BYTES_MAX)
+            return open_headers_apart(records, _KAFKA_LIMITS)[1] if traced else ()
         payload = inflate(records.compression, records.payload, OPENED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)
         # From the end, where headers are; and where there are none it takes half as long as `in`.
         worth_it = len(payload) <= OPENED_SIZE_BYTES_MAX and payload.rfind(_NAME) >= 0

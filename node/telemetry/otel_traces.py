@@ -50,7 +50,9 @@ class Tracing:
         """See Observer."""
         self._traffic.on_call(method, status, began)
 
-    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
+    def produce(
+        self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply, validated: bool = False
+    ) -> list[int]:
         """See Observer. Spans are made afterwards, when it is known which batches are not worth opening again."""
         results: dict[int, client_pb2.ProduceResult] = {}
         waiting: dict[int, tuple[Span, Span]] = {}
@@ -63,7 +65,7 @@ class Tracing:
                     _end_append(*waiting.pop(result.batch), result)
 
         arrived_ns = wall_ns()
-        with_headers = self._traffic.produce(broker, request, on_result)
+        with_headers = self._traffic.produce(broker, request, on_result, validated)
         for position in with_headers:
             batch = request.batches[position]
             records = batch.rows if batch.HasField("rows") else batch.batch

@@ -34,7 +34,9 @@ class Traffic:
         """See Observer."""
         self._calls[method, status].add(self.clock.now() - began)
 
-    def produce(self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
+    def produce(
+        self, broker: Broker, request: client_pb2.ProduceRequest, reply: Reply, validated: bool = False
+    ) -> list[int]:
         """See Observer."""
         # Not the request itself, whose payloads would be kept until the commit.
         batches = [(topic_name(broker, batch), *_size(batch)) for batch in request.batches]
@@ -51,7 +53,7 @@ class Traffic:
             reply(result)
 
         arrived = appended = self.clock.now()
-        with_headers = broker.producing.produce(request, on_result)
+        with_headers = broker.producing.produce(request, on_result, validated)
         appended = self.clock.now()
         return with_headers
 

@@ -11,6 +11,7 @@ from confluent_kafka.admin import AdminClient
 
 import quorumlog
 from quorumlog.testing.cluster import DevCluster
+from tests.kafka.wire import Wire
 
 WAIT = 30.0
 LOG = logging.getLogger("librdkafka")
@@ -72,6 +73,10 @@ class KafkaCluster:
 
     def leaders(self, topic):
         return [one.leader for _, one in sorted(self.admin.list_topics(topic, WAIT).topics[topic].partitions.items())]
+
+    def wire(self, topic):
+        """A bare connection to the leader of partition 0."""
+        return Wire(self.addresses[self.leaders(topic)[0]])
 
     def producer(self, **more):
         return ck.Producer(self.settings(**more), logger=LOG)

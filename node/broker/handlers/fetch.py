@@ -107,6 +107,7 @@ class FetchHandler:
                 size_bytes_max=max(poll.left_bytes, 0) if poll.share < 1 else 0,
                 any_replica=poll.request.any_replica,
                 fetch_format=poll.request.format,
+                kafka_batches=poll.request.kafka_batches,
                 reservation=poll.reservation,
                 done=lambda result: self._collect(poll, result),
             )

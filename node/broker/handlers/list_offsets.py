@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -24,7 +25,7 @@ from quorumlog.proto.batch import open_headers_apart
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
-from quorumlog.raft import NotLeader
+from quorumlog.raft import LogIndex, NotLeader
 
 AT_ONCE_MAX: Final = 1024
 """Partitions of one request that are looked up at a time: each takes kilobytes until it is answered."""
@@ -120,6 +121,8 @@ class ListOffsetsHandler:
             )
             if position == "timestamp_ms":
                 self._search(found, replica, wanted, answer, end, reservation, done)
+            elif position == "max_timestamp":
+                self._search_max(found, replica, wanted, answer, end, reservation, done)
             else:
                 done(answer)
 
@@ -129,6 +132,48 @@ class ListOffsetsHandler:
             done(_failed(wanted, self._router.not_leader(found)))
             return
         self._router.touch(replica)
+
+    def _search_max(
+        self,
+        found: Found,
+        replica: Replica,
+        wanted: client_pb2.ListOffsetsPartition,
+        answer: client_pb2.ListedOffset,
+        end: int,
+        reservation: Reservation,
+        done: Done,
+    ) -> None:
+        """The index has the largest timestamp ever written. Only if that record is gone must the log be scanned."""
+
+        def scan(offset: int, largest_ms: int) -> None:
+            offset = max(offset, replica.log_start_offset)
+            if offset >= end:
+                wanted.timestamp_ms, answer.offset = largest_ms, 0
+                self._search(found, replica, wanted, answer, end, reservation, done)
+                return
+            plan = replica.log.plan_read(offset, end, SLICE_BYTES)
+
+            def on_read(result: tuple[int, int] | StorageCorrupt) -> None:
+                if isinstance(result, StorageCorrupt):
+                    done(_failed(wanted, why_unread(self._router, found, replica, plan, result)))
+                else:
+                    scan(result[0], max(largest_ms, result[1]))
+
+            read = partial(_max_in_slice, plan=plan)
+            self._cold.submit(read, on_read, reservation, lambda: done(_failed(wanted, no_room())))
+
+        def on_searched(result: client_pb2.ListedOffset) -> None:
+            if result.found or result.HasField("error"):
+                done(result)
+            else:
+                scan(0, 0)
+
+        try:
+            wanted.timestamp_ms = replica.log.snapshot_at(LogIndex(replica.applied)).max_timestamp_ms
+        except StorageCorrupt:
+            scan(0, 0)
+        else:
+            self._search(found, replica, wanted, answer, end, reservation, on_searched)
 
     def _search(
         self,
@@ -163,7 +208,7 @@ class ListOffsetsHandler:
                 if time_ms is None or answer.offset < replica.log_start_offset:  # that was trimmed meanwhile
                     self._search(found, replica, wanted, answer, end, reservation, done)
                 else:
-                    answer.timestamp_ms = time_ms
+                    answer.timestamp_ms, answer.found = time_ms, True
                     done(answer)
 
         search = partial(_search_slice, plan=plan, timestamp_ms=wanted.timestamp_ms)
@@ -193,6 +238,22 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
     except (StorageCorrupt, BatchInvalid, CodecUnavailable) as error:
         return error
     return next_offset, None
+
+
+def _max_in_slice(storage: Storage, plan: ReadPlan) -> tuple[int, int] | StorageCorrupt:
+    """Return the offset to continue from, and the largest timestamp that the plan reads. Runs in a thread."""
+    next_offset, largest_ms = plan.limit_offset, 0
+    try:
+        for entry in read_records(storage, plan):
+            header = decode_header(entry.data)
+            next_offset, times_ms = header.next_offset, [max_timestamp_of(header, entry.data)]
+            if (deleted := plan.offset - header.base_offset) > 0:
+                with suppress(BatchInvalid, CodecUnavailable):
+                    times_ms = open_headers_apart(entry_to_wire(entry), OPEN_LIMITS)[0].timestamps_ms[deleted:]
+            largest_ms = max([largest_ms, *times_ms])
+    except StorageCorrupt as error:
+        return error
+    return next_offset, largest_ms
 
 
 def _failed(wanted: client_pb2.ListOffsetsPartition, error: client_pb2.Error) -> client_pb2.ListedOffset:

@@ -11,6 +11,7 @@ from quorumlog.node.broker.core.cold_reads import TimedReads
 from quorumlog.node.broker.core.request_memory import Reservation, no_room
 from quorumlog.node.broker.core.routing import Found, Router
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.handlers.down_conversion import down_convert
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
 from quorumlog.node.storage.kv.interface import Storage
@@ -55,16 +56,41 @@ class PartitionReader:
         fetch_format: int,
         reservation: Reservation,
         done: Done,
+        kafka_batches: bool = False,
     ) -> None:
         """Call `done`, perhaps at once, with the records from the wanted offset on, with none when there is none yet,
         or with an error. With `size_bytes_max` 0 no records are read; without room on `reservation` they are THROTTLED.
         """
+        if not kafka_batches:
+            done = partial(self._as_columns, wanted, size_bytes_max, reservation, done)
         self._router.look_up(
             wanted.topic_id,
             wanted.topic,
             wanted.partition,
             lambda found: self._read(found, wanted, size_bytes_max, any_replica, fetch_format, reservation, done),
         )
+
+    def _as_columns(
+        self,
+        wanted: client_pb2.FetchPartition,
+        size_bytes_max: int,
+        reservation: Reservation,
+        done: Done,
+        result: client_pb2.FetchedPartition,
+    ) -> None:
+        """Convert Kafka batches in a reader thread: that takes microseconds per record."""
+        if not any(batch.format == client_pb2.KAFKA for batch in result.batches):
+            done(result)
+            return
+        limit, held_bytes = min(size_bytes_max, wanted.max_bytes or size_bytes_max), result.ByteSize()
+        reservation.hold(held_bytes)
+
+        def finish(converted: client_pb2.FetchedPartition) -> None:
+            reservation.release(held_bytes)
+            done(converted)
+
+        convert = partial(down_convert, result, wanted.offset, limit)
+        self._cold.submit(lambda _: convert(), finish, reservation, lambda: finish(_failed(wanted, no_room())))
 
     def _read(
         self,
@@ -99,6 +125,7 @@ class PartitionReader:
                 fetch_format=fetch_format,
                 reservation=reservation,
                 done=done,
+                kafka_batches=True,  # `done` already converts them, if needed
             )
             answer = self._confirm_range if begins_to_lead else self._answer_outside
             answer(found, replica, wanted, done, again)
@@ -256,6 +283,13 @@ def why_unread(
         router.touch(replica)
         return make_error(client_pb2.NOT_YET_AVAILABLE, str(error))
     return make_error(client_pb2.STORAGE_CORRUPT, str(error))
+
+
+def epoch_end(replica: Replica, epoch: int) -> tuple[int, int]:
+    """Return the highest known epoch up to `epoch` (0: none), and the offset up to which its readers match the log."""
+    beyond = client_pb2.FetchPartition(offset=replica.log_end_offset + 1, last_leader_epoch=max(epoch, 1))
+    diverged = _divergence(replica, beyond)
+    return (0, replica.log_end_offset) if diverged is None else (diverged.leader_epoch, diverged.end_offset)
 
 
 def _divergence(

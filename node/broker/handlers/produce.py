@@ -19,7 +19,16 @@ from quorumlog.node.replica.producers import Judgement, ProducedBatch, Verdict
 from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2
-from quorumlog.proto.batch import APPEND_TIME, BatchHeader, BatchLimits, check_batch, check_crc, pack_stored
+from quorumlog.proto.batch import (
+    APPEND_TIME,
+    BatchHeader,
+    BatchLimits,
+    check_batch,
+    check_crc,
+    check_size,
+    header_of,
+    pack_stored,
+)
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
@@ -63,7 +72,7 @@ class ProduceHandler:
         self.queue_refusal: Callable[[Found, client_pb2.RecordBatch], client_pb2.Error | None] = lambda *_: None
         """Says why a queue on the topic cannot take a batch."""
 
-    def produce(self, request: client_pb2.ProduceRequest, reply: Reply) -> list[int]:
+    def produce(self, request: client_pb2.ProduceRequest, reply: Reply, validated: bool = False) -> list[int]:
         """Append every batch of the request; `reply` gets one result per batch, each when it is decided, in any
         order. Returns the positions of those whose records may have headers: only they can carry a trace.
         """
@@ -72,6 +81,7 @@ class ProduceHandler:
         with_headers = []
         for position, batch in enumerate(request.batches):
             answer = _Answer(request.correlation_id, position, reply, arrived_at)
+            answer.validated = validated
             self._produce_batch(batch, answer)
             if not answer.given:
                 answer.timer = self._timers.at(self._clock.now() + timeout_seconds, answer.time_out)
@@ -119,7 +129,7 @@ class ProduceHandler:
             return answer.fail(_storage_full(found, min(full)))
         config = effective(found.topic.configs)
         try:
-            batch, header, answer.may_have_headers = self._check(request, config.max_message_bytes)
+            batch, header, answer.may_have_headers = self._check(request, config.max_message_bytes, answer.validated)
         except BatchInvalid as error:
             where = f"topic {found.topic.name!r}, partition {request.partition}: "
             return answer.fail(make_error(error.code, where + error.message, hint=error.hint or None))
@@ -153,7 +163,7 @@ class ProduceHandler:
         self.redirects.after_hand_over(found.replica, refuse)
 
     def _check(
-        self, request: client_pb2.PartitionBatch, size_bytes_max: int
+        self, request: client_pb2.PartitionBatch, size_bytes_max: int, validated: bool
     ) -> tuple[client_pb2.RecordBatch, BatchHeader, bool]:
         """The batch, sound, and what `check_batch` tells of it. Raises BatchInvalid or CodecUnavailable."""
         match request.WhichOneof("data"):
@@ -163,7 +173,11 @@ class ProduceHandler:
                 batch = request.batch
             case _:
                 raise BatchInvalid(client_pb2.BATCH_INVALID, "it holds neither a batch nor rows", "send one of them")
-        return batch, *check_batch(batch, self._limits._replace(size_bytes_max=size_bytes_max))
+        limits = self._limits._replace(size_bytes_max=size_bytes_max)
+        if validated:
+            check_size(header := header_of(batch), len(batch.payload), limits)
+            return batch, header, True
+        return batch, *check_batch(batch, limits)
 
     def _append(
         self, found: Found, replica: Replica, header: BatchHeader, batch: client_pb2.RecordBatch, answer: _Answer
@@ -292,7 +306,7 @@ class _Answer:
 
     __slots__ = (
         "_batch", "_correlation_id", "_reply", "arrived_at", "given", "may_have_headers", "refuse", "tells_time",
-        "timer",
+        "timer", "validated",
     )  # fmt: skip
 
     def __init__(self, correlation_id: int, batch: int, reply: Reply, arrived_at: float) -> None:
@@ -301,6 +315,7 @@ class _Answer:
         self._reply = reply
         self.arrived_at = arrived_at
         self.given = False
+        self.validated = False
         self.tells_time = False
         self.may_have_headers = True
         self.timer: Timer | None = None

@@ -67,6 +67,7 @@ class Subscription:
         self._reservation = reservation
         self._any_replica = open_.any_replica
         self._format = open_.format
+        self._kafka_batches = open_.kafka_batches
         self._credit_bytes = open_.credit_bytes
         self._unwritten_bytes = 0
         self._positions: dict[Key, _Position] = {}
@@ -179,6 +180,7 @@ class Subscription:
             size_bytes_max=size_bytes_max,
             any_replica=self._any_replica,
             fetch_format=self._format,
+            kafka_batches=self._kafka_batches,
             reservation=self._reservation,
             done=on_read,
         )

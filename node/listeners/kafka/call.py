@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -14,6 +14,7 @@ from quorumlog.node.api.discovery import Endpoint, live_endpoints
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.kafka.codec import Message
+from quorumlog.proto.batch import BatchLimits
 
 if TYPE_CHECKING:
     from quorumlog.node.listeners.kafka.connection import Connection
@@ -48,6 +49,7 @@ class NodeState:
     api: ClientApi
     config: NodeConfig
     clock: Clock
+    limits: BatchLimits
     auto_created_at: deque[float] = field(default_factory=deque)
 
 
@@ -101,6 +103,16 @@ class Call:
     def after(self, seconds: float, action: Callable[[], None]) -> None:
         """Run `action` later, unless the call is done by then."""
         self.connection.link.call_later(seconds, partial(self.connection.defer, self, action))
+
+    def run(self, steps: Iterator[float | None]) -> None:
+        """Run long work without blocking the event loop. It yields None where it may pause, or seconds to sleep."""
+        for seconds in steps:
+            if seconds is not None:
+                self.after(seconds, partial(self.run, steps))
+                return
+            if self.connection.out_of_time:
+                self.connection.defer(self, partial(self.run, steps))
+                return
 
     def then(self, action: Callable[[T], None]) -> Callable[[T], None]:
         """Wrap a callback so that it runs outside the broker, where an exception would stop the node."""

@@ -13,10 +13,10 @@ from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.listeners.kafka.call import Api, Call, NodeState
 from quorumlog.node.listeners.kafka.codec import INT32, ProtocolError, Reader, decoder, encoder
 from quorumlog.node.listeners.kafka.errors import Code, text_of
+from quorumlog.node.listeners.kafka.refusals import Refusals
 from quorumlog.node.listeners.kafka.registry import API_VERSIONS, APIS, supported_versions
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.link import Link, other_protocol
-from quorumlog.proto import client_pb2 as pb
 
 log = logging.getLogger(__name__)
 
@@ -38,8 +38,8 @@ class Connection:
         self.node = node
         self.link = link
         self.requests_read = 0
-        self.refused: dict[tuple[str, int], tuple[int, pb.Error]] = {}
-        """By topic and partition: `requests_read` at its latest retriable produce error, and that error."""
+        self.refusals = Refusals()
+        self._slice_end = 0.0
         self._request_bytes_max = budgets_of(node.config).request_bytes
         self._buffered = Reservation(node.api.pool, link.account, BASE_BYTES)
         self._partial = bytearray()
@@ -53,6 +53,11 @@ class Connection:
     def busy(self) -> bool:
         """See StreamHandler."""
         return bool(self._calls)
+
+    @property
+    def out_of_time(self) -> bool:
+        """Whether the current time slice is used up."""
+        return self.node.clock.now() >= self._slice_end
 
     def on_data(self, data: bytes) -> None:
         """See StreamHandler."""
@@ -80,14 +85,18 @@ class Connection:
         """Continue soon."""
         if not self._scheduled:
             self._scheduled = True
-            self.link.call_later(0, self._run)
+            self.link.call_later(0, self._on_wake)
+
+    def _on_wake(self) -> None:
+        self._scheduled = False
+        self._run()
 
     def _retry(self) -> None:
         self._retrying = False
         self._run()
 
     def _run(self) -> None:
-        self._scheduled = True  # what finishes during this run is sent by it
+        scheduled, self._scheduled = self._scheduled, True  # what finishes during this run is sent by it
         try:
             self._split_frames()
             again = self._advance()
@@ -99,7 +108,7 @@ class Connection:
             log.exception("internal error while handling a Kafka request")
             self._abort("internal error")
         else:
-            self._scheduled = False
+            self._scheduled = scheduled
             if again:
                 self.wake()
 
@@ -124,8 +133,8 @@ class Connection:
         """Work for one time slice. Returns whether work is left."""
         if self.link.account.hung_up:
             raise ProtocolError("the node is short of memory (memory_bytes)")
-        deadline = self.node.clock.now() + TIME_SLICE_SECONDS
-        while (worked := self._step()) and self.node.clock.now() < deadline:
+        self._slice_end = self.node.clock.now() + TIME_SLICE_SECONDS
+        while (worked := self._step()) and not self.out_of_time:
             pass
         if self._disconnected and not self._frames and not self._calls:
             self._buffered.close()

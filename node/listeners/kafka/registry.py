@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from quorumlog.node.listeners.kafka import (
+    fetch,
     group_admin,
     group_offsets,
     groups,
+    list_offsets,
     metadata,
+    produce,
 )
 from quorumlog.node.listeners.kafka.call import Api
 from quorumlog.node.listeners.kafka.codec import Message
@@ -46,6 +49,9 @@ APIS: Final[dict[int, Api]] = {
     api.key: api
     for api in (
         API_VERSIONS,
+        *produce.APIS,
+        *fetch.APIS,
+        *list_offsets.APIS,
         *metadata.APIS,
         *groups.APIS,
         *group_offsets.APIS,

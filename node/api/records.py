@@ -1,0 +1,33 @@
+"""What listeners that validate and convert batches themselves need to know of partitions."""
+
+from __future__ import annotations
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS, produce_limits
+from quorumlog.node.broker.handlers.partition_reader import epoch_end
+from quorumlog.node.broker.handlers.produce import PRESSURE_MAX
+from quorumlog.node.replica.leader_epochs import kafka_epoch, term_of
+from quorumlog.proto import client_pb2 as pb
+
+__all__ = ["OPEN_LIMITS", "is_throttling", "kafka_epoch_end", "produce_limits"]
+
+
+def is_throttling(api: ClientApi, context: RequestContext) -> bool:
+    """Whether a produce would now be THROTTLED, because the database is behind."""
+    return api.admit(context, "produce").gate.pressure > PRESSURE_MAX
+
+
+def kafka_epoch_end(
+    api: ClientApi, context: RequestContext, latest: pb.ListedOffset, epoch: int
+) -> tuple[int, int] | None:
+    """Return the highest Kafka epoch up to `epoch`, and the offset up to which a reader of `epoch` agrees with the log.
+
+    `latest` is a result of `list_offsets`, which confirmed the leadership. None if that was lost since.
+    """
+    with api.serving(context, "list_offsets") as broker:
+        found = broker.router.find(latest.topic_id, "", latest.partition)
+        if isinstance(found, pb.Error) or found.replica is None or not found.replica.leads:
+            return None
+        term, end_offset = epoch_end(found.replica, term_of(epoch, found.replica))
+        return kafka_epoch(term) or epoch, end_offset

@@ -1,0 +1,88 @@
+"""Kafka's record batch (magic 2). Its 61-byte header is exchanged for ours; the records are stored as they came."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Final
+
+from quorumlog.node.api.records import OPEN_LIMITS
+from quorumlog.node.replica.leader_epochs import kafka_epoch
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import APPEND_TIME, BatchHeader, BatchLimits, check_size, header_for, header_of, open_batch
+from quorumlog.proto.crc32c import crc32c
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.kafka_records import encode_records
+
+_PREFIX: Final = struct.Struct(">qiibI")
+"""Base offset, length of the rest, leader epoch, magic, CRC of what follows."""
+_COVERED: Final = struct.Struct(">hiqqqhii")
+"""Attributes, last offset delta, first and largest timestamp, producer id, epoch, base sequence, record count."""
+_HEADER_BYTES: Final = _PREFIX.size + _COVERED.size
+_LENGTH_END: Final = 12
+_MAGIC_AT: Final = 16
+_MAGIC: Final = 2
+_CODEC_MASK: Final = 0x07
+_LOG_APPEND_TIME: Final = 0x08
+_TRANSACTIONAL_OR_CONTROL: Final = 0x30
+
+
+def parse_batch(data: bytes, limits: BatchLimits) -> tuple[BatchHeader, bytes]:
+    """Return the header and payload of a produced batch, whose records are not yet checked. Raises BatchInvalid."""
+    if len(data) > _MAGIC_AT and data[_MAGIC_AT] != _MAGIC:
+        raise _invalid(f"message format {data[_MAGIC_AT]} is not supported", "use a client for Kafka 0.11 or later")
+    if len(data) < _HEADER_BYTES:
+        raise _invalid(f"{len(data)} bytes are too few for a batch")
+    _, length, _, _, crc = _PREFIX.unpack_from(data)
+    if _LENGTH_END + length != len(data):
+        raise _invalid(f"the batch claims {_LENGTH_END + length} of {len(data)} bytes", "send one batch per partition")
+    covered, payload = data[_PREFIX.size : _HEADER_BYTES], data[_HEADER_BYTES:]
+    if crc32c(payload, crc32c(covered)) != crc:
+        raise BatchInvalid(pb.BATCH_CORRUPT, "the batch does not match its CRC")
+    attributes, last_delta, first_ms, max_ms, producer_id, epoch, sequence, count = _COVERED.unpack(covered)
+    if attributes & _TRANSACTIONAL_OR_CONTROL:
+        raise _invalid("transactional and control batches are not supported", "remove transactional.id")
+    if count < 1 or last_delta != count - 1:
+        raise _invalid(f"the batch has {count} records and the last offset delta {last_delta}")
+    if producer_id <= 0:  # our ids begin at 1
+        producer_id = epoch = sequence = 0
+    if epoch < 0 or sequence < 0:
+        raise _invalid(f"producer {producer_id} sent epoch {epoch} and sequence {sequence}")
+    codec = attributes & _CODEC_MASK
+    header = BatchHeader(pb.KAFKA, 0, codec, count, last_delta, first_ms, max_ms, producer_id, epoch, sequence)
+    check_size(header, len(payload), limits)
+    return header, payload
+
+
+def _invalid(message: str, hint: str = "check the producer's Kafka library") -> BatchInvalid:
+    return BatchInvalid(pb.BATCH_INVALID, message, hint)
+
+
+def to_kafka(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield a stored batch as Kafka headers and payloads. Raises BatchInvalid.
+
+    A native batch is converted from `offset` on, uncompressed, in slices of about `size_bytes` at most.
+    """
+    if batch.format == pb.KAFKA:
+        yield _with_header(batch, batch.base_offset, header_of(batch), batch.payload)
+        return
+    records = open_batch(batch, OPEN_LIMITS)
+    start = max(0, offset - batch.base_offset)
+    while start < batch.count:
+        encoded = encode_records(records, start, size_bytes)
+        times = records.timestamps_ms[start : start + len(encoded)]
+        header = header_for(len(encoded), first_timestamp_ms=times[0], max_timestamp_ms=max(times))
+        yield _with_header(batch, batch.base_offset + start, header, b"".join(encoded))
+        start += len(encoded)
+
+
+def _with_header(stored: pb.RecordBatch, base_offset: int, header: BatchHeader, payload: bytes) -> tuple[bytes, bytes]:
+    attributes, max_ms = header.compression, header.max_timestamp_ms
+    if stored.flags & APPEND_TIME:
+        attributes, max_ms = attributes | _LOG_APPEND_TIME, stored.append_time_ms
+    producer = (header.producer_id, header.producer_epoch, header.base_sequence) if header.producer_id else (-1, -1, -1)
+    covered = _COVERED.pack(
+        attributes, header.last_offset_delta, header.first_timestamp_ms, max_ms, *producer, header.count
+    )
+    length, crc = _HEADER_BYTES - _LENGTH_END + len(payload), crc32c(payload, crc32c(covered))
+    return _PREFIX.pack(base_offset, length, kafka_epoch(stored.leader_epoch), _MAGIC, crc) + covered, payload

@@ -1,0 +1,187 @@
+"""Produce and InitProducerId. With acks=1 and acks=all alike, the response waits for the Raft commit."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from functools import partial
+from typing import Final
+
+from quorumlog.node.api.records import is_throttling
+from quorumlog.node.listeners.kafka.batches import parse_batch
+from quorumlog.node.listeners.kafka.call import Api, Call
+from quorumlog.node.listeners.kafka.codec import Message
+from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
+from quorumlog.node.listeners.kafka.partitions import partition_number, topic_name
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import BatchHeader, seal
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.kafka_records import inflate_records, validate_records
+
+THROTTLE_SECONDS: Final = 0.05
+THROTTLE_SECONDS_MAX: Final = 10.0
+_PRODUCE_CODES: Final = {
+    # Clients take this for success. It is no proof if the partition had forgotten the producer in between.
+    Code.DUPLICATE_SEQUENCE_NUMBER: Code.OUT_OF_ORDER_SEQUENCE_NUMBER,
+    Code.UNSUPPORTED_VERSION: Code.INVALID_RECORD,  # an unknown codec, or a reserved header
+    Code.INVALID_REQUEST: Code.INVALID_TOPIC_EXCEPTION,  # an internal topic
+}
+
+
+class _Produce:
+    """One Produce request."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._topics: list[Message] = []
+        self._pending = 1
+        """Batches without a result, and one more until all are submitted."""
+
+    def steps(self) -> Iterator[float | None]:
+        call = self._call
+        call.blocks_pipeline = True
+        # Waiting slows the producer down; an error could reorder one that is not idempotent.
+        while is_throttling(call.api, call.context) and call.node.clock.now() < call.began + THROTTLE_SECONDS_MAX:
+            yield THROTTLE_SECONDS
+        call.context.reservation.request_bytes = 0  # keep all of it reserved until the response
+        for topic in call.request.pop("topic_data"):
+            results: list[Message] = []
+            self._topics.append({"name": topic["name"], "partition_responses": results})
+            for partition in topic["partition_data"]:
+                results.append({"index": partition["index"]})
+                yield from self._submit(topic_name(topic["name"]), partition["records"] or b"", results[-1])
+                yield None
+        call.blocks_pipeline = False
+        self._finish_one()
+
+    def _submit(self, topic: str, records: bytes, response: Message) -> Iterator[None]:
+        call, key = self._call, (topic, partition_number(response["index"]))
+        if call.request["acks"] not in (0, 1, -1):
+            response["error_code"] = Code.INVALID_REQUIRED_ACKS
+            return
+        try:
+            header, payload = yield from self._validate(records)
+        except BatchInvalid as invalid:
+            if call.request["acks"]:
+                call.connection.link.warn(f"rejected a batch for topic {topic!r}: {invalid.message:.500}")
+            self._fail(response, make_error(invalid.code, invalid.message, hint=invalid.hint or None))
+            return
+        if (error := call.connection.refusals.check(key, header, call.number, call.node.clock.now())) is not None:
+            self._fail(response, error)
+            return
+        request = pb.ProduceRequest(timeout_ms=max(0, call.request["timeout_ms"]))
+        request.batches.add(topic=topic, partition=key[1]).batch.CopyFrom(seal(header, payload))
+        self._pending += 1
+        call.api.produce(call.context, request, partial(self._on_result, key, header, response), validated=True)
+
+    def _validate(self, records: bytes) -> Generator[None, None, tuple[BatchHeader, bytes]]:
+        limits, reservation = self._call.node.limits, self._call.context.reservation
+        header, payload = parse_batch(records, limits)
+        data = inflate_records(header.compression, payload, limits.inflated_size_bytes_max)
+        slices = validate_records(data, header.count, header.first_timestamp_ms, limits.headers_max)
+        try:
+            while True:
+                next(slices)
+                if reservation.has_room:  # otherwise finish now, so that inflated batches cannot pile up
+                    reservation.hold(len(data))
+                    yield
+                    reservation.release(len(data))
+        except StopIteration as finished:
+            # Not the client's own value: some send -1.
+            return header._replace(max_timestamp_ms=finished.value), payload
+
+    def _on_result(
+        self, key: tuple[str, int], header: BatchHeader, response: Message, result: pb.ProduceResult
+    ) -> None:
+        if result.HasField("error"):
+            connection = self._call.connection
+            connection.refusals.add(key, header, result.error, connection.requests_read, connection.node.clock.now())
+            self._fail(response, result.error)
+        else:
+            response["base_offset"] = result.base_offset
+            response["log_append_time_ms"] = result.append_time_ms or -1
+            response["log_start_offset"] = result.log_start_offset
+        self._finish_one()
+
+    def _fail(self, response: Message, error: pb.Error) -> None:
+        code = code_of(error)
+        response.update(error_code=_PRODUCE_CODES.get(code, code), error_message=text_of(error))
+        if not self._call.request["acks"]:  # only this makes such a producer refresh its metadata
+            self._call.connection.link.close(f"a produce with acks=0 failed: {text_of(error)}")
+
+    def _finish_one(self) -> None:
+        self._pending -= 1
+        if not self._pending:
+            self._call.reply({"responses": self._topics} if self._call.request["acks"] else None)
+
+
+def _init_producer_id(call: Call) -> None:
+    def on_response(response: pb.InitProducerResponse) -> None:
+        if response.HasField("error"):
+            call.reply({"error_code": Code.COORDINATOR_LOAD_IN_PROGRESS})
+        else:
+            call.reply({"producer_id": response.producer_id, "producer_epoch": response.producer_epoch})
+
+    if call.request["transactional_id"]:
+        call.connection.link.warn("transactions are not supported: remove transactional.id")
+        call.reply({"error_code": Code.UNSUPPORTED_VERSION})
+    else:
+        call.api.init_producer(call.context, pb.InitProducerRequest(), on_response)
+
+
+APIS: Final = (
+    Api(
+        key=0,
+        name="Produce",
+        # Versions 0 to 2 carry older message formats, which are refused. Without version 0 in this range, older
+        # librdkafka turns compression off (KAFKA-18659).
+        versions=(0, 11),
+        flexible_from=9,
+        request="""
+            transactional_id string 3+ null
+            acks int16
+            timeout_ms int32
+            topic_data []
+                name string
+                partition_data []
+                    index int32
+                    records bytes null
+        """,
+        response="""
+            responses []
+                name string
+                partition_responses []
+                    index int32
+                    error_code int16
+                    base_offset int64 default=-1
+                    log_append_time_ms int64 2+ default=-1
+                    log_start_offset int64 5+ default=-1
+                    record_errors [] 8+
+                        batch_index int32
+                        batch_index_error_message string null
+                    error_message string 8+ null
+            throttle_time_ms int32 1+
+        """,
+        handle=lambda call: call.run(_Produce(call).steps()),
+        pipelined=True,
+    ),
+    Api(
+        key=22,
+        name="InitProducerId",
+        versions=(0, 4),
+        flexible_from=2,
+        request="""
+            transactional_id string null
+            transaction_timeout_ms int32
+            producer_id int64 3+ default=-1
+            producer_epoch int16 3+ default=-1
+        """,
+        response="""
+            throttle_time_ms int32
+            error_code int16
+            producer_id int64 default=-1
+            producer_epoch int16 default=-1
+        """,
+        handle=_init_producer_id,
+    ),
+)

@@ -1,0 +1,198 @@
+"""Producing and fetching with real clients, and across protocols. The expected values are Apache Kafka's."""
+
+import asyncio
+
+import aiokafka
+import confluent_kafka as ck
+import kafka
+import pytest
+from aiokafka.record.memory_records import MemoryRecords
+from confluent_kafka.admin import OffsetSpec
+
+from quorumlog.node.listeners.kafka.errors import Code
+from tests.compat.release import Release, in_history
+from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields
+from tests.kafka.cluster import WAIT, fresh, until
+
+CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
+HEADERS = [("a", b"1"), ("a", b"2"), ("null", None), ("empty", b""), ("größe", b"\xff\0")]
+RECORDS = [(None, b"v" * 999, HEADERS, 5000), (b"", b"", [], 1), (b"k", None, [], 2**41), (None, None, [("", b"x")], 7)]
+AS_ARGUMENTS = [dict(zip(("key", "value", "headers", "timestamp"), one, strict=True)) for one in RECORDS]
+
+
+def numbered(count):
+    return [b"%d" % number for number in range(count)]
+
+
+def values(messages):
+    return [message.value() for message in messages]
+
+
+def read_natively(cluster, topic):
+    with cluster.native.consumer(topic, stop="latest") as consumer:
+        return list(consumer)
+
+
+def read_by_aiokafka(cluster, topic, count):
+    async def read():
+        async with aiokafka.AIOKafkaConsumer(bootstrap_servers=cluster.kafka, auto_offset_reset="earliest") as client:
+            client.assign([aiokafka.TopicPartition(topic, 0)])
+            return [await client.getone() for _ in range(count)]
+
+    return asyncio.run(read())
+
+
+def read_by_kafka_python(cluster, topic, count):
+    client = kafka.KafkaConsumer(topic, bootstrap_servers=cluster.kafka, auto_offset_reset="earliest")
+    try:
+        return [next(client) for _ in range(count)]
+    finally:
+        client.close()
+
+
+def listed(cluster, topic, spec):
+    (future,) = cluster.admin.list_offsets({ck.TopicPartition(topic, 0): spec}).values()
+    return future.result(WAIT).offset, future.result().timestamp
+
+
+def test_a_topic_is_created_on_first_use(cluster):
+    topic, client = fresh(), kafka.KafkaProducer(bootstrap_servers=cluster.kafka)
+    client.send(topic, b"Hello World!")
+    client.close()
+    assert [(one.partition, one.value) for one in read_natively(cluster, topic)] == [(0, b"Hello World!")]
+    assert cluster.admin.list_topics("no spaces", WAIT).topics["no spaces"].error.code() == Code.INVALID_TOPIC_EXCEPTION
+
+
+def test_keys_nulls_headers_and_timestamps_cross_protocols_both_ways(cluster):
+    topic, expected = cluster.topic(), RECORDS * 2
+    cluster.send(topic, AS_ARGUMENTS, compression_type="gzip")
+    with cluster.native.producer(compression="zstd") as producer:
+        for key, value, headers, at_ms in RECORDS:
+            producer.send(topic, value, key=key, headers=headers, timestamp=at_ms / 1000)
+    assert [(m.key(), m.value(), m.headers() or [], m.timestamp()[1]) for m in cluster.read(topic)] == expected
+    for read in (read_by_aiokafka, read_by_kafka_python):
+        assert [(r.key, r.value, list(r.headers), r.timestamp) for r in read(cluster, topic, 8)] == expected
+    native = read_natively(cluster, topic)
+    assert [(r.key, r.value, list(r.headers), round(r.timestamp * 1000)) for r in native] == expected
+
+
+def test_every_codec_is_stored_as_it_came(cluster):
+    topic, sent = cluster.topic(), [value * 2000 for value in numbered(30)]  # several snappy blocks
+
+    async def send_by_aiokafka(codec):
+        options = {"compression_type": codec, "max_batch_size": 1 << 18, "enable_idempotence": True}
+        async with aiokafka.AIOKafkaProducer(bootstrap_servers=cluster.kafka, **options) as client:
+            await asyncio.gather(*[await client.send(topic, value) for value in sent])
+
+    for codec in CODECS:
+        cluster.send(topic, sent, compression_type=codec)
+        asyncio.run(send_by_aiokafka(None if codec == "none" else codec))
+    assert values(cluster.read(topic)) == [one.value for one in read_natively(cluster, topic)] == sent * 10
+    with cluster.wire(topic) as wire:
+        batches = iter(MemoryRecords(fetch(wire, topic)["records"]).next_batch, None)
+    assert {(one.base_offset // 60, one.compression_type) for one in batches} == {(n, n) for n in range(5)}
+
+
+def test_a_high_compression_ratio_is_no_bomb(cluster):
+    topic = cluster.topic()
+    cluster.send(topic, [bytes(900_000)], compression_type="zstd")
+    assert values(cluster.read(topic)) == [one.value for one in read_natively(cluster, topic)] == [bytes(900_000)]
+
+
+def test_a_large_native_batch_is_read_in_pieces(cluster):
+    topic = cluster.topic()
+    with cluster.native.producer() as producer:
+        producer.send_many(topic, numbered(9000))
+    read = cluster.read(topic, offset=7, max_partition_fetch_bytes=40_000)
+    assert [(one.offset(), one.value()) for one in read] == list(enumerate(numbered(9000)))[7:]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not in_history(), reason="needs release 0.1 from the git history")
+def test_the_client_of_release_0_1_reads_what_kafka_clients_wrote(cluster, tmp_path):
+    topic, release = cluster.topic(), Release(tmp_path)
+    for codec in CODECS:
+        cluster.send(topic, AS_ARGUMENTS, compression_type=codec)
+    (tmp_path / "reader.py").write_text(
+        "import quorumlog, sys\n"
+        "with quorumlog.connect(sys.argv[1]) as client, client.consumer(sys.argv[2], stop='latest') as records:\n"
+        "    print([(r.key, r.value, list(r.headers), round(r.timestamp * 1000)) for r in records])\n"
+    )
+    assert release.run("reader", cluster.bootstrap, topic) == f"{RECORDS * len(CODECS)}\n"
+
+
+def test_offsets_by_time(cluster):
+    topic, times = cluster.topic(), [1000, 3000, 2000, 9000, 500, 5000]
+    assert listed(cluster, topic, OffsetSpec.max_timestamp()) == (-1, -1)
+    for some in (times[:3], times[3:]):
+        cluster.send(topic, [{"value": b"x" * 100, "timestamp": at} for at in some], compression_type="lz4")
+    found = [listed(cluster, topic, OffsetSpec.for_timestamp(at)) for at in (0, 1001, 2000, 9000, 9001)]
+    assert found == [(0, 1000), (1, 3000), (1, 3000), (3, 9000), (-1, -1)]
+    specs = (OffsetSpec.earliest(), OffsetSpec.latest(), OffsetSpec.max_timestamp())
+    assert [listed(cluster, topic, spec) for spec in specs] == [(0, -1), (6, -1), (3, 9000)]
+    (deleted,) = cluster.admin.delete_records([ck.TopicPartition(topic, 0, 4)]).values()
+    deleted.result(WAIT)
+    assert [listed(cluster, topic, spec) for spec in specs] == [(4, -1), (6, -1), (5, 5000)]
+
+
+def test_log_append_time_replaces_the_producers(cluster):
+    topic = cluster.topic(message_timestamp_type="LogAppendTime")
+    (sent,) = cluster.send(topic, [{"value": b"x", "timestamp": 5}])
+    stamp = (ck.TIMESTAMP_LOG_APPEND_TIME, round(read_natively(cluster, topic)[0].timestamp * 1000))
+    assert cluster.read(topic)[0].timestamp() == sent.timestamp() == stamp
+    assert stamp[1] > 5
+
+
+@pytest.mark.parametrize("settings", [{"enable_idempotence": True}, {"acks": 1}, {"acks": 0}], ids=str)
+def test_pipelined_batches_keep_their_order(cluster, settings):
+    topic = cluster.topic()
+    cluster.send(topic, numbered(1500), batch_num_messages=5, linger_ms=0, **settings)
+    until(lambda: listed(cluster, topic, OffsetSpec.latest())[0] == 1500, "records sent before the client left")
+    assert values(cluster.read(topic)) == numbered(1500)
+
+
+def test_responses_keep_their_order_behind_a_long_poll(cluster):
+    topic = cluster.topic()
+    with cluster.wire(topic) as wire:
+        wire.send("Fetch", 4, **fetch_fields(topic, wait_ms=60_000))
+        wire.send("Produce", 3, **produce_fields(topic, batch_of(b"unanswered"), acks=0))
+        wire.send("Produce", 3, **produce_fields(topic, batch_of(b"answered")))
+        cluster.send(topic, [b"wakes"])
+        assert b"wakes" in wire.receive()["responses"][0]["partitions"][0]["records"]
+        assert wire.receive()["responses"][0]["partition_responses"][0]["base_offset"] == 2
+    assert values(cluster.read(topic)) == [b"wakes", b"unanswered", b"answered"]
+
+
+def test_idempotence(cluster):
+    topic = cluster.topic()
+    with cluster.wire(topic) as wire:
+        who = wire.call("InitProducerId", 4)["producer_id"]
+        for value, epoch, sequence, expected in [
+            (b"x", 0, 1, (Code.UNKNOWN_PRODUCER_ID, -1)),
+            (b"a", 0, 0, (0, 0)),
+            (b"b", 0, 1, (0, 1)),
+            (b"a", 0, 0, (0, 0)),
+            (b"x", 0, 5, (Code.OUT_OF_ORDER_SEQUENCE_NUMBER, -1)),
+            (b"c", 1, 0, (0, 2)),
+            (b"x", 0, 2, (Code.INVALID_PRODUCER_EPOCH, -1)),
+        ]:
+            assert produce(wire, topic, batch_of(value, (who, epoch, sequence))) == expected
+    assert values(cluster.read(topic)) == [b"a", b"b", b"c"]
+    assert listed(cluster, topic, OffsetSpec.for_timestamp(1000)) == (0, 5000), "the node finds the largest timestamp"
+
+
+def test_fetch_errors(cluster):
+    topic = cluster.topic()
+    cluster.send(topic, [b"x"])
+    epoch = cluster.read(topic, offset=500)[0].leader_epoch()  # after a reset
+    with cluster.wire(topic) as wire:
+        assert fetch(wire, topic, current_leader_epoch=epoch, partition_max_bytes=0)["records"]
+        for asked, code in [
+            ({"offset": 2}, Code.OFFSET_OUT_OF_RANGE),
+            ({"offset": -5}, Code.OFFSET_OUT_OF_RANGE),
+            ({"partition": -1}, Code.UNKNOWN_TOPIC_OR_PARTITION),
+            ({"current_leader_epoch": epoch - 1}, Code.FENCED_LEADER_EPOCH),
+            ({"current_leader_epoch": epoch + 1}, Code.UNKNOWN_LEADER_EPOCH),
+        ]:
+            found = fetch(wire, topic, **asked)
+            assert (found["error_code"], found["high_watermark"], found["records"]) == (code, -1, b"")
