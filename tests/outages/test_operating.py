@@ -39,7 +39,7 @@ def test_two_wiped_nodes_found_no_cluster_beside_the_one_that_has_the_data() -> 
                 await init(*founders)
         survivor.kill()
         await asyncio.sleep(30.0)
-        with pytest.raises(Fatal, match="node 3 at node3:7170 takes"):
+        with pytest.raises(Fatal, match="node 3 at node3:7170 lists"):
             await init(first, second)
 
     play(act)

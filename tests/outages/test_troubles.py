@@ -105,7 +105,9 @@ def test_a_replica_that_falls_behind_until_it_has_caught_up() -> None:
         await scene.send()
         slow.disk.hanging = {"sync"}
         await scene.send()
-        await the_trouble(leader, "WARNING", f"node {slow.node_id}", says="have it: t partition 0", fix="its disk")
+        await the_trouble(
+            leader, "WARNING", f"node {slow.node_id}", says="under-replicated: t partition 0", fix="its disk"
+        )
         slow.disk.heal()
         await asyncio.sleep(SOON_SECONDS)
         assert not await troubles(leader)
@@ -122,7 +124,7 @@ def test_a_group_whose_member_hangs_and_then_is_gone() -> None:
             await consumer.poll(timeout=SOON_SECONDS)
             await consumer.commit()
             await scene.send()
-            await the_trouble(asked, "WARNING", "group billing", says="nothing was committed", fix="program hangs")
+            await the_trouble(asked, "WARNING", "group billing", says="nothing was committed", fix="consumer hangs")
         await the_trouble(asked, "WARNING", "group billing", says="no members, and a lag of 1", fix="start its")
 
     play(act)
