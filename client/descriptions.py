@@ -182,6 +182,8 @@ class NodeStatus:
     draining: bool = False
     heard_lately: tuple[int, ...] = ()
     catching_up: bool = False
+    feature_level_max: int | None = None
+    """The highest cluster feature level that its version supports."""
 
     @property
     def reachable(self) -> bool:
@@ -255,3 +257,5 @@ class ClusterStatus:
     leader: int | None
     nodes: tuple[NodeStatus, ...]
     moving: tuple[MovingPartition, ...] = ()
+    feature_level: int | None = None
+    """Which features are turned on; `client.cluster.upgrade` raises it."""

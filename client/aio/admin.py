@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.core.consumer.positions import text
+from quorumlog.aio.offsets import list_offsets
+from quorumlog.core.consumer.positions import PARTITION_MAX, Where, text, to_start, whole_number
 from quorumlog.core.metadata import describe
 from quorumlog.descriptions import TopicDescription
-from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TopicExists, UnknownTopic
+from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TopicExists, UnknownPartition, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_topic_name
 from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
@@ -44,7 +45,7 @@ class Topics:
 
         Args:
             name: 1 to 249 of the characters a-z A-Z 0-9 . _ -
-            partitions: how many, fixed from then on; None: 1.
+            partitions: how many; None: 1.
             replicas: copies of each; None: 3, or as many as there are nodes.
             configs: such as `{"retention.ms": "7d", "retention.bytes": "10GiB"}`; `describe` lists every name.
             if_not_exists: a topic of this name is fine, whatever it looks like.
@@ -88,12 +89,12 @@ class Topics:
             return found
         if validate_only:
             return describe(answer.topic)
-        await self._wait_for_leaders(name, answer.topic.topic_id, deadline)
+        await self._wait_for_leaders(answer.topic, deadline)
         return self._cluster.cache.description(name) or describe(answer.topic)
 
-    async def _wait_for_leaders(self, name: str, topic_id: bytes, deadline: Deadline) -> None:
+    async def _wait_for_leaders(self, topic: pb.TopicMetadata, deadline: Deadline) -> None:
         """Wait until the topic and its leaders are known: what follows would otherwise wait for that."""
-        pause = 0.01
+        name, pause = topic.name, 0.01
         while not deadline.passed:
             try:
                 await self._cluster.refresh([name], deadline.left())
@@ -101,7 +102,8 @@ class Topics:
                 if not error.retriable:
                     raise
             known = self._cluster.cache.topics.get(name)
-            if known is not None and known.topic_id == topic_id and known.leaders and all(known.leaders):
+            leaders = known.leaders if known is not None and known.topic_id == topic.topic_id else []
+            if len(leaders) >= len(topic.partitions) and all(leaders):
                 return
             self._cluster.waiting_for_leaders([name], deadline.began)
             await asyncio.sleep(deadline.remaining(pause))
@@ -162,6 +164,96 @@ class Topics:
                 return describe(answer.topic)
             failures += 1  # it was made again since, or whoever told of it is behind
             await asyncio.sleep(deadline.remaining(full_jitter(failures, self._cluster.rng)))
+
+    async def add_partitions(
+        self, name: str, *, total: int, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> TopicDescription:
+        """Raise a topic's partition count, and return the topic once its partitions have leaders or the time is over.
+
+        Existing records do not move. Most keys map to another partition afterwards, so records with one key are not
+        ordered across the change. Running producers and consumers notice it within about 30 seconds.
+
+        Args:
+            name: the topic.
+            total: the partition count afterwards. The current count is accepted and changes nothing.
+            validate_only: check everything, change nothing.
+            timeout: for all of it.
+
+        Raises:
+            UnknownTopic: there is none.
+            InvalidRequest: `total` is below the current count or above the limit.
+        """
+        deadline = Deadline(limit("timeout", timeout))
+        request = pb.AddPartitionsRequest(
+            total=whole_number("total", total, PARTITION_MAX), validate_only=validate_only
+        )
+        topic = await self._cluster.topic(name, deadline.left())
+        request.name, request.topic_id = name, topic.topic_id
+
+        async def call(connection: Connection, seconds: float) -> pb.AddPartitionsResponse:
+            return await connection.admin.AddPartitions(request, timeout=seconds)
+
+        answer = await self._cluster.ask_cluster_leader(call, deadline.left())
+        if not validate_only:
+            await self._wait_for_leaders(answer.topic, deadline)
+            if (known := self._cluster.cache.description(name)) is not None and len(known.partitions) >= total:
+                return known
+        return describe(answer.topic)
+
+    async def delete_records(
+        self,
+        name: str,
+        *,
+        before: Where | Mapping[int, int],
+        validate_only: bool = False,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> dict[int, int]:
+        """Permanently delete a topic's oldest records, and return the first remaining offset per partition.
+
+        Every offset is checked before anything is deleted. Disk space is freed in the background.
+
+        Args:
+            name: the topic.
+            before: the first offset to keep, by partition; or, for all partitions, a time or "latest".
+            validate_only: check everything, delete nothing.
+            timeout: for all of it. If it expires, some partitions may be done.
+
+        Raises:
+            OffsetOutOfRange: an offset is beyond the end of its partition.
+            InvalidRequest: a queue has not finished with these records.
+            UnknownTopic: there is none; also UnknownPartition.
+        """
+        deadline = Deadline(limit("timeout", timeout))
+        topic = await self._cluster.topic(name, deadline.left())
+        if isinstance(before, Mapping):
+            offsets = {whole_number("partition", one): whole_number("offset", at) for one, at in before.items()}
+        else:
+            position = to_start("before", before, "{partition: offset}")
+            listed = await list_offsets(self._cluster, topic, None, position, deadline)
+            offsets = {partition: at.offset for partition, at in listed.items()}
+        if (highest := max(offsets, default=0)) >= len(topic.leaders):
+            message = f"topic {name} has no partition {highest}, only 0 to {len(topic.leaders) - 1}"
+            raise UnknownPartition(message, hint="see quorumlog topic describe NAME", code="UNKNOWN_PARTITION")
+
+        async def delete(partition: int, dry_run: bool) -> tuple[int, int]:
+            request = pb.DeleteRecordsRequest(
+                topic_id=topic.topic_id,
+                topic=name,
+                partition=partition,
+                before_offset=offsets[partition],
+                validate_only=dry_run,
+            )
+
+            async def call(connection: Connection, seconds: float) -> pb.DeleteRecordsResponse:
+                return await connection.admin.DeleteRecords(request, timeout=seconds)
+
+            answer = await self._cluster.ask_partition_leader(name, partition, call, deadline.left())
+            return partition, answer.log_start_offset
+
+        starts = await asyncio.gather(*(delete(partition, True) for partition in offsets))
+        if not validate_only:
+            starts = await asyncio.gather(*(delete(partition, False) for partition in offsets))
+        return dict(sorted(starts))
 
     async def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Delete a topic and its records, for good.

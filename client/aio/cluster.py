@@ -181,6 +181,9 @@ class Cluster:
         for address in self._candidates():
             with contextlib.suppress(QuorumlogError):
                 await self.ask(address, call, METADATA_SECONDS, awaited=False)
+                if stale := self.cache.stale_topics():  # partitions may have been added
+                    describe = self._metadata_call(pb.MetadataRequest(topics=stale))
+                    await self.ask(address, describe, METADATA_SECONDS, awaited=False)
                 break
 
     async def close(self) -> None:

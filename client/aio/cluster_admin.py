@@ -8,8 +8,8 @@ from typing import NamedTuple
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes, ask_status
-from quorumlog.core.consumer.positions import text
-from quorumlog.core.status import moving_partitions, node_status, placement_changes, reach, unreachable
+from quorumlog.core.consumer.positions import PARTITION_MAX, text, whole_number
+from quorumlog.core.status import feature_level, moving_partitions, node_status, placement_changes, reach, unreachable
 from quorumlog.descriptions import (
     ClusterStatus,
     MovingPartition,
@@ -19,7 +19,7 @@ from quorumlog.descriptions import (
     Recovery,
     ReplicaDescription,
 )
-from quorumlog.errors import InvalidRequest, NotLeader, NotYetAvailable, Outcome, QuorumlogError
+from quorumlog.errors import Fatal, InvalidRequest, NotLeader, NotYetAvailable, Outcome, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
 from quorumlog.util.durations import Timeout, limit
@@ -79,7 +79,7 @@ class ClusterAdmin:
         answered = {node.node_id: told[node.address] for node in nodes if node.reachable}
         told_by = leader if leader in answered else min(answered, default=None)
         moving = moving_partitions(answered[told_by]) if told_by is not None else ()
-        return ClusterStatus(answer.cluster_id, leader, nodes, moving)
+        return ClusterStatus(answer.cluster_id, leader, nodes, moving, feature_level(answered.values()))
 
     async def moving(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> tuple[MovingPartition, ...]:
         """Return what is not yet where it shall be, as the leader of the cluster's metadata says."""
@@ -92,6 +92,32 @@ class ClusterAdmin:
             return answer
 
         return moving_partitions(await self._cluster.ask_cluster_leader(call, limit("timeout", timeout)))
+
+    async def upgrade(
+        self, *, to: int | None = None, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> tuple[int, int]:
+        """Raise the cluster's feature level, and return the level before and after. This cannot be undone.
+
+        Args:
+            to: the level; None: the newest.
+            validate_only: check the nodes, change nothing.
+            timeout: for the answer.
+
+        Raises:
+            Fatal: with code UNSUPPORTED_VERSION, if a node is down or its version does not support the level.
+        """
+        if to is not None and not whole_number("to", to, PARTITION_MAX):
+            raise InvalidRequest("to=0 is not a feature level", hint="levels count from 1")
+        request = pb.UpgradeClusterRequest(feature_level=to or 0, validate_only=validate_only)
+
+        async def call(connection: Connection, seconds: float) -> pb.UpgradeClusterResponse:
+            if not (status := await ask_status(connection, seconds)).feature_level_max:
+                message = f"cannot upgrade: node {status.node_id} supports only level 1"
+                raise Fatal(message, hint="run the new version on every node first", code="UNSUPPORTED_VERSION")
+            return await connection.admin.UpgradeCluster(request, timeout=seconds)
+
+        answer = await self._cluster.ask_cluster_leader(call, limit("timeout", timeout))
+        return answer.previous_feature_level, answer.feature_level
 
     async def add(
         self, address: str, *, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT

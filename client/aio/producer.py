@@ -11,6 +11,7 @@ from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.dispatch import Dispatcher
 from quorumlog.aio.timeouts import within
+from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.batch import Headers, PendingBatch
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
 from quorumlog.core.producer.partitioner import StickyPartitioner
@@ -181,7 +182,8 @@ class Producer(Typed[SentV, SentK]):
         if type(value) is not bytes or (key is not None and type(key) is not bytes):
             value, key = check_record(value, key)
         if partition is not None:
-            _check_partition(topic, route, partition)
+            if not _has_partition(topic, route, partition):
+                return None
         elif key is not None:
             partition = route.partitioner.for_key(key)
         else:
@@ -256,8 +258,8 @@ class Producer(Typed[SentV, SentK]):
         if route is None or core is None or self._process != PROCESS.generation:
             self._check_usable()
             return None
-        if partition is not None:
-            _check_partition(topic, route, partition)
+        if partition is not None and not _has_partition(topic, route, partition):
+            return None
         try:
             return plan_chunks(
                 topic,
@@ -391,6 +393,7 @@ class Producer(Typed[SentV, SentK]):
             self._core.limit_topic(topic, known.max_message_bytes)
             partitioner = StickyPartitioner(len(known.leaders), self._cluster.rng)
             self._routes[topic] = _Route(known.topic_id, partitioner)
+            self._cluster.cache.listeners.add(self)
         except QuorumlogError as error:
             self._failures[topic] = monotonic(), error
             return error
@@ -398,11 +401,17 @@ class Producer(Typed[SentV, SentK]):
             del self._lookups[topic]
         return None
 
+    def _on_topic(self, topic: Topic) -> None:
+        route = self._routes.get(topic.name)
+        if route is not None and route.topic_id == topic.topic_id and len(topic.leaders) > route.partitioner.count:
+            route.partitioner = StickyPartitioner(len(topic.leaders), self._cluster.rng)
+
     async def _ask_for_limit(self, topic: str, route: _Route, deadline: Deadline) -> None:
-        route.limit_doubted = False
+        route.limit_doubted, partitioner = False, route.partitioner
         with contextlib.suppress(QuorumlogError):  # then what was known before decides
             await self._cluster.refresh([topic], deadline.remaining(ATTEMPT_SECONDS))
-        route.limit_asked_at = monotonic()
+        if route.partitioner is partitioner:  # a topic that has just grown may grow again at once
+            route.limit_asked_at = monotonic()
         known = self._cluster.cache.topics.get(topic)
         if known is not None and self._core is not None:
             self._core.limit_topic(topic, known.max_message_bytes)
@@ -527,12 +536,16 @@ def _not_looked_up(topic: str, deadline: Deadline) -> TimedOut:
     )
 
 
-def _check_partition(topic: str, route: _Route, partition: int) -> None:
+def _has_partition(topic: str, route: _Route, partition: int) -> bool:
+    """False if the topic must be looked up again first, because the partition may have been added."""
     if type(partition) is not int:
         raise InvalidRequest(f"partition={partition!r} is not a number", hint="partitions count from 0")
     if not 0 <= partition < route.partitioner.count:
+        if partition >= 0 and route.doubt_limit():
+            return False
         raise UnknownPartition(
             f"topic {topic} has no partition {partition}, only 0 to {route.partitioner.count - 1}",
             hint="see quorumlog topic describe NAME",
             code="UNKNOWN_PARTITION",
         )
+    return True

@@ -100,12 +100,30 @@ class Subscription:
             await self._take(settings.partitions, deadline)
         else:
             topics = [await self._cluster.topic(name, deadline.left()) for name in settings.topics]
+            self._core.first_counts = {topic.topic_id: len(topic.leaders) for topic in topics}
             if settings.group is None:
                 await self._take({topic.name: range(len(topic.leaders)) for topic in topics}, deadline)
             else:
                 self._join(settings.group, settings.topics)
         self._fetcher = Fetcher(self._cluster, self._core)
         self._fetcher.wake()
+        has_stop = settings.fetch.stop is not None or settings.fetch.stop_offset is not None
+        if settings.group is None and settings.partitions is None and not has_stop:
+            self._cluster.cache.listeners.add(self)
+            for topic in self._cluster.cache.topics.values():
+                self._on_topic(topic)
+
+    def _on_topic(self, topic: Topic) -> None:
+        """Read partitions that were added to a topic. A group gets them from its coordinator instead."""
+        first = self._core.cursors.get(TopicPartition(topic.name, 0))
+        if first is not None and first.topic_id == topic.topic_id and not self._closed:
+            self._take_missing(topic)
+            self._changed()
+
+    def _take_missing(self, topic: Topic) -> None:
+        for partition in range(len(topic.leaders)):
+            if (tp := TopicPartition(topic.name, partition)) not in self._core.cursors:
+                self._core.add(tp, topic.topic_id, None)
 
     async def _discover(self, deadline: Deadline) -> None:
         settings = self._settings
@@ -114,6 +132,7 @@ class Subscription:
                 await self._cluster.topic(name, deadline.left())
         watcher = TopicWatcher(self._cluster, settings.partitions or settings.topics, settings.pattern)
         await watcher.start(deadline.left())
+        self._core.first_counts = {topic.topic_id: len(topic.leaders) for topic in watcher.topics.values()}
         self._core.first_topics = {topic.topic_id for topic in watcher.topics.values()}
         if settings.partitions is None and settings.fetch.stop is None and settings.fetch.stop_offset is None:
             self._subscribe(watcher.topics)
@@ -142,9 +161,7 @@ class Subscription:
             for tp in [tp for tp, cursor in core.cursors.items() if cursor.topic_id not in ids]:
                 core.remove(tp)
             for topic in topics.values():
-                for partition in range(len(topic.leaders)):
-                    if (tp := TopicPartition(topic.name, partition)) not in core.cursors:
-                        core.add(tp, topic.topic_id, None)
+                self._take_missing(topic)
         self._changed()
 
     async def _take(self, wanted: Partitions, deadline: Deadline) -> None:

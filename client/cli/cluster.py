@@ -11,6 +11,7 @@ from quorumlog.cli.doctor.command import consult, describe_diagnosis
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.members import add_verbs
 from quorumlog.cli.output import Progress, print_json, print_table, size
+from quorumlog.cli.upgrade import add_upgrade
 from quorumlog.cli.waiting import Waiting
 from quorumlog.descriptions import ClusterStatus, MovingPartition, NodeStatus
 from quorumlog.errors import QuorumlogError
@@ -60,6 +61,7 @@ def cluster(parser: argparse.ArgumentParser) -> None:
     for verb in (init, status, transfer):
         add_common(verb)
     add_verbs(verbs)
+    add_upgrade(verbs)
 
 
 def run_init(arguments: argparse.Namespace) -> int:
@@ -133,7 +135,7 @@ def run_status(arguments: argparse.Namespace) -> int:
         print_json(status_json(status))
         return 0
     leader = f"node {status.leader}" if status.leader is not None else "no node at the moment"
-    print(f"cluster {status.cluster_id.hex()}, led by {leader}\n")
+    print(f"cluster {status.cluster_id.hex()}, led by {leader}\nfeature level {status.feature_level or 'unknown'}\n")
     print_table(
         ("node", "address", "host", "state", "version", "replicas", "leads", "stored", "disk free", "syncs"),
         [_row(node) for node in status.nodes],
@@ -227,6 +229,7 @@ def status_json(status: ClusterStatus) -> dict[str, object]:
     return {
         "cluster_id": status.cluster_id.hex(),
         "leader": status.leader,
+        "feature_level": status.feature_level,
         "nodes": [_node_json(node) for node in status.nodes],
         "moving": [
             {
@@ -251,6 +254,7 @@ def _node_json(node: NodeStatus) -> dict[str, object]:
         "rack": node.rack,
         "state": node.state,
         "catching_up": node.catching_up,
+        "feature_level_max": node.feature_level_max,
         "draining": node.draining,
         "error": node.error or None,
         "version": node.version or None,

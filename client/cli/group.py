@@ -83,7 +83,7 @@ def run_describe(arguments: argparse.Namespace) -> int:
 def run_reset(arguments: argparse.Namespace) -> int:
     """Set a group's offsets."""
     with open_client(arguments) as client:
-        offsets = _offsets(client, arguments)
+        offsets = resolve_offsets(client, arguments, arguments.to)
         is_new = not _exists(client, arguments)
         if not arguments.dry_run:
             client.groups.reset(arguments.group, arguments.topic, to=offsets, timeout=arguments.timeout)
@@ -113,9 +113,8 @@ def _exists(client: Client, arguments: argparse.Namespace) -> bool:
     return True
 
 
-def _offsets(client: Client, arguments: argparse.Namespace) -> dict[int, int]:
-    """Return the offset per partition that `--to` means."""
-    to: Position = arguments.to
+def resolve_offsets(client: Client, arguments: argparse.Namespace, to: Position) -> dict[int, int]:
+    """Return the offset that a position means in each chosen partition of the topic."""
     where = to.word or (to.time if to.time is not None else "earliest")
     known = client.offsets(arguments.topic, at=where, timeout=arguments.timeout)
     unknown = [number for number in arguments.partition or () if number not in known]

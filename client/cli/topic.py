@@ -1,9 +1,12 @@
 """`quorumlog topic`."""
 
 import argparse
+from dataclasses import replace
+from functools import partial
 
-from quorumlog.cli.arguments import add_common, open_client, pair, pairs, positive_32
+from quorumlog.cli.arguments import add_common, open_client, pair, pairs, position, positive_32, whole_32
 from quorumlog.cli.errors import CommandFailed, UsageError
+from quorumlog.cli.group import resolve_offsets
 from quorumlog.cli.output import plain, print_json, print_table
 from quorumlog.descriptions import TopicDescription
 from quorumlog.util.clock import monotonic
@@ -36,8 +39,15 @@ def topic(parser: argparse.ArgumentParser) -> None:
     describe.add_argument("name", help="topic name")
     describe.set_defaults(run=run_describe)
 
-    alter = verbs.add_parser("alter", help="change the configs of a topic")
+    alter = verbs.add_parser("alter", help="change the configs of a topic, or add partitions")
     alter.add_argument("name", help="topic name")
+    alter.add_argument(
+        "-p",
+        "--partitions",
+        type=positive_32,
+        metavar="TOTAL",
+        help="raise the number of partitions to this; most keys then map to another partition",
+    )
     alter.add_argument("-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help=CONFIG_HELP)
     alter.add_argument("--reset", action="append", default=[], metavar="KEY", help="restore a config's default")
     alter.add_argument("-d", "--dry-run", action="store_true", help="validate without changing the topic")
@@ -48,7 +58,16 @@ def topic(parser: argparse.ArgumentParser) -> None:
     delete.add_argument("--if-exists", action="store_true", help="succeed if the topic does not exist")
     delete.set_defaults(run=run_delete)
 
-    for verb in (create, listing, describe, alter, delete):
+    trim = verbs.add_parser("delete-records", help="permanently delete the oldest records of a topic")
+    trim.add_argument("topic", metavar="name", help="topic name")
+    trim.add_argument(
+        "--before", type=position, required=True, metavar="end|OFFSET|@TIME", help="the first record to keep"
+    )
+    trim.add_argument("-p", "--partition", type=whole_32, action="append", help="only this partition; repeatable")
+    trim.add_argument("-d", "--dry-run", action="store_true", help="show the new start offsets without deleting")
+    trim.set_defaults(run=run_delete_records)
+
+    for verb in (create, listing, describe, alter, delete, trim):
         add_common(verb)
 
 
@@ -129,16 +148,20 @@ def run_describe(arguments: argparse.Namespace) -> int:
 def run_alter(arguments: argparse.Namespace) -> int:
     """Change configurations."""
     configs = pairs("-c", arguments.config)
-    if not configs and not arguments.reset:
-        raise UsageError("nothing to change", "give -c KEY=VALUE or --reset KEY")
+    if not configs and not arguments.reset and not arguments.partitions:
+        raise UsageError("nothing to change", "give -c KEY=VALUE, --reset KEY or --partitions TOTAL")
     with open_client(arguments) as client:
-        altered = client.topics.alter(
-            arguments.name,
-            set=configs,
-            reset=arguments.reset,
-            validate_only=arguments.dry_run,
-            timeout=arguments.timeout,
-        )
+        name, timeout = arguments.name, arguments.timeout
+        alter = partial(client.topics.alter, name, set=configs, reset=arguments.reset, timeout=timeout)
+        grow = partial(client.topics.add_partitions, name, total=arguments.partitions, timeout=timeout)
+        if not arguments.partitions:
+            altered = alter(validate_only=arguments.dry_run)
+        elif not configs and not arguments.reset:
+            altered = grow(validate_only=arguments.dry_run)
+        else:
+            grow(validate_only=True)  # so that a bad count leaves the configs unchanged
+            new_configs = alter(validate_only=arguments.dry_run).configs
+            altered = replace(grow(validate_only=arguments.dry_run), configs=new_configs)
     return _changed(arguments, altered, "would be changed" if arguments.dry_run else "changed")
 
 
@@ -150,6 +173,22 @@ def run_delete(arguments: argparse.Namespace) -> int:
         print_json({"topic": arguments.name, "deleted": True})
     else:
         print(f"topic {arguments.name} deleted")
+    return 0
+
+
+def run_delete_records(arguments: argparse.Namespace) -> int:
+    """Move the log start offsets forward."""
+    with open_client(arguments) as client:
+        before = resolve_offsets(client, arguments, arguments.before)
+        starts = client.topics.delete_records(
+            arguments.topic, before=before, validate_only=arguments.dry_run, timeout=arguments.timeout
+        )
+    if arguments.output == "json":
+        partitions = [{"partition": partition, "log_start_offset": start} for partition, start in starts.items()]
+        print_json({"topic": arguments.topic, "partitions": partitions, "dry_run": arguments.dry_run})
+    else:
+        column = "would start at" if arguments.dry_run else "starts at"
+        print_table(("topic", "partition", column), [(arguments.topic, *entry) for entry in starts.items()])
     return 0
 
 

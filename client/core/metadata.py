@@ -2,6 +2,8 @@
 wrong at any time."""
 
 from dataclasses import dataclass, field, replace
+from typing import Protocol
+from weakref import WeakSet
 
 from quorumlog.descriptions import ConfigEntry, PartitionDescription, TopicDescription
 from quorumlog.errors import QuorumlogError, from_wire
@@ -26,6 +28,12 @@ class Topic:
         return int(own) if own.isdecimal() else None
 
 
+class TopicListener(Protocol):
+    """A producer or consumer that must learn of added partitions."""
+
+    def _on_topic(self, topic: Topic) -> None: ...
+
+
 @dataclass(slots=True)
 class MetadataCache:
     """The beliefs. `version` grows with every change, so that others can tell whether to look again."""
@@ -35,6 +43,10 @@ class MetadataCache:
     nodes: dict[int, pb.NodeInfo] = field(default_factory=dict)
     cluster_leader: str = ""
     version: int = 0
+    catalogue_version: int = 0
+    """Of the node that answered last."""
+    listeners: WeakSet[TopicListener] = field(default_factory=WeakSet)
+    """Told of each topic that is new in the cache, or has more partitions than before."""
 
     def update(self, response: pb.MetadataResponse, address: str = "") -> dict[str, QuorumlogError]:
         """Take over the answer of the node at `address` and return the topics it had errors for.
@@ -45,6 +57,7 @@ class MetadataCache:
         without the coordination plane it never knows one, and no node may know them all.
         """
         self.version += 1
+        self.catalogue_version = response.catalogue_version
         if response.cluster_id:
             self.cluster_id = response.cluster_id
         if response.nodes:
@@ -69,6 +82,8 @@ class MetadataCache:
                 return
             known = None
         count = max((partition.partition for partition in topic.partitions), default=-1) + 1
+        if known is not None and count < len(known.leaders) and catalogue_version < known.catalogue_version:
+            return  # that node has not heard of the added partitions yet
         leaders: list[tuple[str, int] | None] = [None] * count
         for partition in topic.partitions:
             number = partition.partition
@@ -82,6 +97,13 @@ class MetadataCache:
         if known is not None:
             catalogue_version = max(catalogue_version, known.catalogue_version)
         self.topics[topic.name] = Topic(topic.name, topic.topic_id, leaders, describe(topic), catalogue_version)
+        if known is None or count > len(known.leaders):
+            for listener in list(self.listeners):
+                listener._on_topic(self.topics[topic.name])
+
+    def stale_topics(self) -> list[str]:
+        """Return the topics that were last described before the cluster's metadata changed."""
+        return [name for name, topic in self.topics.items() if topic.catalogue_version < self.catalogue_version]
 
     def description(self, topic: str) -> TopicDescription | None:
         """Return a topic with the leaders believed in, whoever has named them; None where it is not known."""

@@ -26,6 +26,7 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
         state=answer.state,
         catching_up=answer.catching_up,
         version=answer.version,
+        feature_level_max=answer.feature_level_max or 1,
         incarnation=answer.incarnation,
         replicas=tuple(_replica(replica) for replica in answer.replicas),
         findings=tuple(
@@ -47,6 +48,11 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
         draining=node.draining,
         heard_lately=tuple(answer.heard_lately),
     )
+
+
+def feature_level(answers: Iterable[pb.StatusResponse]) -> int | None:
+    """Return the cluster's feature level; None if no member answered. Release 0.1 reports none, and is at level 1."""
+    return max((answer.feature_level or 1 for answer in answers if answer.cluster_id), default=None)
 
 
 def unreachable(node: pb.NodeInfo, error: QuorumlogError) -> NodeStatus:

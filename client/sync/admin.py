@@ -79,6 +79,27 @@ class TopicsFace:
             self._topics.alter(name, set=set, reset=reset, validate_only=validate_only, timeout=timeout), timeout
         )
 
+    def add_partitions(
+        self, name: str, *, total: int, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> TopicDescription:
+        """Raise a topic's partition count to `total`. Most keys map to another partition afterwards."""
+        return self._session.call(
+            self._topics.add_partitions(name, total=total, validate_only=validate_only, timeout=timeout), timeout
+        )
+
+    def delete_records(
+        self,
+        name: str,
+        *,
+        before: Where | Mapping[int, int],
+        validate_only: bool = False,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> dict[int, int]:
+        """Permanently delete a topic's oldest records, and return the first remaining offset per partition."""
+        return self._session.call(
+            self._topics.delete_records(name, before=before, validate_only=validate_only, timeout=timeout), timeout
+        )
+
     def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Delete a topic and its records, for good."""
         self._session.call(self._topics.delete(name, if_exists=if_exists, timeout=timeout), timeout)
@@ -155,6 +176,12 @@ class ClusterFace:
     def moving(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> tuple[MovingPartition, ...]:
         """Return what is not yet where it shall be."""
         return self._session.call(self._cluster.moving(timeout=timeout), timeout)
+
+    def upgrade(
+        self, *, to: int | None = None, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> tuple[int, int]:
+        """Raise the cluster's feature level, and return the level before and after. This cannot be undone."""
+        return self._session.call(self._cluster.upgrade(to=to, validate_only=validate_only, timeout=timeout), timeout)
 
     def add(self, address: str, *, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> NodeDescription:
         """Take a node in that waits at this peer address."""

@@ -34,7 +34,9 @@ def test_a_healthy_cluster_is_one_line() -> None:
     found = healthy()
     diagnoses = judge(found)
     assert diagnoses == []
-    assert report(found, diagnoses) == ("healthy: the 3 nodes of the cluster and their 0 replicas have no problems")
+    assert report(found, diagnoses) == (
+        "healthy: the 3 nodes of the cluster and their 0 replicas have no problems; feature level 1"
+    )
     assert report_json(found, diagnoses)["healthy"] is True
     assert report_json(found, diagnoses)["findings"] == []
 
@@ -66,7 +68,7 @@ def test_a_dead_majority_is_one_problem_however_much_follows_from_it() -> None:
     assert report(found, judge(found)).splitlines() == [
         problem,
         fix,
-        "PROBLEM 1, WARNING 0, INFO 0; 1 node with 0 replicas answered, 2 did not",
+        "PROBLEM 1, WARNING 0, INFO 0; 1 node with 0 replicas answered, 2 did not; feature level 1",
     ]
 
 

@@ -11,7 +11,7 @@ with (
     client.consumer("load", group="load", start="earliest") as consumer,
 ):
     sent, seen = 0, set()
-    while not select.select([sys.stdin], [], [], 0.02)[0]:
+    while not select.select([sys.stdin], [], [], 0.1)[0]:
         for _ in range(9):
             producer.send("load", b"%d" % sent, partition=sent % 3)
             sent += 1

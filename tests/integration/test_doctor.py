@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 
+from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from tests.integration.cluster import LocalCluster, NodeProcess, eventually
 from tests.integration.conftest import MakeCluster
@@ -36,7 +37,7 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
     groups = len(cluster.node(1).status().replicas)  # type: ignore[union-attr]
     cluster.until_ready()
     assert doctor(cluster.node(1), 0) == [
-        f"healthy: the 3 nodes of the cluster and their {3 * groups} replicas have no problems"
+        f"healthy: the 3 nodes of the cluster and their {3 * groups} replicas have no problems; feature level {NEWEST}"
     ]
 
     survivor, second, third = cluster.nodes
@@ -53,7 +54,7 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
     assert "node 1" not in problem, "that others do not hear of it goes without saying"
     assert rest == [
         "         fix: start the node (quorumlog dev, or quorumlog node), or check the port",
-        f"PROBLEM 1, WARNING 0, INFO 0; 2 nodes with {2 * groups} replicas answered, 1 did not",
+        f"PROBLEM 1, WARNING 0, INFO 0; 2 nodes with {2 * groups} replicas answered, 1 did not; feature level {NEWEST}",
     ]
 
     moved = quorumlog("cluster", "transfer", "events", "0", "--to", "3", "--timeout", "1", node=survivor, code=1)
@@ -80,7 +81,10 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
         "         fix: start the node (quorumlog dev, or quorumlog node), or check the port; only if permanently lost: "
         "quorumlog cluster recover --all, then quorumlog cluster drain and remove"
     )
-    assert summary == f"PROBLEM 1, WARNING 0, INFO 0; 1 node with {groups} replicas answered, 2 did not"
+    assert (
+        summary
+        == f"PROBLEM 1, WARNING 0, INFO 0; 1 node with {groups} replicas answered, 2 did not; feature level {NEWEST}"
+    )
     status = survivor.status()
     assert status is not None
     (finding,) = status.findings

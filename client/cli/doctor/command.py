@@ -13,6 +13,7 @@ from quorumlog.cli.doctor.examine import ATTEMPT_SECONDS, SEVERITIES, Examinatio
 from quorumlog.cli.doctor.sample import take_sample
 from quorumlog.cli.errors import FAILED
 from quorumlog.cli.output import print_json
+from quorumlog.core.status import feature_level
 from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
 
@@ -57,15 +58,17 @@ def report(found: Examination, diagnoses: Sequence[Diagnosis]) -> str:
     """Return the report for people; of a healthy cluster one line."""
     nodes = len({answer.node_id for answer in found.answers.values()})
     replicas = sum(len(answer.replicas) for answer in found.answers.values())
+    level = feature_level(found.answers.values())
+    at_level = f"; feature level {level}" if level else ""
     if not diagnoses:
-        return f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas have no problems"
+        return f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas have no problems{at_level}"
     lines = [describe_diagnosis(diagnosis) for diagnosis in diagnoses]
     count = Counter(diagnosis.severity for diagnosis in diagnoses)
     summary = ", ".join(f"{severity} {count[severity]}" for severity in SEVERITIES)
     lines.append(
         f"{summary}; {nodes} node{'s' * (nodes != 1)} with {replicas} replicas answered, {len(found.failures)} did not"
     )
-    return "\n".join(lines)
+    return "\n".join(lines) + at_level
 
 
 def report_json(found: Examination, diagnoses: Sequence[Diagnosis]) -> dict[str, object]:
@@ -76,6 +79,7 @@ def report_json(found: Examination, diagnoses: Sequence[Diagnosis]) -> dict[str,
             {"address": address, "node_id": answer.node_id, "state": answer.state, "version": answer.version}
             for address, answer in sorted(found.answers.items(), key=lambda entry: (entry[1].node_id, entry[0]))
         ],
+        "feature_level": feature_level(found.answers.values()),
         "unreachable": sorted(found.failures),
         "findings": [
             {

@@ -14,6 +14,7 @@ from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.doctor.causes import Diagnosis, by_cause
 from quorumlog.cli.doctor.consumers import Coordinated, ask_coordinator
+from quorumlog.core.status import feature_level
 from quorumlog.errors import ConnectionFailed, QuorumlogError, TimedOut
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.clock import monotonic
@@ -133,6 +134,14 @@ def _cluster(answers: Iterable[pb.StatusResponse]) -> Iterable[Diagnosis]:
             "cluster",
             f"its nodes run different releases: {', '.join(versions)}",
             "finish the upgrade",
+        )
+    level, supported = feature_level(members), min((answer.feature_level_max for answer in members), default=0)
+    if level is not None and level < supported:
+        yield Diagnosis(
+            "INFO",
+            "cluster",
+            f"it is at feature level {level}, and its nodes support level {supported}",
+            "once you no longer need to go back to the old version, run: quorumlog cluster upgrade",
         )
 
 

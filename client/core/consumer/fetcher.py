@@ -140,6 +140,8 @@ class FetchCore:
         self._paused: dict[TopicPartition, bool] = {}
         self.first_topics: set[bytes] | None = None
         """Ids of the topics that existed at the start, if more can come. "latest" skips nothing in a later one."""
+        self.first_counts: dict[bytes, int] = {}
+        """Partition counts at the start, by topic id. "latest" skips nothing in an added partition either."""
 
     # -- partitions
 
@@ -147,7 +149,9 @@ class FetchCore:
         """Consume a partition from `position`, or from where `start` says."""
         assert tp not in self.cursors, f"{tp} is consumed already"
         start = self.settings.start
-        if start == "latest" and self.first_topics is not None and topic_id not in self.first_topics:
+        new_topic = self.first_topics is not None and topic_id not in self.first_topics
+        new_partition = topic_id in self.first_counts and tp.partition >= self.first_counts[topic_id]
+        if start == "latest" and (new_topic or new_partition):
             start = "earliest"
         cursor = Cursor(tp, topic_id, position, start)
         cursor.stop = self.settings.stop_offset

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from quorumlog.node.listeners.kafka import (
+    admin_configs,
+    admin_topics,
     fetch,
     group_admin,
     group_offsets,
@@ -52,6 +54,8 @@ APIS: Final[dict[int, Api]] = {
         *produce.APIS,
         *fetch.APIS,
         *list_offsets.APIS,
+        *admin_configs.APIS,
+        *admin_topics.APIS,
         *metadata.APIS,
         *groups.APIS,
         *group_offsets.APIS,

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from quorumlog.node.bootstrap.join import NodeJoin
+from quorumlog.node.metadata.features import ADVERTISED
 from quorumlog.node.net.transport import Transport
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
@@ -30,7 +31,11 @@ def test_a_former_member_cannot_be_added_with_the_data_that_it_had(
     async def identify(transport: Transport, address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
         assert (address, name) == ("node2:7170", "the node")
         return peer_pb2.IdentifyResponse(
-            node_id=2, incarnation=incarnation(9), cluster_id=lone.broker.founding.cluster_id, peer_address=address
+            features=ADVERTISED,
+            node_id=2,
+            incarnation=incarnation(9),
+            cluster_id=lone.broker.founding.cluster_id,
+            peer_address=address,
         )
 
     monkeypatch.setattr("quorumlog.node.bootstrap.join.identify", identify)
@@ -53,7 +58,9 @@ def test_a_node_that_may_have_missed_an_admission_calls_nobody_a_former_member(
     world.run(seconds)
 
     async def identify(transport: Transport, address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
-        return peer_pb2.IdentifyResponse(node_id=4, incarnation=incarnation(9), cluster_id=world.founding.cluster_id)
+        return peer_pb2.IdentifyResponse(
+            features=ADVERTISED, node_id=4, incarnation=incarnation(9), cluster_id=world.founding.cluster_id
+        )
 
     monkeypatch.setattr("quorumlog.node.bootstrap.join.identify", identify)
     admission = NodeJoin(node.broker, Transport(None), wake=lambda: world.run(10.0), meet=lambda node: None)
@@ -67,7 +74,11 @@ def test_a_node_that_is_asked_to_add_itself_says_that_it_is_a_member(monkeypatch
 
     async def identify(transport: Transport, address: str, name: str, seconds: float) -> peer_pb2.IdentifyResponse:
         return peer_pb2.IdentifyResponse(
-            node_id=1, incarnation=myself.incarnation, cluster_id=lone.broker.founding.cluster_id, peer_address=address
+            features=ADVERTISED,
+            node_id=1,
+            incarnation=myself.incarnation,
+            cluster_id=lone.broker.founding.cluster_id,
+            peer_address=address,
         )
 
     monkeypatch.setattr("quorumlog.node.bootstrap.join.identify", identify)
