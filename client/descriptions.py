@@ -1,4 +1,4 @@
-"""What the cluster says about itself: topics, groups, nodes. Immutable snapshots."""
+"""Immutable descriptions of topics, groups and nodes."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -8,7 +8,7 @@ from quorumlog.records import TopicPartition
 
 @dataclass(frozen=True, slots=True)
 class PartitionDescription:
-    """One partition: its leader (None: not known just now) and the nodes that hold a replica."""
+    """A partition's leader (None if unknown) and the nodes that hold its replicas."""
 
     partition: int
     leader: int | None
@@ -19,7 +19,7 @@ class PartitionDescription:
 
 @dataclass(frozen=True, slots=True)
 class ConfigEntry:
-    """One configuration of a topic."""
+    """One setting of a topic."""
 
     name: str
     value: str
@@ -29,7 +29,7 @@ class ConfigEntry:
 
 @dataclass(frozen=True, slots=True)
 class TopicDescription:
-    """One topic. `configs` has what was set; `config_entries` every configuration there is (only from `describe`)."""
+    """A topic. `configs` holds the overrides; `config_entries` holds all settings, and only `describe` fills it."""
 
     name: str
     topic_id: bytes
@@ -49,7 +49,7 @@ class GroupSummary:
 
 @dataclass(frozen=True, slots=True)
 class MemberDescription:
-    """One member of a group: what it works on, and what it still has to give back."""
+    """A group member, with the partitions that it owns and those that it has yet to release."""
 
     member_id: str
     client_id: str
@@ -61,11 +61,11 @@ class MemberDescription:
 
 @dataclass(frozen=True, slots=True)
 class GroupOffset:
-    """How far a group has come in one partition.
+    """A group's progress in one partition.
 
-    `offset` is the next record to consume, None where nothing was committed; `lag` counts the records from there
-    (from the beginning of the log, where nothing was committed; from where the logs part, where a recovery has
-    given up records before `offset`) to the high watermark.
+    `offset` is the next record to consume, or None if nothing is committed. `lag` counts the records from there to the
+    high watermark. It counts from the log's start if nothing is committed, and from the point of divergence if a
+    recovery dropped records before `offset`.
     """
 
     topic: str
@@ -103,10 +103,10 @@ class PeerDescription:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDescription:
-    """One replica on one node. `leader` None: none known there. `counting` False: in repair.
+    """One replica, as its node sees it. `leader` is None if unknown. `counting` is False during repair.
 
-    `voters`, `learners` and, while the voters are being changed, `outgoing` are who is in the group by its own log, and
-    `wanted` who shall be, the preferred leader first. All are node ids. `last_term` is that of the last entry.
+    `voters`, `learners` and, during a change, `outgoing` are the Raft membership. `wanted` is the target assignment,
+    preferred leader first. All hold node ids. `last_term` is the term of the last entry.
     """
 
     group_id: int
@@ -134,9 +134,9 @@ class ReplicaDescription:
 
 @dataclass(frozen=True, slots=True)
 class StorageDescription:
-    """What a node's disk holds, how often it has synced and what it has damaged since the node started.
+    """A node's disk usage, and its counts of syncs and damaged entries since it started.
 
-    `scrubbed_seconds_ago`: since all logs had been read through to find damage, None before the first time.
+    `scrubbed_seconds_ago` is the time since the last complete scrub, or None before the first.
     """
 
     size_bytes: int
@@ -151,7 +151,7 @@ class StorageDescription:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something a node has noticed. `severity`: INFO, WARNING or PROBLEM."""
+    """A result of a node's health checks. `severity` is INFO, WARNING or PROBLEM."""
 
     severity: str
     subject: str
@@ -161,11 +161,11 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One node as it sees itself, or the reason why it could not be asked.
+    """A node's own status, or the reason why it did not answer.
 
-    `state`: waiting, joining, member, repair or stopping; "starting" or "unreachable" where `error` says why.
-    `heard_lately`: the nodes that it hears, or that have been silent for no longer than a restart takes.
-    `catching_up`: it has not yet got all that it missed before its start; stop no other node meanwhile.
+    `state` is waiting, joining, member, repair or stopping; or starting or unreachable, with the reason in `error`.
+    `heard_lately` lists the nodes that it has heard from within the time of a restart. While `catching_up` is true, it
+    still lacks entries from before its start: do not stop another node.
     """
 
     node_id: int
@@ -187,18 +187,17 @@ class NodeStatus:
 
     @property
     def reachable(self) -> bool:
-        """Whether the node has told how it is."""
+        """Whether the node answered."""
         return not self.error
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """A group that goes on, or would go on, from what one replica has.
+    """The result, or the preview, of recovering a partition from one replica.
 
-    Records from `first_offset_in_doubt` on may be gone, or may stand there although they were never acknowledged.
-    `from_folder` is the one in the node's data folder that the replica is taken from, where it was in quarantine.
-    `damaged_entries` are known to be unreadable there before that offset: their records are gone as well, unless
-    another replica that has them comes back.
+    Records from `first_offset_in_doubt` on may be lost, or may be present although they were never acknowledged.
+    `from_folder` names the quarantined database, if one was used. `damaged_entries` counts unreadable entries before
+    that offset; their records are lost too, unless another replica that has them returns.
     """
 
     topic: str
@@ -212,7 +211,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class PlacementChange:
-    """A partition that moves, or would: the nodes of its replicas, the preferred leader first."""
+    """A partition's replicas before and after a reassignment, preferred leader first."""
 
     topic: str
     partition: int
@@ -222,10 +221,10 @@ class PlacementChange:
 
 @dataclass(frozen=True, slots=True)
 class MovingPartition:
-    """A partition that is not yet as it shall be. The metadata group is among them under its name, `__cluster`.
+    """A partition that is being reassigned or lacks replicas. The metadata group appears as `__cluster`.
 
-    `replicas` are the nodes where it shall be, the preferred leader first; `leaving` those that keep a replica until it
-    has moved, which `settled` says; `replicas_wanted` is more than there are `replicas` while nodes are missing.
+    `replicas` is the target assignment, preferred leader first. The nodes in `leaving` keep their replica until the
+    move is complete (`settled`). `replicas_wanted` exceeds the length of `replicas` while there are too few nodes.
     """
 
     topic: str
@@ -248,9 +247,9 @@ class NodeDescription:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The cluster as its nodes describe it. `leader` is the node that leads the cluster's own metadata, where known.
+    """The status of all nodes. `leader` is the metadata leader, if known.
 
-    `moving` is told by that leader, or by another node where it does not answer.
+    `moving` comes from that leader, or from another node if it does not answer.
     """
 
     cluster_id: bytes

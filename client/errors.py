@@ -1,30 +1,6 @@
-"""Every error a user of the client can meet, as one tree.
+"""The client's exceptions. Each is a `QuorumlogError`, and either `Retriable` or `Fatal`.
 
-    QuorumlogError
-    ├── Retriable                 the same call may succeed later; it was already tried for as long as allowed
-    │   ├── NotLeader             another node leads the partition
-    │   ├── NoLeader              nobody leads it just now
-    │   ├── NotYetAvailable       the replica asked is behind
-    │   ├── NotCoordinator        another node coordinates the group
-    │   ├── WrongCluster          the address answers for another cluster
-    │   ├── Throttled             the node asks for patience
-    │   ├── BatchCorrupt          a checksum is wrong; sent or fetched again it may be right
-    │   ├── ConnectionFailed      names the address, the stage (dns, tcp, tls, auth, protocol) and the likely fix
-    │   └── TimedOut              also a TimeoutError
-    └── Fatal                     the same call fails again; something has to change first
-        ├── InvalidRequest        arguments that contradict themselves or the cluster
-        ├── UnknownTopic, UnknownPartition, TopicExists, UnknownGroup, GroupNotEmpty
-        ├── RecordTooLarge
-        ├── Fenced                a newer incarnation of this producer or member has taken over
-        ├── OffsetOutOfRange      the position was deleted or never existed
-        ├── Diverged              the log this position came from is not the log that is there now
-        ├── DecodeFailed          a codec rejected a record
-        ├── DeliveryFailed        records that were not delivered, each batch with its outcome
-        ├── Closed                used after close()
-        └── ForkedProcess         used in a child process after fork()
-
-Each carries `.code` (the name in the contract, or "CLIENT" for what only the client can know), `.hint` (what to do
-about it) and `.outcome`. Whether to retry is decided by the flag that came with the error, never by its class.
+Every error has a `code`, a `hint` and an `outcome`, and can be pickled. Use `retriable` to decide whether to retry.
 """
 
 from collections.abc import Iterator, Sequence
@@ -37,26 +13,26 @@ from quorumlog.records import Record
 
 
 class Outcome(Enum):
-    """What became of the records an error is about."""
+    """Whether the records of a failed call are in the log."""
 
     NONE = "NONE"
-    """Nothing was to be appended."""
+    """The call had no records to append."""
     NOT_APPENDED = "NOT_APPENDED"
     """Certainly not in the log, and never will be."""
     UNKNOWN = "UNKNOWN"
-    """May be in the log, or may yet be."""
+    """May be in the log, now or later."""
 
 
 class QuorumlogError(Exception):
-    """The root of the tree; never raised itself.
+    """The base class of all client errors.
 
     Args:
-        message: what happened, naming the thing.
-        hint: what to do about it.
-        code: name of the error in the contract; "CLIENT" where the cluster never spoke.
-        outcome: what became of the records this error is about.
-        leader: address of the node that leads, where the error named one.
-        retry_after_seconds: how long the node asked to wait; 0.0 where it did not.
+        message: what happened.
+        hint: how to fix it.
+        code: the error code from client.proto, or "CLIENT" for an error that the client raised itself.
+        outcome: whether the records are in the log.
+        leader: the leader's address, if the node named one.
+        retry_after_seconds: how long the node asked the client to wait, or 0.
     """
 
     def __init__(
@@ -86,8 +62,7 @@ class QuorumlogError(Exception):
 
     @property
     def may_pass(self) -> bool:
-        """Whether what is wrong may pass by itself. Work in the background goes on then, whatever the program has said
-        to a call of its own."""
+        """Whether the cause is temporary. Unlike `retriable`, this stays true when `on_waiting` ends the call."""
         return isinstance(self, Retriable)
 
     def __str__(self) -> str:
@@ -113,43 +88,43 @@ class Fatal(QuorumlogError):
 
 
 class NotLeader(Retriable):
-    """Another node leads the partition; `.leader` is its address where known."""
+    """Another node leads the partition. `.leader` is its address, if known."""
 
 
 class NoLeader(Retriable):
-    """Nobody leads the partition just now."""
+    """The partition has no leader at the moment."""
 
 
 class NotYetAvailable(Retriable):
-    """The replica asked does not have it yet."""
+    """The node has not caught up far enough to answer."""
 
 
 class NotCoordinator(Retriable):
-    """Another node coordinates the group; `.leader` is its address where known."""
+    """Another node coordinates the group. `.leader` is its address, if known."""
 
 
 class WrongCluster(Retriable):
-    """The address answers for another cluster; other addresses may not."""
+    """The node at this address belongs to another cluster."""
 
 
 class Throttled(Retriable):
-    """The node asks to wait for `.retry_after_seconds`."""
+    """The node is overloaded. Retry after `.retry_after_seconds`."""
 
 
 class TimedOut(Retriable, TimeoutError):
-    """The time given was not enough. What was asked may still happen."""
+    """The timeout expired. The operation may still complete."""
 
 
 class ConnectionFailed(Retriable, ConnectionError):
-    """No connection to a node, or to none of several.
+    """The client could not connect to a node.
 
     Args:
         message: what happened.
         hint: the likely fix.
-        address: host:port that could not be reached; several are separated by commas.
-        stage: how far it came: dns, tcp, tls, auth or protocol.
+        address: the host:port that failed; several are separated by commas.
+        stage: the step that failed: dns, tcp, tls, auth or protocol.
         code: as in `QuorumlogError`.
-        refused: nothing listens at any address named, its host name is not known, or TLS does not fit.
+        refused: every address refused the connection, did not resolve, or failed the TLS handshake.
     """
 
     def __init__(
@@ -162,11 +137,11 @@ class ConnectionFailed(Retriable, ConnectionError):
 
 
 class InvalidRequest(Fatal, ValueError):
-    """Arguments that contradict themselves or the cluster."""
+    """An argument is invalid, or conflicts with the state of the cluster."""
 
 
 class UnknownTopic(Fatal):
-    """No topic of this name or id."""
+    """The topic does not exist."""
 
 
 class UnknownPartition(Fatal):
@@ -192,44 +167,44 @@ class LeaseLost(Fatal):
 
 
 class TopicExists(Fatal):
-    """A topic of this name is there already."""
+    """A topic of this name already exists."""
 
 
 class UnknownGroup(Fatal):
-    """No consumer group of this name."""
+    """The consumer group does not exist."""
 
 
 class GroupNotEmpty(Fatal):
-    """The group has members; what was asked is only for groups without."""
+    """The operation needs a group without members."""
 
 
 class RecordTooLarge(Fatal):
-    """A record, or the batch around it, is over the limit."""
+    """A record or its batch exceeds the size limit."""
 
 
 class BatchCorrupt(Retriable):
-    """The checksum of a batch is wrong: what was written is not what is read."""
+    """A batch failed its checksum."""
 
 
 class Fenced(Fatal):
-    """A newer incarnation of this producer or group member has taken over."""
+    """Another producer or group member has taken over."""
 
 
 class Closed(Fatal):
-    """Used after close()."""
+    """The client, producer or consumer is closed."""
 
 
 class ForkedProcess(Fatal):
-    """Used in a child process after fork(): connections, threads and sequences belong to the parent."""
+    """A forked child used a consumer, future or asyncio client of its parent."""
 
 
 class OffsetOutOfRange(Fatal):
-    """The position asked for is not in the log: deleted by retention, or never written.
+    """The offset is not in the log: retention deleted it, or it was never written.
 
     Args:
         message: what happened.
-        hint: what to do.
-        log_start_offset: oldest offset there is; -1 where that was not asked.
+        hint: how to fix it.
+        log_start_offset: the oldest offset, or -1 if unknown.
         log_end_offset: the high watermark, exclusive.
         code: as in `QuorumlogError`.
     """
@@ -243,13 +218,13 @@ class OffsetOutOfRange(Fatal):
 
 
 class Diverged(Fatal):
-    """The log contradicts the position: records that were read are no longer in it.
+    """A recovery has dropped records that the consumer had already read.
 
     Args:
         message: what happened.
-        hint: what to do.
-        end_offset: first offset after the last record that both logs share; the safe place to go on from.
-        leader_epoch: the highest epoch this log knows at or below the one asked; 0 where it knows none.
+        hint: how to fix it.
+        end_offset: the first offset at which the logs differ. It is safe to continue from there.
+        leader_epoch: the log's highest epoch at or below the consumer's, or 0 if there is none.
         code: as in `QuorumlogError`.
     """
 
@@ -271,7 +246,7 @@ class DecodeFailed(Fatal):
 
 @dataclass(frozen=True, slots=True)
 class FailedBatch:
-    """Records of one partition that were given up together."""
+    """Records of one partition that failed together."""
 
     topic: str
     partition: int
@@ -287,11 +262,11 @@ class FailedBatch:
 
 
 class DeliveryFailed(Fatal):
-    """Records that were not delivered.
+    """Records were not delivered.
 
     Args:
-        batches: what failed, each with its own outcome and cause. `.outcome` of the whole is NOT_APPENDED only if
-            every one is.
+        batches: the failed batches, each with its own outcome and cause. The error's `outcome` is NOT_APPENDED only if
+            that is true of every batch.
     """
 
     def __init__(self, batches: Sequence[FailedBatch]) -> None:
@@ -401,7 +376,7 @@ def unexpected(doing: str, error: Exception, outcome: Outcome = Outcome.NONE) ->
     is its cause."""
     failed = Fatal(
         f"{doing} ended with {type(error).__name__}: {error}",
-        hint="see its cause; unless the program is ending or a callback raised it, please report it",
+        hint="please report this, unless the program was exiting or a callback raised it",
         outcome=outcome,
     )
     failed.__cause__ = error

@@ -1,8 +1,4 @@
-"""Completion of what was sent: one state per batch, and featherweight handles of it per record.
-
-A record costs its future one small object without a lock: whether it is done, where it went and why it failed is
-known of its batch as a whole, so that is where it is kept, and where threads and event loops wait.
-"""
+"""Futures for sent records. The state is kept per batch, so a record's future is small and needs no lock."""
 
 import asyncio
 import contextlib
@@ -95,7 +91,7 @@ class Completion:
         if not latch.wait(timeout):
             raise TimedOut(
                 f"{what} was not done within {timeout} s",
-                hint="it may still happen: wait again, or flush()",
+                hint="it may still complete: wait again, or flush()",
                 outcome=Outcome.UNKNOWN,
             )
 
@@ -163,7 +159,7 @@ class BatchCompletion(Completion):
 
 
 class SendFuture:
-    """What becomes of one record: `result(timeout)` in threads, `await` in asyncio."""
+    """The delivery result of one record. Call `result(timeout)`, or `await` it in asyncio."""
 
     __slots__ = ("_batch", "_index")
 
@@ -172,15 +168,16 @@ class SendFuture:
         self._index = index
 
     def done(self) -> bool:
-        """Return whether the record is acknowledged or given up."""
+        """Return whether the record was acknowledged or has failed."""
         return self._batch._done
 
     def result(self, timeout: Timeout = None) -> RecordMetadata:
-        """Wait up to `timeout` seconds (None: no limit) and return where the record was appended.
+        """Wait up to `timeout` and return where the record was appended.
 
         Raises:
-            DeliveryFailed: it was given up; the error says whether it may have been appended.
-            TimedOut: not known yet; ForkedProcess: it will be in the process that forked this one.
+            DeliveryFailed: delivery failed. Its `outcome` says whether the record may be in the log.
+            TimedOut: there is no result yet. Delivery continues.
+            ForkedProcess: the record was sent by the parent process.
         """
         batch = self._batch
         if not batch._done:
@@ -199,7 +196,7 @@ class SendFuture:
         return batch.error
 
     def add_done_callback(self, callback: Callable[["SendFuture"], None]) -> None:
-        """Call `callback(self)` when done, from the client's own thread; it must be quick. What it raises is logged."""
+        """Call `callback(self)` when done. It runs in the client's event loop and must not block. Errors are logged."""
         self._batch.on_done(lambda: callback(self))
 
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
@@ -213,7 +210,7 @@ class SendFuture:
 
 
 class BulkFuture:
-    """What becomes of the records of one `send_many`: the parts of it, batch by batch."""
+    """The delivery result of one `send_many`. Call `result(timeout)`, or `await` it in asyncio."""
 
     __slots__ = ("_parts",)
 
@@ -221,15 +218,16 @@ class BulkFuture:
         self._parts = parts
 
     def done(self) -> bool:
-        """Return whether every record is acknowledged or given up."""
+        """Return whether every record was acknowledged or has failed."""
         return all(batch._done for batch, _, _ in self._parts)
 
     def result(self, timeout: Timeout = None) -> list[AppendedRange]:
-        """Wait up to `timeout` seconds (None: no limit) and return where the records were appended.
+        """Wait up to `timeout` and return where the records were appended.
 
         Raises:
-            DeliveryFailed: some were given up; the first failure is raised.
-            TimedOut: not known yet; ForkedProcess: it will be in the process that forked this one.
+            DeliveryFailed: for the first batch that failed.
+            TimedOut: there is no result yet. Delivery continues.
+            ForkedProcess: the records were sent by the parent process.
         """
         self._wait(timeout)
         return self._ranges()

@@ -1,4 +1,4 @@
-"""What producers get back and consumers get: plain, small values."""
+"""Records, positions and delivery results."""
 
 from dataclasses import dataclass
 from types import GenericAlias
@@ -36,13 +36,11 @@ class TopicPartition(NamedTuple):
 
 
 class Record(NamedTuple, Generic[V, K]):
-    """One record as it was read.
+    """A consumed record. It is a named tuple, the fastest kind of object to create.
 
-    A named tuple, because it is made hundreds of thousands of times a second and `tuple.__new__` needs no Python frame.
-
-    `timestamp` is seconds since 1970-01-01 UTC with a resolution of a millisecond. `value` None is a tombstone.
-    `headers` keeps the order and the repetitions of what was sent. `leader_epoch` is the leadership period the record
-    was appended in.
+    `key` and `value` are bytes, or what the consumer's codecs return. A `value` of None is a tombstone. `timestamp` is
+    Unix time in seconds, to the millisecond. `headers` keeps order and repeated names. `leader_epoch` is the Raft term
+    in which the record was appended.
     """
 
     topic: str
@@ -72,9 +70,8 @@ def _summary(name: str, content: object) -> str:
 class RecordMetadata(NamedTuple):
     """Where a record was appended.
 
-    `offset` is -1 where the record is certainly in the log but its offset is no longer known: a retry came so late
-    that the leader remembered only that it had the batch. `timestamp` is what readers are told, in seconds since
-    1970-01-01 UTC.
+    `offset` is -1 if the record is in the log, but a retry came so late that the leader no longer knew its offset.
+    `timestamp` is the one that consumers see, as Unix time in seconds.
     """
 
     topic: str
@@ -97,10 +94,9 @@ class AppendedRange:
 
 
 class Offset(NamedTuple):
-    """A position to consume from.
+    """A position to consume from: the next offset, and the leader epoch of the record before it, if known.
 
-    The next offset, and the leader epoch of the record before it where one was consumed, or else the one that a node
-    has told with the offset.
+    The epoch lets a consumer detect that a recovery has replaced records.
     """
 
     offset: int

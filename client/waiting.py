@@ -1,4 +1,4 @@
-"""What a call waits for, and what it says when it has waited in vain."""
+"""Why a call is waiting, and the error that it raises when it times out."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -8,10 +8,9 @@ from quorumlog.errors import ConnectionFailed, NoLeader, NotCoordinator, NotLead
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Why a call waits, and for how many seconds so far.
+    """Why a call is waiting, and for how many seconds so far.
 
-    `hopeless`: nothing listens at any address the client knows, or its host name is not known, so that the client alone
-    cannot end the wait.
+    `hopeless` is true if every known address refuses connections or does not resolve.
     """
 
     cause: QuorumlogError
@@ -20,7 +19,7 @@ class Wait:
 
 
 OnWaiting = Callable[[Wait], None]
-"""Told again and again while a call waits. It runs in the client's own loop and must not block. A `QuorumlogError` that
+"""Called repeatedly while a call waits. It runs in the client's own loop and must not block. A `QuorumlogError` that
 it raises ends a call that would try again."""
 
 # An attempt that takes longer than this is told of while it lasts.

@@ -1,4 +1,4 @@
-"""What operators do with topics."""
+"""Topic administration."""
 
 import asyncio
 import contextlib
@@ -21,9 +21,9 @@ DEFAULT_TIMEOUT = 30.0
 
 
 class Topics:
-    """Topics of the cluster; `client.topics`.
+    """Manages topics; available as `client.topics`.
 
-    Every method raises `QuorumlogError` as the cluster says, `ConnectionFailed` or `TimedOut` where it says nothing.
+    Methods raise the cluster's error, or `ConnectionFailed` or `TimedOut` if it does not answer.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -40,26 +40,28 @@ class Topics:
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> TopicDescription:
-        """Create a topic and return it, once its partitions have leaders or the time is over. It is there either way:
-        a partition without a leader says so, and whoever sends to it waits.
+        """Create a topic and return its description.
+
+        Waits until every partition has a leader. If the timeout ends that wait, the topic still exists, and producers
+        wait for the leaders.
 
         Args:
             name: 1 to 249 of the characters a-z A-Z 0-9 . _ -
-            partitions: how many; None: 1.
-            replicas: copies of each; None: 3, or as many as there are nodes.
+            partitions: the number of partitions; 1 by default.
+            replicas: the replication factor; by default 3, or the number of nodes if that is less.
             configs: such as `{"retention.ms": "7d", "retention.bytes": "10GiB"}`; `describe` lists every name.
-            if_not_exists: a topic of this name is fine, whatever it looks like.
-            validate_only: check everything, create nothing.
-            timeout: for all of it.
+            if_not_exists: accept an existing topic of this name, whatever its settings.
+            validate_only: check the request without creating anything.
+            timeout: for the whole call.
 
         Raises:
-            TopicExists: there is one, and `if_not_exists` was not given.
-            InvalidRequest: a bad name, number or configuration.
+            TopicExists: the topic exists and `if_not_exists` is false.
+            InvalidRequest: a name, number or setting is invalid.
         """
         _check_name(name)
         for option, number in (("partitions", partitions), ("replicas", replicas)):
             if number is not None and number < 1:
-                raise InvalidRequest(f"{option}={number} is not possible", hint="give a number of at least 1")
+                raise InvalidRequest(f"{option}={number} is out of range", hint="give a number of at least 1")
         deadline = Deadline(limit("timeout", timeout))
         request = pb.CreateTopicRequest(
             name=name,
@@ -110,7 +112,7 @@ class Topics:
             pause = min(0.2, pause * 2)
 
     async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> "list[TopicDescription]":
-        """Return every topic but the internal ones, by name."""
+        """Return all topics except the internal ones, sorted by name."""
 
         async def call(connection: Connection, seconds: float) -> pb.MetadataResponse:
             return await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
@@ -119,10 +121,10 @@ class Topics:
         return sorted((describe(topic) for topic in answer.topics), key=lambda topic: topic.name)
 
     async def describe(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> TopicDescription:
-        """Return one topic with every configuration there is.
+        """Return a topic with all its settings, including defaults.
 
         Raises:
-            UnknownTopic: there is none.
+            UnknownTopic: the topic does not exist.
         """
 
         async def call(connection: Connection, seconds: float) -> pb.DescribeTopicResponse:
@@ -140,11 +142,11 @@ class Topics:
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> TopicDescription:
-        """Change configurations: `set` some, `reset` others to their defaults; returns the topic as it is then.
+        """Change a topic's settings, or `reset` them to their defaults, and return the new description.
 
         Raises:
-            UnknownTopic: there is none, or it was deleted before an attempt got through. One that was made under its
-                name since is spared.
+            UnknownTopic: the topic does not exist, or was deleted during the call. A new topic of the same name is not
+                changed.
         """
         deadline = Deadline(limit("timeout", timeout))
         request = pb.AlterTopicRequest(name=name, set=_written(set), reset=reset, validate_only=validate_only)
@@ -256,10 +258,10 @@ class Topics:
         return dict(sorted(starts))
 
     async def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Delete a topic and its records, for good.
+        """Delete a topic and its records permanently.
 
         Raises:
-            UnknownTopic: there is none, and `if_exists` was not given.
+            UnknownTopic: the topic does not exist and `if_exists` is false.
         """
         deadline = Deadline(limit("timeout", timeout))
         try:
@@ -301,6 +303,6 @@ def _without_units(configs: Mapping[str, str]) -> dict[str, str]:
 
 def _check_name(name: str) -> None:
     try:
-        check_topic_name(text("topic", name, "give its name"))
+        check_topic_name(text("topic", name, "pass the name as a str"))
     except NameInvalid as error:
         raise InvalidRequest(error.message, hint=error.hint, code="INVALID_NAME") from error

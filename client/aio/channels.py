@@ -168,7 +168,7 @@ class Connection:
             if error.code() is not grpc.StatusCode.PERMISSION_DENIED:
                 return None
             who, hint = "a node", "use its client_address"
-        message = f"{self.address} is the port at which {who} talks to the other nodes, not one for clients"
+        message = f"{self.address} is the peer port of {who}, not a client port"
         return Fatal(message, hint=hint, code="UNSUPPORTED_VERSION")
 
     async def close(self) -> None:
@@ -275,7 +275,7 @@ def no_answer(address: str) -> TimedOut:
     """Return the error for a node that is merely late as far as anybody knows."""
     return TimedOut(
         f"{address} did not answer in time",
-        hint="give it more time, or see quorumlog doctor for what is slow",
+        hint="raise the timeout, or run quorumlog doctor",
         outcome=Outcome.UNKNOWN,
     )
 
@@ -292,7 +292,7 @@ def rpc_failed(address: str, error: aio.AioRpcError) -> QuorumlogError:
         return no_answer(address)
     if status is grpc.StatusCode.UNIMPLEMENTED:
         return Fatal(
-            f"{address} does not know this call: {details}",
+            f"{address} does not support this call: {details}",
             hint="check that the address is the client port of a quorumlog node (7070 by default), or upgrade the node",
             code="UNSUPPORTED_VERSION",
         )
@@ -316,7 +316,7 @@ def rpc_failed(address: str, error: aio.AioRpcError) -> QuorumlogError:
     if status is grpc.StatusCode.RESOURCE_EXHAUSTED and "Received message larger than max" in details:
         details += ": send less at a time, or raise request_bytes_max of the node"
     return Retriable(
-        f"{address} failed: {status.name}: {details}", hint="look into the node's log", outcome=Outcome.UNKNOWN
+        f"{address} failed: {status.name}: {details}", hint="check the node's log", outcome=Outcome.UNKNOWN
     )
 
 
@@ -333,7 +333,7 @@ def _refused(address: str) -> ConnectionFailed:
 def _unresolved(address: str, why: str) -> ConnectionFailed:
     return ConnectionFailed(
         f"cannot resolve the host name of {address}: {why}",
-        hint="check the spelling and the DNS; an advertised address is corrected in the node's configuration",
+        hint="check the spelling and the DNS",
         address=address,
         stage="dns",
         refused=True,
@@ -375,7 +375,7 @@ async def diagnose(address: str) -> ConnectionFailed:
     except TimeoutError:
         return ConnectionFailed(
             f"no answer from {address} within {_DIAGNOSIS_SECONDS:.0f} s",
-            hint="a firewall or a wrong address swallows packets, or the host is down",
+            hint="check the address and the firewall, and that the host is up",
             address=address,
             stage="tcp",
         )
@@ -392,7 +392,7 @@ async def diagnose(address: str) -> ConnectionFailed:
     writer.close()
     return ConnectionFailed(
         f"{address} accepts connections but does not answer as a quorumlog node",
-        hint="see whether the node is paused or swaps, and that this is a client port (7070 by default)",
+        hint="check that the node is not paused or swapping, and that this is a client port (7070 by default)",
         address=address,
         stage="protocol",
     )

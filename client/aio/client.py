@@ -1,4 +1,4 @@
-"""The client's face in asyncio."""
+"""The asyncio client."""
 
 import asyncio
 import copy
@@ -43,16 +43,15 @@ from quorumlog.waiting import OnWaiting
 CONNECT_SECONDS = 30.0
 
 Callback = Callable[[set[TopicPartition]], Awaitable[None] | None]
-"""Told which partitions; a plain function or a coroutine function. It runs in the background loop and must not block
-it."""
+"""A rebalance callback: a function or coroutine function. It runs in the event loop and must not block it."""
 
 CompressionName = Literal["gzip", "snappy", "lz4", "zstd"]
 
 
 class Client:
-    """A connection to a cluster; made by `connect`, used as an async context manager.
+    """A connection to a cluster. Create it with `connect`, and close it or use it as a context manager.
 
-    One client serves any number of producers and consumers of one event loop.
+    One client serves any number of producers and consumers. An asyncio client belongs to one event loop.
     """
 
     def __init__(
@@ -78,10 +77,10 @@ class Client:
         self.cluster = ClusterAdmin(self._cluster)
 
     async def connect(self, *, timeout: Timeout = CONNECT_SECONDS) -> None:
-        """Reach the cluster; `connect()` and the context manager do it.
+        """Connect to the cluster. `quorumlog.aio.connect` calls this.
 
         Raises:
-            ConnectionFailed: it names each address, how far it came and the likely fix.
+            ConnectionFailed: no node answered.
         """
         await self._lifetime.start()
         await self._cluster.connect(limit("timeout", timeout))
@@ -112,16 +111,19 @@ class Client:
         key_codec: CodecLike[SentK] | None = None,
         wait_for_topics: bool = False,
     ) -> Producer[SentV, SentK]:
-        """Return a producer; retries of it never duplicate.
+        """Return a producer. Its retries never create duplicates.
 
         Args:
-            linger: how long a record may wait for company at most, and only while a request to its leader is in
-                flight. With none in flight it leaves at once.
-            batch_size: bytes at which a batch does not wait any longer.
-            compression: codec for batches of at least 1 KiB; all but gzip need quorumlog[fast].
-            delivery_timeout: how long a record is tried for; None: forever, or half a day where it may be in the log,
-                which could have forgotten that by then.
-            buffer_memory: bytes that may wait to be acknowledged; `send` waits for room.
+            linger: the longest wait to fill a batch. With no request in flight, a record is sent at once.
+            batch_size: the size at which a batch stops waiting.
+            compression: applied to batches of 1 KiB or more. All but gzip need the `fast` extra.
+            delivery_timeout: how long a record is retried. None means no limit, except for 12 hours where a later retry
+                could create a duplicate.
+            buffer_memory: the limit on unacknowledged bytes. `send` waits while it is reached.
+            value_codec: encodes values: `str`, `quorumlog.JSON`, a dataclass, a pydantic model, a protobuf message
+                class or a `Codec`. Without one, values are bytes, or str sent as UTF-8.
+            key_codec: the same for keys.
+            wait_for_topics: let `send` wait, up to its timeout, for a missing topic to be created.
         """
         self._check_usable()
         until = limit("delivery_timeout", delivery_timeout)
@@ -172,33 +174,37 @@ class Client:
         """Return a consumer of topics, or of explicit partitions.
 
         Args:
-            topics: what to consume. With a group its members share the partitions; without, this consumer reads all
-                of them.
-            group: name of the group that tracks how far its members have come.
-            partitions: instead of topics and without a group: `{"orders": [0, 1]}`, or with offsets `{"orders": {0:
-                1500}}`.
-            start: where to begin in a partition for which no offset was given or committed: "earliest", "latest", or a
-                time, as a datetime or in seconds since 1970 as a float.
-            stop: where to end: "latest" is the end as it is when the consumer begins; an int is an offset; a datetime
-                or a float is a time. None: never. A member of a group leaves it there; see `Consumer`.
-            commit: "after": asking for the next record marks the one before as done, and done offsets are committed
-                in the background; "manual": only `commit()` commits them. An end where a group begins is committed in
-                either case, so that it skips nothing later.
-            reset: what to do where the position is not in the log any more (or not yet): "raise" OffsetOutOfRange,
-                because silence would hide lost records, or go on at the "earliest" or "latest" there is.
-            on_diverged: what to do where records that were read are no longer in the log: "raise" Diverged, or
-                "reset" to where the logs part.
-            prefetch_bytes: how much is fetched ahead of the user.
-            max_wait: how long a node may wait before it answers that there is nothing new.
-            any_replica: read each partition from any of its replicas, one on this machine if there is one, not only
-                from the leader. Records may come a little later; they are the same ones.
-            session_timeout: how long the group waits for a member whose background loop does not answer; None: the
-                node's default. How long the handler takes does not matter.
-            release_timeout: how long a partition that the group wants back may stay in the user's hands.
-            on_assign: told about partitions taken over.
-            on_revoke: told about partitions before they are given back, by closing as well: the last time to `commit()`
-                their records.
-            on_lost: told about partitions that went to others already.
+            topics: the topics to read.
+            group: the consumer group, whose members share the partitions and commit offsets. Without one, this consumer
+                reads all partitions.
+            partitions: instead of topics and group: `{"orders": [0, 1]}`, or with offsets `{"orders": {0: 1500}}`.
+            start: where to begin if no offset is given or committed: "earliest", "latest", a datetime, or Unix time as
+                a float.
+            stop: where iteration ends: "latest" (the end when the consumer starts), an offset (int), or a time
+                (datetime or float). None never ends.
+            commit: "after" commits a record in the background once you ask for the next. "manual" commits only in
+                `commit()`. In both modes, a start at "latest" or at a time is committed, so that a restart skips
+                nothing.
+            reset: if the position is not in the log, "raise" OffsetOutOfRange, or continue at "earliest" or "latest".
+            on_diverged: if a recovery dropped records that were read, "raise" Diverged, or "reset" to where the logs
+                differ.
+            prefetch_bytes: how much is fetched ahead.
+            max_wait: how long a node may hold a fetch while there are no new records.
+            any_replica: also read from followers, preferring one on this machine. Records may arrive slightly later.
+            session_timeout: how long the group waits for a member's heartbeats, which run in the background. None uses
+                the node's default.
+            release_timeout: how long a handler can hold a partition that a rebalance wants to move.
+            on_assign: called with newly assigned partitions.
+            on_revoke: called before partitions are released, also on close. This is the last chance to commit them.
+            on_lost: called with partitions that may already belong to another member.
+            pattern: also read every topic whose whole name matches this regular expression. Without `stop`, new topics
+                are found every 2 seconds.
+            wait_for_topics: wait for missing topics to be created, instead of raising UnknownTopic.
+            value_codec: decodes values: `str`, `quorumlog.JSON`, a dataclass, a pydantic model, a protobuf message
+                class or a `Codec`. Without one, values are bytes.
+            key_codec: the same for keys.
+            on_decode_error: "raise" DecodeFailed and stay at the record, or "skip" it with a warning. A function is
+                called with the error, and the record is skipped if it returns.
         """
         self._check_usable()
         _check_consumer(topics, pattern is not None, group, partitions, stop)
@@ -240,8 +246,7 @@ class Client:
                 self._open.pop(other, None)
 
     async def offsets(self, topic: str, *, at: Where = "latest", timeout: Timeout = DEFAULT_TIMEOUT) -> dict[int, int]:
-        """Return, per partition, the high watermark ("latest"), the oldest offset ("earliest"), or the first at or
-        after a time."""
+        """Return each partition's offset at "latest" (the high watermark), at "earliest", or at a time."""
         self._check_usable()
         deadline = Deadline(limit("timeout", timeout))
         position = to_start("at", at)
@@ -250,18 +255,18 @@ class Client:
         return {partition: at.offset for partition, at in listed.items()}
 
     async def close(self, *, timeout: Timeout = None) -> None:
-        """Close consumers and producers that are still open, then the connections.
+        """Close open consumers, flush and close open producers, and disconnect.
 
-        Where this is cancelled, closing again does the rest. The end of an `async with` does so by itself, with
-        `timeout=0`: what was not delivered is a note of the cancellation.
+        If this is cancelled, call it again to finish. `async with` does that itself, with `timeout=0`, and adds
+        undelivered records to the cancellation as a note.
 
         Args:
-            timeout: what is not acknowledged by then is given up; consumers leave half of it to producers. None: each
-                producer takes its delivery timeout, each consumer as long as its own `close` does.
+            timeout: records that are not acknowledged by then fail. Consumers may use half of it. With None, each
+                producer and consumer uses its own default.
 
         Raises:
-            DeliveryFailed: producers had records that were not delivered. What else has failed is a note of it.
-            QuorumlogError: what `close` of a consumer raises.
+            DeliveryFailed: records were not delivered. Other failures are attached as notes.
+            QuorumlogError: closing a consumer failed.
         """
         if self._process != PROCESS.generation:
             return
@@ -359,21 +364,21 @@ def connect(
     timeout: Timeout = CONNECT_SECONDS,
     on_waiting: OnWaiting | None = None,
 ) -> Connecting:
-    """Connect to a cluster: `async with connect("localhost:7070") as client`.
+    """Connect to a cluster and return a client.
 
     Args:
-        bootstrap: "host:port", several with commas or as a list; any node will do, the others are found. None: the
-            environment variable QUORUMLOG_BOOTSTRAP, else localhost:7070.
-        tls: a folder with ca.crt and, where the cluster wants a certificate, tls.crt and tls.key, as `quorumlog cert`
-            makes it. Files that are replaced are used from the next connection on. None: plain text; but where
-            `bootstrap` is left to the environment too, what its variable QUORUMLOG_CLIENT_TLS names.
-        client_id: how this program calls itself in the nodes' logs and in groups.
+        bootstrap: "host:port", or several as a list or separated by commas. The other nodes are discovered. The default
+            is QUORUMLOG_BOOTSTRAP, or else localhost:7070.
+        tls: a folder from `quorumlog cert`, with ca.crt and, for mutual TLS, tls.crt and tls.key. Replaced files apply
+            to new connections. The default is plain text, or QUORUMLOG_CLIENT_TLS if `bootstrap` is None too.
+        client_id: this program's name in node logs and group descriptions.
         timeout: how long to try.
-        on_waiting: called again and again while a call waits, with the cause; see `quorumlog.waiting.OnWaiting`.
+        on_waiting: called repeatedly with a `Wait` while the client retries. It must not block. Without it, failures
+            that last are logged as warnings.
 
     Raises:
-        ConnectionFailed: no node answers; it names each address, how far it came and the likely fix.
-        InvalidRequest: the files of `tls` cannot be used.
+        ConnectionFailed: no node answered. The message gives the cause for each address.
+        InvalidRequest: an address or a TLS file is invalid.
     """
     return Connecting(lambda: Client(bootstrap, client_id, on_waiting, tls), timeout)
 
@@ -384,7 +389,7 @@ def tls_of(bootstrap: str | Sequence[str] | None, folder: TlsFolder | None) -> C
         folder = os.environ.get(VARIABLE) or None
     given: object = folder
     if not (given is None or isinstance(given, (str, os.PathLike))):
-        raise InvalidRequest(f"tls={given!r} is no folder", hint="name one with ca.crt, as `quorumlog cert` makes it")
+        raise InvalidRequest(f"tls={given!r} is not a folder", hint="`quorumlog cert` creates one")
     return None if folder is None else ClientTls(folder)
 
 
@@ -429,15 +434,17 @@ def _check_consumer(
     topics: Sequence[str], has_pattern: bool, group: str | None, partitions: Partitions | None, stop: Where | int | None
 ) -> None:
     if isinstance(partitions, Mapping) and (topics or has_pattern or group is not None):
-        raise InvalidRequest("partitions= goes without topics and without a group", hint="name either of them")
+        raise InvalidRequest(
+            "partitions= must be used without topics, without a pattern and without a group", hint="remove one of them"
+        )
     for topic in topics:
-        text("topic", topic, 'name one topic after the other: consumer("orders", "clicks")')
+        text("topic", topic, 'pass each topic as its own argument: consumer("orders", "clicks")')
     if not topics and not partitions and not has_pattern:
-        raise InvalidRequest("nothing to consume", hint="name topics, or give partitions=")
+        raise InvalidRequest("nothing to consume", hint="pass topics, pattern= or partitions=")
     if isinstance(stop, datetime) and stop.year < 1970:
         raise InvalidRequest(f"stop={stop!r} is before 1970", hint="give a later time")
     if group is not None:
         try:
-            check_group_name(text("group", group, "give its name"))
+            check_group_name(text("group", group, "pass the name as a str"))
         except NameInvalid as error:
             raise InvalidRequest(error.message, hint=error.hint, code="INVALID_NAME") from error

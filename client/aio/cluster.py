@@ -281,8 +281,8 @@ class Cluster:
             numbers = ", ".join(map(str, down))
             hint = f"start the nodes that are down ({numbers}): a majority of the replicas must run"
         elif monotonic() - began >= CERTAIN_SECONDS:
-            hint = "that is longer than an election takes: quorumlog doctor says what is in the way"
-        self.mention(NoLeader(f"nobody leads {shown}{more}", hint=hint), began)
+            hint = "this is longer than an election takes: run quorumlog doctor"
+        self.mention(NoLeader(f"no leader for {shown}{more}", hint=hint), began)
 
     def note(self, address: str, error: QuorumlogError) -> None:
         """Ask a node last from now on if it does not answer, or for another cluster, or only that it starts."""
@@ -477,7 +477,7 @@ class Cluster:
             self.note(address, no_answer(address))
             successor = watching.result()
             message = f"{address} does not answer, and {successor} leads now"
-            hint = "try again; quorumlog doctor says what is wrong with the silent one"
+            hint = "try again, and run quorumlog doctor to check the old leader"
             raise NotLeader(message, hint=hint, leader=successor, outcome=Outcome.UNKNOWN) from None
 
     async def _successor(self, address: str, who_leads: Call[str], turn: int) -> str:
@@ -585,8 +585,8 @@ class Cluster:
             await asyncio.wait([task], timeout=deadline.left())
             if not task.done():
                 raise TimedOut(
-                    f"the cluster did not tell about {', '.join(sorted(wanted))} within {timeout:g} s",
-                    hint="give it more time, or see quorumlog doctor for what is slow",
+                    f"no metadata received for {', '.join(sorted(wanted))} within {timeout:g} s",
+                    hint="raise the timeout, or run quorumlog doctor",
                 )
             if task.cancelled():
                 raise client_closed()
@@ -624,7 +624,7 @@ class Cluster:
         Raises:
             UnknownTopic: there is none; other errors as the node says.
         """
-        text("topic", name, "give its name")
+        text("topic", name, "pass the name as a str")
         deadline = Deadline(timeout)
         failures = 0
         while True:

@@ -1,4 +1,4 @@
-"""What operators do with the cluster as a whole."""
+"""Cluster administration: nodes, reassignment and recovery."""
 
 import asyncio
 import math
@@ -44,13 +44,13 @@ FOUNDING_SECONDS = 30.0
 
 
 class ClusterAdmin:
-    """The cluster as a whole; `client.cluster`."""
+    """Manages nodes and replicas; available as `client.cluster`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     async def status(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> ClusterStatus:
-        """Ask every node how it is. A node that does not answer is in the result as unreachable."""
+        """Return the status of every node. A node that does not answer is listed as unreachable."""
         deadline = Deadline(limit("timeout", timeout))
         answer = await self._cluster.ask_anyone(ask_nodes, deadline.left())
         leader = answer.cluster_leader.node_id if answer.HasField("cluster_leader") else None
@@ -82,7 +82,7 @@ class ClusterAdmin:
         return ClusterStatus(answer.cluster_id, leader, nodes, moving, feature_level(answered.values()))
 
     async def moving(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> tuple[MovingPartition, ...]:
-        """Return what is not yet where it shall be, as the leader of the cluster's metadata says."""
+        """Return the partitions that are being reassigned or lack replicas."""
 
         async def call(connection: Connection, seconds: float) -> pb.StatusResponse:
             answer = await ask_status(connection, seconds)
@@ -122,13 +122,14 @@ class ClusterAdmin:
     async def add(
         self, address: str, *, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> NodeDescription:
-        """Take a node in that waits at this peer address; returns once the cluster knows it. It is given the data of
-        partitions that lack replicas; `balance` gives it its share of the others. A member that is there already is
-        found again at this address, which is needed where most nodes have moved at once.
+        """Add the uninitialized node at this peer address to the cluster.
+
+        It receives the partitions that lack replicas; call `balance` to give it a share of the others. For an existing
+        member, this updates its address, which is needed if most nodes changed address at once.
 
         Raises:
-            InvalidRequest: nothing waits there, or its node id is taken.
-            NotYetAvailable: nothing answers there, and the cluster has no leader that could be sure of it.
+            InvalidRequest: there is no uninitialized node at the address, or its node id is taken.
+            NotYetAvailable: nothing answers there, and the cluster has no leader to confirm that.
         """
 
         async def call(connection: Connection, seconds: float) -> pb.AddNodeResponse:
@@ -141,10 +142,10 @@ class ClusterAdmin:
         return NodeDescription(node.node_id, node.address, node.host, node.rack)
 
     async def remove(self, node_id: int, *, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Take a node out for good. It must be drained before.
+        """Remove a drained node permanently.
 
         Raises:
-            InvalidRequest: it is in use, or no member.
+            InvalidRequest: the node still has replicas, or is not a member.
         """
         request = pb.RemoveNodeRequest(node_id=node_id, validate_only=validate_only)
 
@@ -165,17 +166,18 @@ class ClusterAdmin:
     async def drain(
         self, node_id: int, *, end: bool = False, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> tuple[PlacementChange, ...]:
-        """Move everything off a node, and place nothing on it until the drain is ended. Returns what will move, at
-        once: see `moving` for how far it is.
+        """Start moving all replicas off a node, and return the planned moves.
+
+        The node gets no new replicas until the drain is ended. Use `moving` to follow the progress.
 
         Args:
-            node_id: which one.
-            end: end a drain: it may be placed on again.
-            validate_only: say what would move, and do nothing.
-            timeout: for the answer.
+            node_id: the node to drain.
+            end: end the drain, so that the node can get replicas again.
+            validate_only: return the moves without starting them.
+            timeout: for the answer, not for the moves.
 
         Raises:
-            InvalidRequest: no other nodes have room, or it is no member.
+            InvalidRequest: the other nodes cannot take the replicas, or the node is not a member.
         """
         request = pb.DrainNodeRequest(node_id=node_id, end=end, validate_only=validate_only)
 
@@ -192,18 +194,20 @@ class ClusterAdmin:
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> tuple[PlacementChange, ...]:
-        """Move partitions to these nodes (the preferred leader first), all or none. As many replicas are wanted from
-        then on. Returns what will move, at once: see `moving` for how far it is.
+        """Start moving partitions to the given nodes, and return the planned moves.
+
+        The first node of each list is the preferred leader, and the list's length becomes the replication factor.
+        Either all moves are accepted or none. Use `moving` to follow the progress.
 
         Raises:
-            InvalidRequest: a node, topic or partition is not there, or takes nothing; the message names it.
+            InvalidRequest: a node, topic or partition does not exist, or a node cannot take replicas.
         """
         if not placements:
             raise InvalidRequest("no partition is named", hint="name some, or use balance to even everything out")
         request = pb.ReassignRequest(
             placements=[
                 pb.PartitionPlacement(
-                    topic=text("topic", one.topic, "give its name"), partition=one.partition, replicas=replicas
+                    topic=text("topic", one.topic, "pass the name as a str"), partition=one.partition, replicas=replicas
                 )
                 for one, replicas in placements.items()
             ],
@@ -214,17 +218,17 @@ class ClusterAdmin:
     async def balance(
         self, *, partitions_max: int | None = None, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> tuple[PlacementChange, ...]:
-        """Even the replicas and preferred leaders of each topic out over the nodes, with few moves. Returns what
-        will move, at once: see `moving` for how far it is.
+        """Start spreading each topic's replicas and preferred leaders evenly, and return the planned moves.
 
         Args:
-            partitions_max: copy no more than so many; ask again when they have moved, until nothing does. A partition
-                may come up again, and more may get another preferred leader. None: all at once.
-            validate_only: say what would move, and do nothing.
-            timeout: for the answer.
+            partitions_max: copy at most this many partitions; None copies all at once. When they have moved, call again
+                until no moves are returned. Changes of the preferred leader do not count, and a partition may move
+                twice.
+            validate_only: return the moves without starting them.
+            timeout: for the answer. Use `moving` to follow the progress.
         """
         if partitions_max is not None and partitions_max < 1:
-            raise InvalidRequest(f"partitions_max={partitions_max} is not possible", hint="give a number of at least 1")
+            raise InvalidRequest(f"partitions_max={partitions_max} is out of range", hint="give a number of at least 1")
         return await self._reassign(
             pb.ReassignRequest(validate_only=validate_only, groups_max=partitions_max or 0), timeout
         )
@@ -239,19 +243,19 @@ class ClusterAdmin:
     async def init(
         self, nodes: Mapping[int, str] | int, *, cluster_id: bytes = b"", timeout: Timeout = DEFAULT_TIMEOUT
     ) -> bytes:
-        """Found a cluster, once, from nodes that wait, and return its id.
+        """Initialize a new cluster and return its id.
 
         Args:
-            nodes: node id to peer address. The node at the first bootstrap address is asked, and must be among them.
-                Or how many there are: the one that is asked looks for them at its setting `peers` until so many wait.
-            cluster_id: 16 bytes; empty: drawn.
-            timeout: for all of it.
+            nodes: `{node id: peer address}`, including the node at the first bootstrap address. Or the number of nodes,
+                which that node then waits for at the addresses in its `peers` setting.
+            cluster_id: 16 bytes; random if empty.
+            timeout: for the whole call.
 
         Raises:
-            Fatal: code ALREADY_FOUNDED where that has happened before, or a cluster takes one of them for a member.
+            Fatal: with code ALREADY_FOUNDED, if one of the nodes already belongs to a cluster.
         """
         if not nodes or (isinstance(nodes, int) and not 0 < nodes < 1 << 32):
-            raise InvalidRequest("no nodes to found a cluster from", hint="name each by its id and peer address")
+            raise InvalidRequest("no nodes to initialize the cluster with", hint="name each by its id and peer address")
         request = pb.InitClusterRequest(cluster_id=cluster_id)
 
         async def call(connection: Connection, seconds: float) -> pb.InitClusterResponse:
@@ -275,27 +279,27 @@ class ClusterAdmin:
         accept_loss: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Recovery:
-        """Let a partition go on from what one replica has, because a majority of its replicas is gone for good or has
-        forgotten what it promised. Without `accept_loss` nothing is done: the answer says what may be gone.
+        """Restart a partition from one replica, after a majority of its replicas has lost its data.
+
+        Without `accept_loss`, this only reports which records may be lost.
 
         Args:
-            topic: an internal one as well.
-            partition: the number.
-            from_node: whose replica it goes on from; None: the one whose log reaches furthest, of those that answer.
-            from_quarantine: from a database that `from_node` has set aside, as when it lost its identity: True for the
-                only one that has the partition, or a folder such as "quarantine/0001-wiped". That takes as long as
-                copying the partition does, and goes on after `timeout`.
-            accept_loss: do it.
-            timeout: for all of it.
+            topic: the topic's name; internal topics are allowed.
+            partition: the partition's number.
+            from_node: the node whose replica to use; by default the reachable one with the most recent log.
+            from_quarantine: use a database that `from_node` has quarantined: True for the only one that has the
+                partition, or a folder such as "quarantine/0001-wiped". The copy continues after `timeout`.
+            accept_loss: carry out the recovery.
+            timeout: for the whole call.
 
         Raises:
-            InvalidRequest: the partition is not there or has a leader, or no replica of it answers; or `from_node` is
-                needed, because the replica that reaches furthest is damaged and another one is not.
-            NotYetAvailable: `from_node`, or without that any node, is still opening its database.
+            InvalidRequest: the partition does not exist, has a leader, or has no reachable replica. Also if the most
+                recent replica is damaged and another is not; choose with `from_node` then.
+            NotYetAvailable: `from_node`, or any node if it is not given, is still opening its database.
         """
         deadline = Deadline(limit("timeout", timeout))
         if from_quarantine and from_node is None:
-            raise InvalidRequest("whose quarantine is to be looked at?", hint="name the node: --from NODE_ID")
+            raise InvalidRequest("recovering from quarantine needs a node", hint="name the node: --from NODE_ID")
         nodes = (await self.status(timeout=deadline.left())).nodes
         place = TopicPartition(topic, partition)
         replicas = _by_partition(nodes).get(place, [])
@@ -305,7 +309,7 @@ class ClusterAdmin:
         held = [one for one in replicas if from_node in (None, one.node.node_id)]
         best = next((node for node in nodes if node.node_id == from_node), None)
         if from_node is not None and best is None:
-            raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status says who is")
+            raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status lists the members")
         if best is not None and not best.reachable:
             silent = f"node {from_node} does not answer: {best.error}"
             raise _starting([best]) or InvalidRequest(silent, hint="start it, or name another")
@@ -329,20 +333,20 @@ class ClusterAdmin:
     async def recover_all(
         self, *, accept_loss: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> dict[TopicPartition, Recovery | QuorumlogError]:
-        """`recover` every partition of whose voters no majority answers and remembers, `__cluster` first, each from the
-        replica that reaches furthest. One of which these nodes have nothing does not go on empty: that takes `recover`.
-        One that has its majority, damaged entries and no leader is left too, for it may yet mend. Both get an error.
+        """Recover every partition that has lost its majority, starting with `__cluster`.
+
+        Each uses its most recent replica. Two kinds get an error instead and need `recover`: a partition of which no
+        reachable node has data, and a leaderless one with a majority and damaged entries, which may yet be repaired.
 
         Args:
-            accept_loss: do it.
-            timeout: for finding them, and then for each.
+            accept_loss: carry out the recoveries.
+            timeout: for finding the partitions, and again for each one.
 
         Returns:
-            For each what may be gone, or the error that it has met; the others go on all the same.
+            For each partition, what may be lost, or its error. One error does not stop the others.
 
         Raises:
-            NotYetAvailable: within `timeout` a node has not got through with opening its database, or has neither
-                answered nor been silent to the others for longer than a restart takes. Nothing was done.
+            NotYetAvailable: a node is still opening its database, or may only be restarting. Nothing was changed.
         """
         seconds = limit("timeout", timeout)
         lost = await self._stalled(Deadline(seconds))
@@ -416,17 +420,18 @@ class ClusterAdmin:
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> None:
-        """Let another replica lead a partition; returns once it does. `validate_only`: see whether it could, change
-        nothing.
+        """Transfer a partition's leadership to another replica, and wait until that replica leads.
+
+        With `validate_only`, this only checks the request.
 
         Raises:
             InvalidRequest: the topic is `__cluster`.
-            QuorumlogError: it did not take over within `timeout`; the message says who leads.
+            QuorumlogError: the transfer did not finish within `timeout`. The message names the leader.
         """
         if topic == CLUSTER.topic:
             raise InvalidRequest(
-                f"the leader of the metadata group {topic} is not chosen by hand",
-                hint="its voters elect one; restart the node that leads it, and it hands over to another",
+                f"the leader of the metadata group {topic} cannot be chosen manually",
+                hint="to move it, restart the node that leads it",
             )
         deadline = Deadline(limit("timeout", timeout))
         await self._cluster.topic(topic, deadline.left())
@@ -459,7 +464,7 @@ def _refuse_led(place: TopicPartition, held: Sequence[_Held]) -> None:
         if replica.role == "leader":  # a node that is cut off from it alone knows of none
             raise InvalidRequest(
                 f"{place} is led by node {node.node_id}: there is nothing to recover",
-                hint="quorumlog doctor says what heals by itself",
+                hint="run quorumlog doctor to see what is being repaired",
             )
 
 
@@ -469,7 +474,7 @@ def _refuse_unknown(place: TopicPartition, known: set[TopicPartition]) -> None:
     count = sum(one.topic == place.topic for one in known)
     why = f"topic {place.topic!r} has partitions 0 to {count - 1}" if count else f"no topic {place.topic!r} is known"
     raise InvalidRequest(
-        f"there is no {place}: {why}", hint="quorumlog cluster recover --all lists what has lost its majority"
+        f"there is no {place}: {why}", hint="quorumlog cluster recover --all lists the partitions without a majority"
     )
 
 
@@ -478,8 +483,8 @@ def _starting(nodes: Sequence[NodeStatus]) -> NotYetAvailable | None:
     for node in nodes:
         if node.state == "starting":
             return NotYetAvailable(
-                f"{node.error}, and it may have more than the others",
-                hint="nothing is recovered until it has started; stop it to give it up",
+                f"{node.error}, and it may have newer records than the other nodes",
+                hint="wait until it has started, or stop it to recover without it",
             )
     return None
 
@@ -490,17 +495,17 @@ def _heard_but_missing(nodes: Sequence[NodeStatus]) -> NotYetAvailable | None:
     for node in nodes:
         if not node.reachable and node.node_id in heard:
             return NotYetAvailable(
-                f"node {node.node_id} does not answer ({node.error}), but to others it is not gone, and it may have "
-                "more than they",
-                hint="nothing is recovered until it answers or has been silent for longer; stop it to give it up",
+                f"node {node.node_id} does not answer ({node.error}), but other nodes heard from it recently, and it "
+                "may have newer records",
+                hint="wait until it answers or has been down for longer, or stop it to recover without it",
             )
     return None
 
 
 def _without_replica(place: TopicPartition) -> str:
     return (
-        "quorumlog cluster status says which nodes are there; --from NODE_ID --quarantine looks at what a node has set "
-        "aside; where no copy is left it can go on empty, after quorumlog cluster reassign "
+        "quorumlog cluster status lists the nodes; --from NODE_ID --quarantine checks a node's quarantined "
+        "data; if no copy is left, the partition can restart empty after quorumlog cluster reassign "
         f"{place.topic} {place.partition} --to NODE_ID --no-wait"
     )
 
@@ -533,16 +538,16 @@ def _source(place: TopicPartition, held: Sequence[_Held]) -> NodeStatus:
         damaged = ", ".join(f"node {node.node_id}" for node, replica in held if replica.damaged_entries)
         raise NotYetAvailable(
             f"{place} has its majority but no leader, and entries are damaged on {damaged}",
-            hint="look again in a moment: what another replica has is mended; if it stays so, quorumlog cluster "
-            f"recover {place.topic} {place.partition} --from NODE_ID says what each one would keep",
+            hint="wait for the automatic repair from other replicas; if it stays leaderless, quorumlog cluster "
+            f"recover {place.topic} {place.partition} --from NODE_ID shows what each replica would keep",
         )
     node, replica = _furthest(held)
     if not replica.last_index:
         # A copy may be in a quarantine, from which nothing is taken for a partition that is led.
         raise InvalidRequest(
-            f"the nodes that answer have nothing of {place} but an empty replica",
-            hint=f"name it to let it go on empty: quorumlog cluster recover {place.topic} {place.partition}; with "
-            "--from NODE_ID --quarantine that looks at what a node has set aside",
+            f"the reachable nodes have only an empty replica of {place}",
+            hint=f"to restart it empty, run quorumlog cluster recover {place.topic} {place.partition}; with "
+            "--from NODE_ID --quarantine it checks a node's quarantined data",
         )
     return node
 
@@ -566,6 +571,6 @@ def _furthest(held: Sequence[_Held]) -> _Held:
             f"the log of node {best.node.node_id} reaches furthest, to index {best.replica.last_index}, but entries of "
             f"it are damaged ({best.replica.damaged_entries} are known); node {sound.node.node_id} knows of no damage, "
             f"and its log ends at index {sound.replica.last_index}",
-            hint="choose with --from NODE_ID; without --accept-loss that says what each one would keep",
+            hint="choose with --from NODE_ID; without --accept-loss that shows what each replica would keep",
         )
     return best

@@ -1,4 +1,4 @@
-"""The consumer's face in asyncio."""
+"""The asyncio consumer."""
 
 import asyncio
 import contextlib
@@ -26,14 +26,13 @@ Pausable = TopicPartition | Iterable[TopicPartition] | None
 
 
 class Consumer(Subscription, Typed[V, K]):
-    """Reads records; made by `Client.consumer`, used as a context manager and iterated over.
+    """Reads records. Create it with `Client.consumer`, and iterate over it.
 
-    Iterating hands out record by record. With a group, asking for the next record says that the one before is done;
-    done offsets are committed in the background at most a second later, and before partitions are given back or the
-    consumer is closed. The connection to the group lives in the background: a handler may take as long as it likes.
+    Asking for the next record marks the previous one as done. In a group, done records are committed every second,
+    before a partition is revoked, and on close. If an exception ends a loop, the next loop gets that record again.
 
-    A member of a group keeps its partitions from the others until it is closed, also when nobody reads on. It closes
-    itself where it has reached its stop, unless it commits with `commit="manual"`, which is still to come then.
+    A group member keeps its partitions until it is closed, however slowly it reads. It closes itself at its `stop`,
+    unless it has `commit="manual"`.
     """
 
     def __init__(self, cluster: Cluster, settings: ConsumerSettings) -> None:
@@ -52,19 +51,19 @@ class Consumer(Subscription, Typed[V, K]):
     # -- opening
 
     async def open(self, *, timeout: Timeout = None) -> None:
-        """Look up topics and join the group. The first record asked for does this as well.
+        """Look up the topics and start joining the group. The first read does this too.
 
         Raises:
-            UnknownTopic: there is none; also UnknownPartition.
-            ConnectionFailed: no node has answered for half a minute.
-            TimedOut: not within `timeout`; it goes on in the background.
+            UnknownTopic, UnknownPartition: a topic or partition does not exist.
+            ConnectionFailed: no node has answered for 30 seconds.
+            TimedOut: `timeout` expired. The lookup continues in the background.
         """
         self._check_usable()
         deadline = Deadline(limit("timeout", timeout))
         if not await self._opened(deadline) and not self._stopping:
             raise TimedOut(
                 f"the topics were not looked up within {deadline.timeout:g} s",
-                hint="give it more time: open() again, or see quorumlog doctor for what is slow",
+                hint="call open() again, or run quorumlog doctor",
             )
 
     # -- handing out
@@ -249,7 +248,7 @@ class Consumer(Subscription, Typed[V, K]):
     def check_max_records(max_records: int) -> None:
         """Raise InvalidRequest unless that many records can be asked for."""
         if max_records < 1:
-            raise InvalidRequest(f"max_records={max_records} is not possible", hint="give at least 1")
+            raise InvalidRequest(f"max_records={max_records} is out of range", hint="give at least 1")
 
     def take_list(self, max_records: int | None) -> list[Record[V, K]]:
         """Return the next list of the present chunk; empty if another chunk is needed. What was returned before is
@@ -333,11 +332,11 @@ class Consumer(Subscription, Typed[V, K]):
                     )
 
     def seek(self, topic: str, partition: int, offset: int, *, leader_epoch: int | None = None) -> None:
-        """Go on from another offset of a partition this consumer has; also clears an error of that partition.
+        """Continue an assigned partition from `offset`, and clear its error. Call `commit` to store the position.
 
         Raises:
-            UnknownPartition: it is not among its partitions.
-            InvalidRequest: `offset` is none.
+            UnknownPartition: the partition is not assigned to this consumer.
+            InvalidRequest: `offset` is invalid.
         """
         self._check_usable()
         cursor = self._core.cursors.get(TopicPartition(topic, partition))
@@ -375,16 +374,16 @@ class Consumer(Subscription, Typed[V, K]):
         return set(filter(self._core.is_paused, self.assignment()))
 
     def assignment(self) -> set[TopicPartition]:
-        """Return the partitions this consumer has now."""
+        """Return the partitions that are assigned to this consumer."""
         return set(self._core.cursors)
 
     def positions(self) -> dict[TopicPartition, int]:
-        """Return, per partition, the offset of the next record to hand out; -1 where that is not known yet."""
+        """Return the offset of the next record in each partition, or -1 if it is not known yet."""
         cursors = self._core.cursors.copy()  # any thread may ask, while the loop's adds and removes some
         return {tp: cursor.next_offset() for tp, cursor in cursors.items()}
 
     def lag(self) -> dict[TopicPartition, int]:
-        """Return, per partition, the records between position and high watermark as last heard."""
+        """Return the number of unread records in each partition, as of the last fetch."""
         return {
             tp: max(0, cursor.high_watermark - cursor.next_offset())
             for tp, cursor in self._core.cursors.copy().items()
@@ -399,13 +398,13 @@ class Consumer(Subscription, Typed[V, K]):
         return self._closed
 
     async def close(self, *, timeout: Timeout = 10.0) -> None:
-        """Call `on_revoke`, commit what is done, leave the group and let go of everything. The record in hand is not
-        done.
+        """Call `on_revoke`, commit the records that are done, and leave the group.
 
-        Where this is cancelled everything ends at once; closing again makes sure of that.
+        The current record is not committed; use `stop` to finish it first. If this is cancelled, the session ends at
+        once.
 
         Raises:
-            QuorumlogError: something has failed that nobody was told of, as a callback; it is closed all the same.
+            QuorumlogError: a background failure, such as in a callback, had not been reported. The consumer is closed.
         """
         self._closed = True
         self._chunk = None

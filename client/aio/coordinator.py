@@ -34,6 +34,6 @@ async def find_coordinator(cluster: Cluster, group: str, timeout: float | None) 
             return answer.coordinator.address
         if answer.replicas:
             return str(cluster.rng.choice(list(answer.replicas)))
-        raise NotCoordinator(f"no node coordinates group {group} just now", hint="see quorumlog doctor")
+        raise NotCoordinator(f"group {group} has no coordinator", hint="see quorumlog doctor")
 
     return await cluster.ask_anyone(call, timeout, METADATA_SECONDS)

@@ -282,7 +282,7 @@ class Dispatcher:
                     self._cluster.waiting_for_leaders(self._leaderless, began)
                     await asyncio.sleep(until_elected(monotonic() - began, self._cluster.rng))
         except Exception as error:  # noqa: BLE001 - nobody awaits this task: the records' futures tell
-            cause = unexpected("finding out who leads", error)
+            cause = unexpected("the leader lookup", error)
             for topic in topics | self._leaderless:
                 self._core.fail_topic(topic, cause)
             self._leaderless.clear()

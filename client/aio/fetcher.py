@@ -130,7 +130,7 @@ class Fetcher:
                     self._cluster.waiting_for_leaders(self._core.leaderless, began)
                     await asyncio.sleep(until_elected(monotonic() - began, self._cluster.rng))
         except Exception as error:  # noqa: BLE001 - nobody awaits this task: it is raised to whoever reads on
-            cause = unexpected("finding out who leads", error)
+            cause = unexpected("the leader lookup", error)
             self._give_up(dict.fromkeys(topics | self._core.leaderless, cause))
         finally:
             self._refresher = None

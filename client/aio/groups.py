@@ -1,4 +1,4 @@
-"""Consumer groups, seen from outside: who is in them, how far they have come, and setting that."""
+"""Consumer group administration: members, offsets and lag."""
 
 import asyncio
 import builtins
@@ -27,17 +27,16 @@ _log = logging.getLogger("quorumlog")
 
 
 class Groups:
-    """Consumer groups of the cluster; `client.groups`.
+    """Manages consumer groups; available as `client.groups`.
 
-    Every method raises `QuorumlogError` as the cluster says, `ConnectionFailed` or `TimedOut` where it says nothing.
+    Methods raise the cluster's error, or `ConnectionFailed` or `TimedOut` if it does not answer.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> "builtins.list[GroupSummary]":
-        """Return every group, by name. Each node knows those it coordinates, so all are asked, again and again until
-        no group can be missing.
+        """Return all groups, sorted by name. Retries until every coordinator has answered.
 
         Raises:
             NoLeader: some groups have no coordinator.
@@ -54,7 +53,7 @@ class Groups:
             if answers and len(covered) >= max(answer.partition_count for answer in answers):
                 found = {group.group: group for answer in answers for group in answer.groups}
                 return [GroupSummary(name, found[name].state, found[name].members) for name in sorted(found)]
-            causes.add("", NoLeader("some groups have no coordinator just now"))
+            causes.add("", NoLeader("some groups have no coordinator"))
             if deadline.passed:
                 raise causes.summary()
             self._cluster.waiting(causes.summary(), deadline.began)
@@ -81,7 +80,7 @@ class Groups:
         """Return a group's members, committed offsets and lag.
 
         Raises:
-            UnknownGroup: there is none.
+            UnknownGroup: the group does not exist.
         """
         deadline = Deadline(limit("timeout", timeout))
         request = pb.DescribeGroupRequest(group=group)
@@ -146,16 +145,16 @@ class Groups:
         to: Where | Mapping[int, int],
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> dict[int, int]:
-        """Set a group's offsets in a topic, and return them per partition. Only while the group has no members.
+        """Set a group's committed offsets in one topic, and return them by partition.
 
         Args:
-            group: which one; it is created if there is none.
-            topic: which one.
-            to: earliest, latest, the first record at or after a time, or an offset per partition.
-            timeout: for all of it.
+            group: the group's name. It is created if it does not exist.
+            topic: the topic's name.
+            to: "earliest", "latest", a time, or `{partition: offset}`.
+            timeout: for the whole call.
 
         Raises:
-            GroupNotEmpty: it has members.
+            GroupNotEmpty: the group has members. Stop them first.
         """
         deadline = Deadline(limit("timeout", timeout))
         known = await self._cluster.topic(topic, deadline.left())
@@ -198,10 +197,11 @@ class Groups:
         return {partition: at.offset for partition, at in offsets.items()}
 
     async def delete(self, group: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Delete a group and its committed offsets. Only while it has no members.
+        """Delete a group and its committed offsets.
 
         Raises:
-            UnknownGroup, GroupNotEmpty: as their names say.
+            UnknownGroup: the group does not exist.
+            GroupNotEmpty: the group has members. Stop them first.
         """
         request = pb.DeleteGroupRequest(group=group)
 

@@ -243,13 +243,17 @@ class Membership:
             except TimeoutError:
                 if self._member.topics is not self._joined_topics:
                     continue
-                raise TimedOut(f"the coordinator {address} has fallen silent", hint="it may be paused") from None
+                raise TimedOut(
+                    f"the coordinator {address} stopped sending heartbeats", hint="it may be paused"
+                ) from None
             finally:
                 self._read_scope = None
             if response is aio.EOF:
                 if self._member.leaving:
                     return
-                raise NotCoordinator(f"the coordinator {address} ended the session", hint="another one takes over")
+                raise NotCoordinator(
+                    f"the coordinator {address} ended the session", hint="the client looks for the new coordinator"
+                )
             assert isinstance(response, pb.GroupResponse)
             for event in self._member.received(response, monotonic()):
                 if isinstance(event, Ended):
@@ -652,6 +656,6 @@ def callback_failed(error: BaseException) -> QuorumlogError:
     if isinstance(error, QuorumlogError):
         return error
     what = f"{type(error).__name__}: {error}".removesuffix(": ")
-    failed = Fatal(f"a callback of the consumer raised {what}", hint="see its cause")
+    failed = Fatal(f"a callback of the consumer raised {what}", hint="see __cause__ for the traceback")
     failed.__cause__ = error
     return failed

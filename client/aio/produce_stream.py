@@ -69,9 +69,7 @@ class ProduceStream:
         self._in_flight: dict[int, Request] = {}
         self._wake = asyncio.Event()
         self._correlation_id = 0
-        self._cause: QuorumlogError = TimedOut(
-            f"{address} did not answer in time", hint="see quorumlog doctor for what is slow"
-        )
+        self._cause: QuorumlogError = TimedOut(f"{address} did not answer in time", hint="run quorumlog doctor")
         self._task = asyncio.ensure_future(self._run())
         # `_run` handles a cancellation itself, unless that comes before it starts.
         self._task.add_done_callback(lambda task: self._end() if task.cancelled() else None)

@@ -1,4 +1,4 @@
-"""The producer's face in asyncio."""
+"""The asyncio producer."""
 
 import asyncio
 import contextlib
@@ -96,10 +96,10 @@ class _Route:
 
 
 class Producer(Typed[SentV, SentK]):
-    """Sends records; made by `Client.producer`, used as a context manager.
+    """Sends records. Create it with `Client.producer`.
 
-    `send` returns as soon as the record is in the buffer. It is acknowledged when its future says so, and `flush()` or
-    the end of the context raises `DeliveryFailed` for everything that was not delivered.
+    `send` returns once the record is buffered, and its future reports the acknowledgement. `flush`, `close` and the end
+    of a `with` block raise `DeliveryFailed` for records that were not delivered.
     """
 
     def __init__(self, cluster: Cluster, settings: ProducerSettings, tracer: SendTracer | None = None) -> None:
@@ -133,17 +133,17 @@ class Producer(Typed[SentV, SentK]):
     ) -> SendFuture:
         """Put one record into the buffer and return its future; waits while the buffer is full.
 
-        Nothing is sent until this is awaited; Python warns of the line that forgets it, and type checkers refuse it.
-        Records leave while the event loop runs: a call that blocks it, as reading `sys.stdin`, holds them back.
+        With asyncio, await this call to buffer the record, and await its result for the acknowledgement.
+        Records are sent only while the event loop runs.
 
         Args:
-            topic: where to.
-            value: the payload; None is a tombstone.
+            topic: the topic's name.
+            value: bytes, str (sent as UTF-8), or an object for the `value_codec`. None is a tombstone.
             key: records with the same key go to the same partition, in their order.
-            headers: a mapping, or pairs where a name repeats.
-            partition: instead of the one the key chooses.
-            timestamp: of the record; now, where not given.
-            timeout: how long to wait for room in the buffer and for news of the topic; the delivery itself has
+            headers: a mapping of names to bytes or str, or pairs if a name repeats.
+            partition: overrides the partition that the key selects.
+            timestamp: the record's time; by default now.
+            timeout: how long to wait for room in the buffer and for the topic lookup; the delivery itself has
                 `delivery_timeout`.
 
         Raises:
@@ -218,19 +218,19 @@ class Producer(Typed[SentV, SentK]):
         timestamp: When | None = None,
         timeout: Timeout = None,
     ) -> BulkFuture:
-        """Put many records into the buffer, column by column: the fast path. One future stands for all of them.
+        """Buffer many records and return one future for all of them. This is the fastest way to send.
 
         Args:
-            topic: where to.
+            topic: the topic's name.
             values: the payloads, from any iterable; their order is kept within a partition.
             keys: one per value (None: no key), choosing the partitions. Without keys the records are spread in long
                 runs.
-            partition: one for all, instead.
-            timestamp: one for all; now, where not given.
+            partition: sends all records to this partition.
+            timestamp: the time of all records; by default now.
             timeout: as for `send`.
 
         Raises:
-            UnknownTopic, and everything else `send` raises. After TimedOut the records before are on their way.
+            QuorumlogError: as for `send`. After TimedOut, the records that were already buffered are still sent.
         """
         deadline = Deadline(limit("timeout", timeout))
         columns = self._serializer.columns(values, keys)
@@ -429,11 +429,11 @@ class Producer(Typed[SentV, SentK]):
         return core
 
     async def flush(self, *, timeout: Timeout = None) -> None:
-        """Wait until everything sent so far is acknowledged or given up.
+        """Wait until every record sent so far is acknowledged or has failed.
 
         Raises:
-            DeliveryFailed: something was given up, now or since the last flush.
-            TimedOut: not within `timeout`; it goes on in the background.
+            DeliveryFailed: records have failed since the last flush.
+            TimedOut: `timeout` expired. Delivery continues in the background.
         """
         self._check_fork()
         core, dispatcher = self._core, self._dispatcher
@@ -463,10 +463,10 @@ class Producer(Typed[SentV, SentK]):
         return self._closed
 
     async def close(self, *, timeout: Timeout = None) -> None:
-        """Flush, then let go of everything; what is not acknowledged within `timeout` is given up.
+        """Flush and close. Records that are not acknowledged within `timeout` fail.
 
         Raises:
-            DeliveryFailed: something was not delivered, now or since the last flush.
+            DeliveryFailed: records have failed since the last flush.
         """
         try:
             if not self._closed:
@@ -532,7 +532,7 @@ class Producer(Typed[SentV, SentK]):
 def _not_looked_up(topic: str, deadline: Deadline) -> TimedOut:
     return TimedOut(
         f"topic {topic} was not looked up within {deadline.timeout:g} s",
-        hint="give it more time, or see quorumlog doctor for what is slow",
+        hint="raise the timeout, or run quorumlog doctor",
     )
 
 

@@ -23,7 +23,7 @@ from quorumlog.util.durations import Timeout
 
 
 class TopicsFace:
-    """Topics of the cluster; `client.topics`; see `quorumlog.aio`."""
+    """Manages topics; available as `client.topics`."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -43,7 +43,7 @@ class TopicsFace:
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> TopicDescription:
-        """Create a topic and return it, once its partitions have leaders or the time is over."""
+        """Create a topic and return its description."""
         return self._session.call(
             self._topics.create(
                 name,
@@ -58,11 +58,11 @@ class TopicsFace:
         )
 
     def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> "list[TopicDescription]":
-        """Return every topic but the internal ones, by name."""
+        """Return all topics except the internal ones, sorted by name."""
         return self._session.call(self._topics.list(timeout=timeout), timeout)
 
     def describe(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> TopicDescription:
-        """Return one topic with every configuration there is."""
+        """Return a topic with all its settings, including defaults."""
         return self._session.call(self._topics.describe(name, timeout=timeout), timeout)
 
     def alter(
@@ -74,7 +74,7 @@ class TopicsFace:
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> TopicDescription:
-        """Change configurations: `set` some, `reset` others to their defaults."""
+        """Change a topic's settings, or `reset` them to their defaults, and return the new description."""
         return self._session.call(
             self._topics.alter(name, set=set, reset=reset, validate_only=validate_only, timeout=timeout), timeout
         )
@@ -101,12 +101,12 @@ class TopicsFace:
         )
 
     def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Delete a topic and its records, for good."""
+        """Delete a topic and its records permanently."""
         self._session.call(self._topics.delete(name, if_exists=if_exists, timeout=timeout), timeout)
 
 
 class GroupsFace:
-    """Consumer groups; `client.groups`; see `quorumlog.aio`."""
+    """Manages consumer groups; available as `client.groups`."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -116,7 +116,7 @@ class GroupsFace:
         return self._session.client.groups
 
     def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> "list[GroupSummary]":
-        """Return every group, by name."""
+        """Return all groups, sorted by name. Retries until every coordinator has answered."""
         return self._session.call(self._groups.list(timeout=timeout), timeout)
 
     def describe(self, group: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> GroupDescription:
@@ -131,16 +131,16 @@ class GroupsFace:
         to: Where | Mapping[int, int],
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> dict[int, int]:
-        """Set a group's offsets in a topic, and return them per partition. Only while the group has no members."""
+        """Set a group's committed offsets in one topic, and return them by partition."""
         return self._session.call(self._groups.reset(group, topic, to=to, timeout=timeout), timeout)
 
     def delete(self, group: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Delete a group and its committed offsets. Only while it has no members."""
+        """Delete a group and its committed offsets."""
         self._session.call(self._groups.delete(group, timeout=timeout), timeout)
 
 
 class ClusterFace:
-    """The cluster as a whole; `client.cluster`; see `quorumlog.aio`."""
+    """Manages nodes and replicas; available as `client.cluster`."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -150,13 +150,13 @@ class ClusterFace:
         return self._session.client.cluster
 
     def status(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> ClusterStatus:
-        """Ask every node how it is."""
+        """Return the status of every node. A node that does not answer is listed as unreachable."""
         return self._session.call(self._cluster.status(timeout=timeout), timeout)
 
     def init(
         self, nodes: Mapping[int, str] | int, *, cluster_id: bytes = b"", timeout: Timeout = DEFAULT_TIMEOUT
     ) -> bytes:
-        """Found a cluster, once, from nodes that wait, and return its id."""
+        """Initialize a new cluster and return its id."""
         return self._session.call(self._cluster.init(nodes, cluster_id=cluster_id, timeout=timeout), timeout)
 
     def transfer(
@@ -168,13 +168,13 @@ class ClusterFace:
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> None:
-        """Let another replica lead a partition; returns once it does."""
+        """Transfer a partition's leadership to another replica, and wait until that replica leads."""
         self._session.call(
             self._cluster.transfer(topic, partition, to_node_id, validate_only=validate_only, timeout=timeout), timeout
         )
 
     def moving(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> tuple[MovingPartition, ...]:
-        """Return what is not yet where it shall be."""
+        """Return the partitions that are being reassigned or lack replicas."""
         return self._session.call(self._cluster.moving(timeout=timeout), timeout)
 
     def upgrade(
@@ -184,17 +184,17 @@ class ClusterFace:
         return self._session.call(self._cluster.upgrade(to=to, validate_only=validate_only, timeout=timeout), timeout)
 
     def add(self, address: str, *, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> NodeDescription:
-        """Take a node in that waits at this peer address."""
+        """Add the uninitialized node at this peer address to the cluster."""
         return self._session.call(self._cluster.add(address, validate_only=validate_only, timeout=timeout), timeout)
 
     def remove(self, node_id: int, *, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Take a node out for good. It must be drained before."""
+        """Remove a drained node permanently."""
         self._session.call(self._cluster.remove(node_id, validate_only=validate_only, timeout=timeout), timeout)
 
     def drain(
         self, node_id: int, *, end: bool = False, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> tuple[PlacementChange, ...]:
-        """Move everything off a node, and place nothing on it until the drain is ended."""
+        """Start moving all replicas off a node, and return the planned moves."""
         return self._session.call(
             self._cluster.drain(node_id, end=end, validate_only=validate_only, timeout=timeout), timeout
         )
@@ -206,7 +206,7 @@ class ClusterFace:
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> tuple[PlacementChange, ...]:
-        """Move partitions to these nodes, all or none."""
+        """Start moving partitions to the given nodes, and return the planned moves."""
         return self._session.call(
             self._cluster.reassign(placements, validate_only=validate_only, timeout=timeout), timeout
         )
@@ -214,7 +214,7 @@ class ClusterFace:
     def balance(
         self, *, partitions_max: int | None = None, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> tuple[PlacementChange, ...]:
-        """Even the replicas and preferred leaders of each topic out over the nodes, with few moves."""
+        """Start spreading each topic's replicas and preferred leaders evenly, and return the planned moves."""
         return self._session.call(
             self._cluster.balance(partitions_max=partitions_max, validate_only=validate_only, timeout=timeout), timeout
         )
@@ -229,7 +229,7 @@ class ClusterFace:
         accept_loss: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Recovery:
-        """Let a partition go on from what one replica has; without `accept_loss` only say what may be gone."""
+        """Restart a partition from one replica, after a majority of its replicas has lost its data."""
         return self._session.call(
             self._cluster.recover(
                 topic,
@@ -245,5 +245,5 @@ class ClusterFace:
     def recover_all(
         self, *, accept_loss: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
     ) -> dict[TopicPartition, Recovery | QuorumlogError]:
-        """`recover` every partition whose majority is gone; returns for each what may be gone, or its error."""
+        """Recover every partition that has lost its majority, starting with `__cluster`."""
         return self._session.call(self._cluster.recover_all(accept_loss=accept_loss, timeout=timeout), timeout)

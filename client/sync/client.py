@@ -30,11 +30,11 @@ from quorumlog.util.durations import Duration, Size, Timeout
 from quorumlog.waiting import OnWaiting
 
 Callback = Callable[[set[TopicPartition]], None]
-"""Told which partitions; it runs in a thread of its own, and the group waits for it."""
+"""A rebalance callback. It runs in its own thread, and the rebalance waits for it."""
 
 
 class Client:
-    """A connection to a cluster; made by `connect`, used as a context manager. Safe to share between threads."""
+    """A connection to a cluster, created by `connect`. Threads can share it, and it keeps working after a fork."""
 
     def __init__(
         self,
@@ -140,14 +140,14 @@ class Client:
         return self._portal.call(self._client.offsets(topic, at=at, timeout=timeout), timeout)
 
     def close(self, *, timeout: Timeout = None) -> None:
-        """Close consumers and producers that are still open, then the connections; see `quorumlog.aio.Client.close`.
+        """Close open consumers and producers, and disconnect; see `quorumlog.aio.Client.close`.
 
-        The end of the program does this as well, for 5 seconds, and logs what was not delivered.
+        At exit this happens by itself, for up to 5 seconds, and undelivered records are logged.
 
         Raises:
-            DeliveryFailed: producers had records that were not delivered. What else has failed is a note of it.
-            QuorumlogError: what `close` of a consumer raises.
-            InvalidRequest: called from a callback in the client's own thread; nothing is closed then.
+            DeliveryFailed: records were not delivered. Other failures are attached as notes.
+            QuorumlogError: closing a consumer failed.
+            InvalidRequest: called from a callback in the client's background thread. Nothing is closed.
         """
         self._session.close(timeout)
 

@@ -23,8 +23,11 @@ _NO_DEADLINE = Deadline(None)
 
 
 class Consumer(Typed[V, K]):
-    """Reads records; see `quorumlog.aio.Consumer`. One thread at a time iterates. The others may seek and close; a
-    `commit()` of theirs includes what that one has in hand."""
+    """Reads records; see `quorumlog.aio.Consumer`.
+
+    Only one thread at a time may iterate. Others may call the remaining methods; their `commit()` includes the record
+    that is being handled.
+    """
 
     def __init__(self, session: Session, consumer: AsyncConsumer[V, K]) -> None:
         self._session = session  # keeps the connection open
@@ -33,7 +36,7 @@ class Consumer(Typed[V, K]):
         self._take_record = consumer.take_record
 
     def open(self, *, timeout: Timeout = None) -> None:
-        """Look up topics and join the group; the first record asked for does this as well."""
+        """Look up the topics and start joining the group; see `quorumlog.aio.Consumer.open`."""
         self._portal.call(self._consumer.open(timeout=timeout), timeout)
 
     def __iter__(self) -> Iterator[Record[V, K]]:
@@ -93,12 +96,12 @@ class Consumer(Typed[V, K]):
         return records
 
     def commit(self, offsets: Committable | None = None, *, timeout: Timeout = 30.0) -> None:
-        """Commit everything handed out so far; see `quorumlog.aio.Consumer.commit`."""
+        """Commit the given records or offsets, or the current position; see `quorumlog.aio.Consumer.commit`."""
         positions = None if offsets is None else positions_of(offsets)
         self._portal.call(self._consumer.commit(positions, timeout=timeout), timeout)
 
     def seek(self, topic: str, partition: int, offset: int, *, leader_epoch: int | None = None) -> None:
-        """Go on from another offset; see `quorumlog.aio.Consumer.seek`."""
+        """Continue a partition from another offset; see `quorumlog.aio.Consumer.seek`."""
         self._portal.call(_run(partial(self._consumer.seek, topic, partition, offset, leader_epoch=leader_epoch)))
 
     def pause(self, partitions: Pausable = None) -> None:
@@ -123,15 +126,15 @@ class Consumer(Typed[V, K]):
         return self._consumer.stopped
 
     def assignment(self) -> set[TopicPartition]:
-        """Return the partitions this consumer has now."""
+        """Return the partitions that are assigned to this consumer."""
         return self._consumer.assignment()
 
     def positions(self) -> dict[TopicPartition, int]:
-        """Return, per partition, the offset of the next record to hand out; -1 where that is not known yet."""
+        """Return the offset of the next record in each partition, or -1 if it is not known yet."""
         return self._consumer.positions()
 
     def lag(self) -> dict[TopicPartition, int]:
-        """Return, per partition, the records between position and high watermark as last heard."""
+        """Return the number of unread records in each partition, as of the last fetch."""
         return self._consumer.lag()
 
     def close(self, *, timeout: Timeout = 10.0) -> None:

@@ -158,7 +158,7 @@ class Portal:
         check_process(self._process, "object")
         if threading.current_thread() is self._thread:
             raise InvalidRequest(
-                "a callback of the client's own thread cannot wait for the client",
+                "a callback that runs in the client's background thread cannot make blocking client calls",
                 hint="do it in another thread, or use quorumlog.aio",
             )
         check_uninterrupted()

@@ -80,7 +80,7 @@ class Producer(Typed[SentV, SentK]):
         timestamp: When | None = None,
         timeout: Timeout = None,
     ) -> BulkFuture:
-        """Put many records into the buffer, column by column; see `quorumlog.aio.Producer.send_many`."""
+        """Buffer many records and return one future; see `quorumlog.aio.Producer.send_many`."""
         deadline = Deadline(limit("timeout", timeout))
         columns = self._serializer.columns(values, keys)
         producer = self._producer
@@ -99,11 +99,11 @@ class Producer(Typed[SentV, SentK]):
             self._session.call(producer.ready(topic, deadline, seen), deadline.left())
 
     def flush(self, *, timeout: Timeout = None) -> None:
-        """Wait until everything sent so far is acknowledged or given up; see `quorumlog.aio.Producer.flush`."""
+        """Wait until every record sent so far is acknowledged or has failed; see `quorumlog.aio.Producer.flush`."""
         self._session.call(self._producer.flush(timeout=timeout), timeout)
 
     def close(self, *, timeout: Timeout = None) -> None:
-        """Flush and let go of everything; see `quorumlog.aio.Producer.close`."""
+        """Flush and close; see `quorumlog.aio.Producer.close`."""
         self._session.call(self._producer.close(timeout=timeout), timeout)
 
     def __enter__(self) -> Self:

@@ -73,5 +73,5 @@ def interrupted() -> InvalidRequest:
     """Return the error for such a handler."""
     return InvalidRequest(
         "a signal handler that has interrupted a send cannot use the client",
-        hint="let it set a flag or raise an exception, and do the rest where that is seen",
+        hint="set a flag or raise an exception in the handler, and use the client afterwards",
     )

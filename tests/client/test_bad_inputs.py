@@ -72,7 +72,7 @@ def test_numbers_that_do_not_fit_the_wire_are_refused_with_the_fix(cluster: Fake
             client.consumer("orders", group="g", session_timeout=5_000_000)
         with pytest.raises(quorumlog.InvalidRequest, match=r"prefetch_bytes=1000000\.0 is of type float"):
             client.consumer("orders", prefetch_bytes=1e6)  # type: ignore[arg-type] # what is tested
-        with pytest.raises(quorumlog.InvalidRequest, match="stop=-1 is not possible"):
+        with pytest.raises(quorumlog.InvalidRequest, match="stop=-1 is out of range"):
             client.consumer("orders", stop=-1)
 
 
@@ -92,7 +92,7 @@ def test_an_int_is_no_position_where_it_may_mean_an_offset_or_a_time(cluster: Fa
 MISTAKES: dict[str, tuple[Callable[[Any], object], str]] = {
     "topics as a list": (
         lambda client: client.consumer(["orders"]),
-        r"topic=\['orders'\] is of type list.*one topic after",
+        r"topic=\['orders'\] is of type list.*each topic as its own",
     ),
     "no topic to read": (lambda client: client.consumer(None), "topic=None is of type NoneType"),
     "no topic to send to": (lambda client: client.producer().send(None, b"v"), "topic=None is of type NoneType"),

@@ -109,7 +109,7 @@ def test_a_port_of_another_grpc_service_is_named_with_the_fix() -> None:
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     server.start()
     try:
-        with pytest.raises(quorumlog.Fatal, match=f"{address} does not know this call") as caught:
+        with pytest.raises(quorumlog.Fatal, match=f"{address} does not support this call") as caught:
             quorumlog.connect(address, timeout=10)
         assert "client port of a quorumlog node (7070 by default)" in caught.value.hint
     finally:

@@ -488,7 +488,7 @@ def test_what_ends_a_with_block_is_not_replaced_by_what_fails_on_the_way_out(clu
 
     with pytest.raises(KeyboardInterrupt) as left:
         consume()
-    why = "a callback of the consumer raised OSError: in the callback (see its cause)"
+    why = "a callback of the consumer raised OSError: in the callback (see __cause__ for the traceback)"
     assert left.value.__notes__ == [f"while leaving the consumer: {why}", f"while leaving the client: {why}"]
 
 

@@ -107,7 +107,7 @@ def test_a_record_that_was_never_sent_is_given_up_with_what_was_heard_of_its_lea
     core.unreachable("other", TimedOut("127.0.0.1:7072 did not answer in time"), 110.0)
     core.unreachable("t", NoLeader("nobody leads t[0]"), 120.0)
     core.expire(160.0)
-    with pytest.raises(DeliveryFailed, match=r"delivery_timeout: it was never sent; last heard: nobody leads t\[0\]"):
+    with pytest.raises(DeliveryFailed, match=r"delivery_timeout: it was never sent; last error: nobody leads t\[0\]"):
         future.result(0)
 
 
@@ -213,7 +213,7 @@ def test_the_sequences_of_another_producer_with_the_same_id_are_no_acknowledgeme
     for number in range(2 * REMEMBERED_BATCHES):
         first.send(b"n" * 16, b"%d" % number)
     late = copied.send(b"n" * 16, b"lost")  # its sequence was forgotten as one of the last five, or not
-    with pytest.raises(DeliveryFailed, match="somebody else sends as the same producer"):
+    with pytest.raises(DeliveryFailed, match="another process uses the same producer id"):
         late.result(0)
     with pytest.raises(Fenced):
         copied.send(b"n" * 16, b"not taken any more")

@@ -190,7 +190,7 @@ def test_only_by_name_is_a_replica_preferred_to_that_of_a_node_that_starts(monke
     starting = Node(2, (), reachable=False, error="node 2 is still opening its database", state="starting")
     admin = admin_of(monkeypatch, Node(1, (Replica("follower"),)), starting)
     for from_node in (None, 2):
-        with pytest.raises(NotYetAvailable, match="node 2 is still opening its database, and it may have more"):
+        with pytest.raises(NotYetAvailable, match="node 2 is still opening its database, and it may have newer"):
             asyncio.run(admin.recover("orders", 0, from_node=from_node, accept_loss=True))
     assert asyncio.run(admin.recover("orders", 0, from_node=1)).from_node == 1
 

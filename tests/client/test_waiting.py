@@ -238,12 +238,12 @@ def test_a_partition_that_nobody_leads_is_named_by_whoever_waits_for_it(cluster:
     with quorumlog.connect(cluster.bootstrap, on_waiting=listen) as client:
         with client.producer() as producer:
             assert producer.send("orders", b"v").result(20).offset == 0
-        assert "nobody leads orders[0]" in told
+        assert "no leader for orders[0]" in told
         told.clear()
         partition.leader = ""
         with client.consumer("orders", stop=1) as consumer:
             assert [record.value for record in consumer] == [b"v"]
-        assert "nobody leads orders[0]" in told
+        assert "no leader for orders[0]" in told
 
 
 @pytest.mark.parametrize("trouble", ["none", "a late answer", "a broken stream"])
@@ -252,7 +252,7 @@ def test_a_node_that_answers_is_not_called_down_in_an_election(cluster: FakeClus
     hints: set[str] = set()
 
     def listen(wait: Wait) -> None:
-        if "nobody leads" in wait.cause.message:
+        if "no leader for" in wait.cause.message:
             hints.add(wait.cause.hint)
             partition.leader = cluster.addresses[1]
 

@@ -242,7 +242,7 @@ def test_a_peer_port_is_recognised_and_the_right_one_named(program: Program, sha
     node = shared.node(2)
     done = program.run("topic", "list", "-b", node.peer_address, code=1)
     assert done.stderr.splitlines() == [
-        f"quorumlog: {node.peer_address} is the port at which node 2 talks to the other nodes, not one for clients",
+        f"quorumlog: {node.peer_address} is the peer port of node 2, not a client port",
         f"hint: use its client_address: {node.client_address}",
     ]
 
@@ -376,7 +376,7 @@ def test_commands_that_wait_say_for_what(make_cluster: MakeCluster) -> None:
     assert all(words in late[-2] for words in dead)
     with program.running("consume", "orders") as consumer:
         assert consumer.stderr is not None
-        assert consumer.stderr.readline().startswith("quorumlog: waiting: nobody leads orders[0] (start the nodes ")
+        assert consumer.stderr.readline().startswith("quorumlog: waiting: no leader for orders[0] (start the nodes ")
     cluster.nodes[0].kill()
     *_, error, hint = program.run("topic", "list", code=1).stderr.splitlines()
     assert error.startswith("quorumlog: no answer: cannot connect to ")

@@ -410,7 +410,7 @@ def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its
     until_member(node)
 
     program, recover = Program(cluster.bootstrap), ("cluster", "recover", TOPIC, 0)
-    assert "--quarantine looks at what a node has set aside" in program.run(*recover, code=2).stderr
+    assert "--quarantine checks a node's quarantined data" in program.run(*recover, code=2).stderr
     assert "name the node: --from NODE_ID" in program.run(*recover, "--quarantine", code=2).stderr
     assert "node 9 is not a member" in program.run(*recover, "--from", 9, "--quarantine", code=2).stderr
     told = program.lines(*recover, "--from", node.node_id, "--quarantine")

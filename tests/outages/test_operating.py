@@ -104,7 +104,7 @@ def test_the_doctor_warns_of_a_lost_partition_from_its_move_until_it_is_recovere
 
 def test_the_metadata_group_is_not_said_to_be_missing_when_its_leader_is_to_be_chosen() -> None:
     async def act(scene: Scene) -> None:
-        with pytest.raises(InvalidRequest, match=r"leader of the metadata group __cluster is not chosen by hand"):
+        with pytest.raises(InvalidRequest, match=r"leader of the metadata group __cluster cannot be chosen manually"):
             await scene.client.cluster.transfer("__cluster", 0, 3)
         await scene.client.cluster.transfer("__groups", 0, 3)
 

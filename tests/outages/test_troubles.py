@@ -47,7 +47,7 @@ def test_a_wrong_port() -> None:
         assert closed.message == "cannot connect to node1:7071: Connection refused"
         assert "check the port" in closed.fix
         _, (of_peers,) = await consult("node1:7170")
-        assert "talks to the other nodes" in of_peers.message
+        assert "is the peer port of" in of_peers.message
         assert of_peers.fix == "use its client_address: node1:7070"
 
     play(act)

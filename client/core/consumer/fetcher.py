@@ -232,8 +232,8 @@ class FetchCore:
                 continue
             self._resolve(cursor, start, stop)
             if self._unresolved(cursor):
-                left_out = f"{lookup.address} did not answer where {cursor.tp} is to be read"
-                self.back_off(cursor, Retriable(left_out, hint="look into the node's log"), now)
+                left_out = f"{lookup.address} returned no offset for {cursor.tp}"
+                self.back_off(cursor, Retriable(left_out, hint="check the node's log"), now)
 
     def _unresolved(self, cursor: Cursor) -> bool:
         return not cursor.resolved or self._lacks_stop(cursor)

@@ -17,8 +17,8 @@ Partitions: TypeAlias = Mapping[str, Sequence[int] | Mapping[int, int | Offset]]
 """Topic to partitions, or to partitions with the offset each begins at."""
 
 Where: TypeAlias = Literal["earliest", "latest"] | datetime | float
-"""A position in a log: its beginning, its end, or the first record at or after a time. An int may be meant as an offset
-as well as a time, and is refused."""
+"""A position in a log: its beginning, its end, or the first record at or after a time. An int is rejected,
+because it could mean an offset or a time."""
 
 _W = TypeVar("_W", bound=str)
 
@@ -31,7 +31,7 @@ def text(name: str, given: object, hint: str) -> str:
         given.encode()
     except UnicodeEncodeError:
         raise InvalidRequest(
-            f"{name}={given!r} is not valid Unicode: it holds half a surrogate pair", hint=hint
+            f"{name}={given!r} is not valid Unicode: it contains a lone surrogate", hint=hint
         ) from None
     return given
 
@@ -53,7 +53,7 @@ def to_start(option: str, given: Where, offsets: str = "") -> Start:
         return one_of(option, given, ("earliest", "latest"))
     if isinstance(given, SupportsIndex):
         hint = "write a time as a datetime or a float" + (f", and offsets as {offsets}" if offsets else "")
-        raise InvalidRequest(f"{option}={given!r} is no time", hint=hint)
+        raise InvalidRequest(f"{option}={given!r} is not a time", hint=hint)
     return timestamp_ms(option, given)
 
 
@@ -70,7 +70,7 @@ def whole_number(name: str, given: object, most: int = OFFSET_MAX) -> int:
             f"{name}={given!r} is of type {type(given).__name__}", hint="give a whole number, an int"
         ) from None
     if not 0 <= number <= most:
-        raise InvalidRequest(f"{name}={number} is not possible", hint=f"give at least 0 and at most {most}")
+        raise InvalidRequest(f"{name}={number} is out of range", hint=f"give at least 0 and at most {most}")
     return int(number)
 
 
@@ -95,10 +95,10 @@ def check_partitions(given: Partitions) -> dict[str, list[int] | dict[int, Offse
         InvalidRequest: it is no mapping, or holds something that is no partition or no offset.
     """
     if not isinstance(given, Mapping):
-        raise InvalidRequest(f"partitions={given!r} is no mapping", hint='write it like {"orders": [0, 1]}')
+        raise InvalidRequest(f"partitions={given!r} is not a mapping", hint='write it like {"orders": [0, 1]}')
     checked: dict[str, list[int] | dict[int, Offset]] = {}
     for topic, chosen in given.items():
-        text("topic", topic, "give its name")
+        text("topic", topic, "pass the name as a str")
         if not isinstance(chosen, Iterable):
             raise InvalidRequest(
                 f"partitions={given!r} has no list for {topic}", hint=f"write {{{topic!r}: [{chosen}]}}"

@@ -338,8 +338,8 @@ class PartitionSender:
             return _too_late(why, self.trouble)
         if batch.maybe_appended and batch.base_sequence == 0 and now - batch.sent_at > SILENCE_SECONDS_MAX:
             return TimedOut(
-                f"{why} for {SILENCE_SECONDS_MAX / 3600:g} hours: the log may have forgotten by now whether it has the "
-                "records, and would append them again",
+                f"{why} for {SILENCE_SECONDS_MAX / 3600:g} hours: the leader may no longer recognize these "
+                "records, so a retry could duplicate them",
                 hint="look for them in the topic before you send them again",
             )
         return None
@@ -385,9 +385,9 @@ class PartitionSender:
 
     def _sent_by_another(self) -> Fenced:
         return Fenced(
-            f"the leader of {self.topic}[{self.partition}] has other records under the sequence of a batch that was "
-            "never sent before: somebody else sends as the same producer",
-            hint="open another producer in each process, also after a fork or from a copied image",
+            f"the leader of {self.topic}[{self.partition}] already has records with the sequence number of a new "
+            "batch: another process uses the same producer id",
+            hint="create a new producer after restoring a process or VM snapshot",
             code=PRODUCER_FENCED,
             outcome=Outcome.NOT_APPENDED,
         )
@@ -427,7 +427,7 @@ def _too_late(why: str, trouble: QuorumlogError | None) -> TimedOut:
 def record_too_large(refusal: QuorumlogError) -> RecordTooLarge:
     """Return the error for a record that was refused alone; the refusal names its size and the limit."""
     return RecordTooLarge(
-        f"one record alone is over the topic's limit: {refusal.message}",
+        f"a single record is over the topic's limit: {refusal.message}",
         hint=TOO_LARGE_HINT,
         code=refusal.code,
         outcome=Outcome.NOT_APPENDED,

@@ -66,8 +66,8 @@ def headers_of(headers: HeadersLike) -> Headers:
             name.encode()
         except UnicodeEncodeError:
             raise InvalidRequest(
-                f"header name {name!r} is not valid Unicode: it holds half a surrogate pair",
-                hint="names of files come so, for example; put it into the header's value, as bytes",
+                f"header name {name!r} is not valid Unicode: it contains a lone surrogate",
+                hint="put it into the header's value, as bytes",
             ) from None
         # Whoever forwards a record with its headers must not fail from the day on which its producer is traced.
         if name.startswith(RESERVED_HEADER_PREFIX) and name != TRACE_HEADER:
