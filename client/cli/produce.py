@@ -25,7 +25,12 @@ def produce(parser: argparse.ArgumentParser) -> None:
     """Send lines, JSON Lines or CSV rows to a topic, from files or standard input."""
     parser.add_argument("topic", help="topic name")
     parser.add_argument(
-        "files", nargs="*", type=user_path, default=[], metavar="FILE", help="default, or -: standard input"
+        "files",
+        nargs="*",
+        type=user_path,
+        default=[],
+        metavar="FILE",
+        help="files to send (default, or -: standard input)",
     )
     add_input_options(parser)
     parser.add_argument("-p", "--partition", type=whole_32, help="send to this partition instead of choosing by key")

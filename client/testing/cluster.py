@@ -50,7 +50,7 @@ class DevCluster:
         self.folder = Path(tempfile.mkdtemp(prefix=prefix))
         self.keep_folder = False
         self.nodes: dict[int, DevNode] = {}
-        self.bootstrap = ""
+        self.bootstrap = self.kafka_bootstrap = ""
         self._count = nodes
         self._port = free_ports(nodes, rng)
         self._errors = self.folder / "dev.err"
@@ -108,6 +108,8 @@ class DevCluster:
         if words[:1] == ["ready"]:
             self.bootstrap = words[1]
             self._ready.set()
+        elif words[:1] == ["kafka"]:
+            self.kafka_bootstrap = words[1]
         elif words[:1] == ["node"] and words[2:3] == ["pid"]:
             node_id = int(words[1])
             config = self.data / f"node-{node_id}" / "node.toml"

@@ -53,6 +53,11 @@ class LocalCluster:
         """The addresses of all nodes, for `quorumlog.connect`."""
         return self._dev.bootstrap
 
+    @property
+    def kafka_bootstrap(self) -> str:
+        """The `bootstrap.servers` for Kafka clients."""
+        return self._dev.kafka_bootstrap
+
     def connect(self) -> Client:
         """Return a new blocking client. The caller closes it."""
         return connect(self.bootstrap)

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from confluent_kafka.admin import AdminClient
 
 import quorumlog
 from tests.integration.cluster import eventually
@@ -28,6 +29,7 @@ def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quoruml
         cluster.resume(paused)
     with client.consumer("orders", stop="latest", prefetch_bytes="1MiB") as consumer:
         assert [record.value for record in consumer] == [b"1", b"2", b"3"]
+    assert "orders" in AdminClient({"bootstrap.servers": cluster.kafka_bootstrap}).list_topics(timeout=60).topics
     with pytest.raises(quorumlog.UnknownPartition, match="odrers"):
         cluster.kill_leader("odrers")
 
