@@ -5,6 +5,11 @@ from quorumlog.proto.batch import BatchLimits, encode_columns, header_for, open_
 from quorumlog.proto.invalid import BatchInvalid
 
 
+def records_of(request: pb.PartitionBatch) -> pb.PartitionBatch | pb.DelayedBatch:
+    """Return the message that holds the `batch` or `rows` of a request."""
+    return request.delayed if request.HasField("delayed") else request
+
+
 def rows_to_batch(rows: pb.Rows, now_ms: int) -> pb.RecordBatch:
     """Return the rows as one sealed batch, uncompressed and not idempotent. Rows without a timestamp get `now_ms`.
 

@@ -32,6 +32,7 @@ from quorumlog.node.broker.handlers.delete_records import DeleteRecordsHandler
 from quorumlog.node.broker.handlers.fetch import FetchHandler
 from quorumlog.node.broker.handlers.forwarding import TopicForwarder
 from quorumlog.node.broker.handlers.groups import GroupsHandler
+from quorumlog.node.broker.handlers.inboxes import Inboxes
 from quorumlog.node.broker.handlers.internal_producer import InternalProducer
 from quorumlog.node.broker.handlers.list_offsets import ListOffsetsHandler
 from quorumlog.node.broker.handlers.nodes import NodesHandler
@@ -39,8 +40,10 @@ from quorumlog.node.broker.handlers.partition_reader import PartitionReader
 from quorumlog.node.broker.handlers.produce import ProduceHandler
 from quorumlog.node.broker.handlers.queue_admin import QueueAdminHandler
 from quorumlog.node.broker.handlers.queues import QueuesHandler
+from quorumlog.node.broker.handlers.scheduling import SchedulingHandler
 from quorumlog.node.broker.handlers.status import StatusHandler
 from quorumlog.node.broker.handlers.subscribe import SubscribeHandler
+from quorumlog.node.broker.handlers.timer_runner import RunnerHost
 from quorumlog.node.broker.health.findings import Findings
 from quorumlog.node.broker.leadership.balancer import LeaderBalancer
 from quorumlog.node.broker.leadership.catch_up import CatchUpTracker
@@ -322,7 +325,12 @@ class Broker(ReplicaHooks):
         self.fetching = FetchHandler(reader, self.clock, self.timers)
         self.subscribing = SubscribeHandler(reader, self.clock, self.timers)
         self.offsets = ListOffsetsHandler(self.router, self._clients_reads)
+        self.inboxes = Inboxes()
+        self.scheduling = SchedulingHandler(
+            RunnerHost(self.router, self._clients_reads, self.clock, self.timers, self.admin.full)
+        )
         self.producing = ProduceHandler(
+            scheduling=self.scheduling,
             router=self.router,
             multi=self.multi,
             liveness=self.liveness,
@@ -402,6 +410,7 @@ class Broker(ReplicaHooks):
             clock=self.clock,
             catch_up=self.cluster.catch_up,
             check_seconds=self.config.retention_check_seconds,
+            move_timers=self.scheduling.release_log,
         )
 
     def _build_health(self, opened: Opened) -> None:
@@ -696,8 +705,10 @@ class Broker(ReplicaHooks):
         if replica.partition is not None:
             self._progressed[replica.group_id] = replica
         self.groups.on_role(replica)
+        self.scheduling.on_role(replica)
 
     def _on_removed(self, replica: Replica) -> None:
+        self.scheduling.on_removed(replica)
         self.leader_changes.note(replica, leads=False)
         self._progressed[replica.group_id] = replica
         if replica.group_id == CLUSTER_GROUP_ID:

@@ -306,7 +306,7 @@ class Dispatcher:
             source=pb.QueuePartition(queue=self.queue.name, queue_id=self.queue.queue_id),
             ready=table.length - counts[Status.DELAYED] + self.log.end - self.backlogs.scanned,
             leased=counts[Status.LEASED],
-            delayed=counts[Status.DELAYED],
+            delayed=counts[Status.DELAYED] + self.log.delayed,
             dying=counts[Status.DYING],
             workers=len(self.workers.streams),
             oldest_age_ms=int(max(0, self.clock.wall_ms() - oldest_ms)),

@@ -30,6 +30,10 @@ class QueueLog(Protocol):
         """The offset after the last committed record."""
 
     @property
+    def delayed(self) -> int:
+        """The number of records that will be appended when they are due."""
+
+    @property
     def writable(self) -> bool:
         """False while leadership is being transferred."""
 
@@ -51,7 +55,7 @@ class MemoryLog:
         self.term = 1
         self.problem = ""
         self.writable = True
-        self.start = self.end = 0
+        self.start = self.end = self.delayed = 0
         self._records: dict[int, tuple[pb.Record, int]] = {}
 
     def append(self, record: pb.Record, now_ms: int) -> None:

@@ -16,6 +16,7 @@ from quorumlog.node.replica.producers import (
     after_batch,
     judge,
 )
+from quorumlog.node.scheduling.state import PartitionTimers
 from quorumlog.node.state_machine import parse_whole
 from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, payload_of
 from quorumlog.proto import client_pb2, internal_pb2
@@ -51,13 +52,14 @@ class PartitionMachine:
         self.last_append_time_ms = 0
         self.producer_time_ms = 0
         self.queues = PartitionQueues()
+        self.timers = PartitionTimers()
         self._producers = Producers()
         self._forgotten_id_max: int | None = None
         """The highest expired producer id. Tracked from the first Kafka batch on, so never at feature level 1."""
         self._overlay: dict[int, Producer] = {}
 
     def apply(self, header: EntryHeader, data: bytes) -> object:
-        """Apply a committed entry. Returns Trimmed for a trim, None otherwise."""
+        """Apply a committed entry. Returns Trimmed for a trim, the result of a timer command, or None."""
         assert header.base_offset == self.next_offset, (
             f"group {header.group_id}: entry {header.index} begins at offset {header.base_offset}, "
             f"the log so far ends at {self.next_offset}"
@@ -65,28 +67,42 @@ class PartitionMachine:
         result: object = None
         before_ms = self.producer_time_ms
         self._pass_time(header.append_time_ms)
+        if self.timers.firing is not None:
+            self.timers.finish_firing(header)
         if header.kind is EntryKind.RECORDS:
             batch = read_stored_header(data, HEADER_BYTES)
             if self._forgotten_id_max is None and batch.format == client_pb2.KAFKA:
                 self._forgotten_id_max = 0
             if batch.producer_id:
-                known = self._producers.get(batch.producer_id)
-                self._producers[batch.producer_id] = after_batch(
-                    known, batch.producer_epoch, _produced(header, batch, 0), self.producer_time_ms
-                )
-                ahead = self._overlay.get(batch.producer_id)
-                if ahead is not None and ahead.batches[-1].index == header.index:
-                    del self._overlay[batch.producer_id]
+                self._apply_sequence(header, batch)
             self.next_offset = header.next_offset
         elif header.kind is EntryKind.CONTROL:
             result = self._apply_control(internal_pb2.ControlRecord.FromString(payload_of(data)))
         elif header.kind is EntryKind.QUEUE:
-            self.queues.apply(parse_whole(internal_pb2.QueueCommand(), payload_of(data), "a queue command"))
+            result = self._apply_queue(header, data)
         if self.producer_time_ms // PURGE_PERIOD_MS != before_ms // PURGE_PERIOD_MS:
             forgotten_id = self._producers.forget_idle(self.producer_time_ms)
             if self._forgotten_id_max is not None:
                 self._forgotten_id_max = max(self._forgotten_id_max, forgotten_id)
         return result
+
+    def _apply_sequence(self, header: EntryHeader, batch: BatchHeader) -> None:
+        known = self._producers.get(batch.producer_id)
+        self._producers[batch.producer_id] = after_batch(
+            known, batch.producer_epoch, _produced(header, batch, 0), self.producer_time_ms
+        )
+        ahead = self._overlay.get(batch.producer_id)
+        if ahead is not None and ahead.batches[-1].index == header.index:
+            del self._overlay[batch.producer_id]
+
+    def _apply_queue(self, header: EntryHeader, data: bytes) -> int | None:
+        command = parse_whole(internal_pb2.QueueCommand(), payload_of(data), "a queue command")
+        if not command.HasField("timers"):
+            self.queues.apply(command)
+            return None
+        if command.timers.store.batch_header:
+            self._apply_sequence(*_as_batch(header, command.timers.store))
+        return self.timers.apply(header, command.timers)
 
     def _apply_control(self, control: internal_pb2.ControlRecord) -> Trimmed | None:
         if control.WhichOneof("control") != "log_start":
@@ -94,7 +110,7 @@ class PartitionMachine:
         trim = control.log_start
         allowed = self.queues.clamp(min(trim.log_start_offset, self.next_offset))
         self.log_start_offset = max(self.log_start_offset, allowed)
-        return Trimmed(self.log_start_offset, trim.upto_index)
+        return Trimmed(self.log_start_offset, self.timers.clamp(trim.upto_index))
 
     def _pass_time(self, append_time_ms: int) -> None:
         if append_time_ms > self.last_append_time_ms:
@@ -116,6 +132,11 @@ class PartitionMachine:
                 known, batch.producer_epoch, _produced(header, batch, header.index), self.producer_time_ms
             )
 
+    def timers_in_tail(self, header: EntryHeader, store: internal_pb2.StoreTimers) -> None:
+        """Like `snapshot_tail`, for a delayed batch."""
+        if store.batch_header:
+            self.snapshot_tail(*_as_batch(header, store))
+
     def drop_tail(self) -> None:
         """Forget everything after the applied entries: leadership is lost."""
         if self._overlay:
@@ -131,6 +152,7 @@ class PartitionMachine:
             producer_time_ms=self.producer_time_ms,
             forgotten_producer_id_max=self._forgotten_id_max,
             queues=self.queues.stored(),
+            timers=self.timers.stored(),
         )
         return snapshot.SerializeToString(deterministic=True)
 
@@ -147,6 +169,12 @@ class PartitionMachine:
         self._overlay = {}
         self._producers = Producers(state.producers)
         self.queues = PartitionQueues(state.queues)
+        self.timers = PartitionTimers(state.timers)
+
+
+def _as_batch(header: EntryHeader, store: internal_pb2.StoreTimers) -> tuple[EntryHeader, BatchHeader]:
+    """A retry of a delayed batch is answered with its first timer id in place of an offset."""
+    return header._replace(base_offset=store.ids[0]), read_stored_header(store.batch_header)
 
 
 def _produced(header: EntryHeader, batch: BatchHeader, index: int) -> ProducedBatch:

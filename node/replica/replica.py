@@ -692,6 +692,9 @@ class Replica:
             header = decode_header(entry.data)
             if header.kind is EntryKind.RECORDS:
                 self.partition.snapshot_tail(header, read_stored_header(entry.data, HEADER_BYTES))
+            elif header.kind is EntryKind.QUEUE:
+                command = internal_pb2.QueueCommand.FromString(payload_of(entry.data))
+                self.partition.timers_in_tail(header, command.timers.store)
         return True
 
     def _end_leadership(self) -> None:

@@ -12,6 +12,7 @@ from quorumlog.node.replica.multi_raft import Syncer
 from quorumlog.node.telemetry.metrics import Durations, Labels, Metric, Names, Sample
 from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import kind_of
+from quorumlog.proto.rows import records_of
 
 
 class Traffic:
@@ -86,8 +87,9 @@ def topic_name(broker: Broker, batch: client_pb2.PartitionBatch) -> str:
     return batch.topic if topic is None else topic.name
 
 
-def _size(batch: client_pb2.PartitionBatch) -> tuple[int, int]:
+def _size(request: client_pb2.PartitionBatch) -> tuple[int, int]:
     """Records and bytes."""
+    batch = records_of(request)
     if batch.HasField("rows"):
         return len(batch.rows.records), batch.rows.ByteSize()
     return batch.batch.count, len(batch.batch.payload)

@@ -46,6 +46,7 @@ THIRD_PARTY = {
     "greenlet": ("client/sync/greenlets.py",),
     "typing_extensions": ("client/records.py",),  # for type checkers only
     "uvloop": ("node/commands.py",),
+    "cronsim": ("node/scheduling/cron.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/aio/telemetry/"),
     "prometheus_client": ("node/telemetry/otel_metrics.py",),

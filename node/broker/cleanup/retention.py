@@ -15,6 +15,7 @@ node of several that has started and heard no other drops nothing for its age.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -60,6 +61,7 @@ class Retention:
         clock: ClusterClock,
         catch_up: CatchUp,
         check_seconds: float,
+        move_timers: Callable[[Replica, int], None],
     ) -> None:
         self._snapshots = snapshots
         self._multi = multi
@@ -68,6 +70,7 @@ class Retention:
         self._clock = clock
         self._catch_up = catch_up
         self._check_seconds = check_seconds
+        self._move_timers = move_timers
         self._next_check = 0.0
         self._unchecked: list[int] = []  # groups that this round has still to come to
         self._expired: dict[int, None] = {}  # those that wait for the catalogue, in that order
@@ -141,7 +144,10 @@ class Retention:
             first_readable = replica.log.locate(start)
             upto = replica.applied if first_readable is None else min(first_readable - 1, replica.applied)
         self._note_held(replica, slowest, match_index, upto)
-        droppable = min(match_index, upto)
+        droppable = replica.partition.timers.clamp(min(match_index, upto))
+        cut = replica.snapshots.last_at_or_below(min(match_index, upto)) or 0
+        if cut > droppable and cut >= replica.log.first_index() and not self._droppable_snapshot(replica, droppable):
+            self._move_timers(replica, cut)  # only they hold the log back
         expired = start > replica.partition.log_start_offset
         if expired and not up_to_date:
             return True

@@ -10,6 +10,7 @@ from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.broker.core.routing import Found, Router
 from quorumlog.node.broker.handlers.produce_stats import ProduceStats
 from quorumlog.node.broker.handlers.redirects import Redirects
+from quorumlog.node.broker.handlers.scheduling import SchedulingHandler
 from quorumlog.node.broker.leadership.controlled_shutdown import ControlledShutdown
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import ReplicaStopped
@@ -32,7 +33,7 @@ from quorumlog.proto.batch import (
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
-from quorumlog.proto.rows import rows_to_batch
+from quorumlog.proto.rows import records_of, rows_to_batch
 from quorumlog.raft import EntryKind, NotLeader, ProposalRefused
 
 PRESSURE_MAX: Final = 0.6
@@ -57,6 +58,7 @@ class ProduceHandler:
         shutdown: ControlledShutdown,
         timeout_seconds: float,
         limits: BatchLimits,
+        scheduling: SchedulingHandler,
     ) -> None:
         self._router = router
         self._multi = multi
@@ -67,6 +69,7 @@ class ProduceHandler:
         self._shutdown = shutdown
         self._timeout_seconds = timeout_seconds
         self._limits = limits
+        self._scheduling = scheduling
         self.produced = ProduceStats()
         self.redirects = Redirects(clock)
         self.queue_refusal: Callable[[Found, client_pb2.RecordBatch], client_pb2.Error | None] = lambda *_: None
@@ -145,6 +148,11 @@ class ProduceHandler:
             judgement = replica.partition.judge(header)
             if judgement.verdict is not Verdict.APPEND:
                 return self._answer_judgement(found, replica, header, judgement, request.attempt, answer)
+        if request.HasField("delayed"):
+            refusal = self._scheduling.store(
+                found, request.delayed, batch, lambda result: self._on_result(found, result, answer)
+            )
+            return None if refusal is None else answer.fail(refusal)
         if (full_queue := self.queue_refusal(found, batch)) is not None:
             return self._refuse(found, replica, full_queue, answer)
         return self._append(found, replica, header, batch, answer)
@@ -166,11 +174,12 @@ class ProduceHandler:
         self, request: client_pb2.PartitionBatch, size_bytes_max: int, validated: bool
     ) -> tuple[client_pb2.RecordBatch, BatchHeader, bool]:
         """The batch, sound, and what `check_batch` tells of it. Raises BatchInvalid or CodecUnavailable."""
-        match request.WhichOneof("data"):
+        data = records_of(request)
+        match data.WhichOneof("data"):
             case "rows":
-                batch = rows_to_batch(request.rows, self._clock.wall_ms())
+                batch = rows_to_batch(data.rows, self._clock.wall_ms())
             case "batch":
-                batch = request.batch
+                batch = data.batch
             case _:
                 raise BatchInvalid(client_pb2.BATCH_INVALID, "it holds neither a batch nor rows", "send one of them")
         limits = self._limits._replace(size_bytes_max=size_bytes_max)
@@ -205,7 +214,8 @@ class ProduceHandler:
             return answer.fail(self._router.not_leader(found, client_pb2.OUTCOME_UNKNOWN))
         header = result.header
         self.produced.count(header.count, header.payload_length, self._clock.now() - answer.arrived_at)
-        return answer.give(header.base_offset, header.term, header.append_time_ms, _log_start(found.replica))
+        base = result.value if isinstance(result.value, int) else header.base_offset  # of a delayed batch: a timer id
+        return answer.give(base, header.term, header.append_time_ms, _log_start(found.replica))
 
     def _answer_judgement(
         self,

@@ -109,6 +109,12 @@ class ReplicaQueueLog:
         return self.replica.high_watermark
 
     @property
+    def delayed(self) -> int:
+        """See QueueLog."""
+        assert self.replica.partition is not None
+        return self.replica.partition.timers.delayed
+
+    @property
     def leads(self) -> bool:
         """Whether its term lasts."""
         return not self._closed and self.replica.leads and self.replica.raft.term == self.term

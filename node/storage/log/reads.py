@@ -29,6 +29,9 @@ from quorumlog.raft.types import Entry, LogIndex, Term
 SLICE_BYTES: Final = 1 << 20
 """About how much one list get brings: turning 1 MiB into Python bytes holds the GIL for about a millisecond."""
 
+SKIPPED_BYTES_MAX: Final = 1 << 20
+"""A read that has found records ends after this much of other entries: millions of timers may follow."""
+
 _SLICE_ENTRIES_MAX: Final = 256
 _FIRST_SLICE_ENTRIES: Final = 4
 """Before the size of entries is known, a slice of the largest ones must still be bearable."""
@@ -187,7 +190,7 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
     StorageFailed.
     """
     entries: list[Entry] = []
-    size_bytes = 0
+    size_bytes = skipped_bytes = 0
     slice_bytes = min(plan.size_bytes_max, SLICE_BYTES)
     found = walk_from_offset(
         storage, plan.group_id, plan.first_index, plan.last_index, plan.offset, plan.limit_offset, slice_bytes
@@ -197,6 +200,9 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
             if header.next_offset > plan.limit_offset:
                 break
             if header.count == 0 or header.next_offset <= plan.offset:
+                skipped_bytes += len(entry.data) if entries else 0
+                if skipped_bytes > SKIPPED_BYTES_MAX:
+                    break
                 continue
             size_bytes += len(entry.data)
             if entries and size_bytes > plan.size_bytes_max:

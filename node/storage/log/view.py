@@ -159,6 +159,10 @@ class LogView:
         """Largest timestamp of any record the log has had, Unix milliseconds; None without records."""
         return None if self._end.max_timestamp_ms == sparse_index.TIME_MIN else self._end.max_timestamp_ms
 
+    def size_through(self, index: int) -> int:
+        """Sum of the sizes of the retained entries up to `index`, inclusive. Raises EntryDamaged."""
+        return self._milestone_before(index + 1).size_bytes - self._prefix.size_bytes
+
     def next_offset_before(self, index: LogIndex) -> int:
         """The next offset before the entry at `index`, first_index() <= index <= last_index() + 1."""
         if self._tail.first_index < index:

@@ -1,0 +1,50 @@
+"""The API of timers and replies. It follows the rules of `ClientApi`, whose `produce` creates timers."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
+from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+INBOX_ID_BYTES: Final = 16
+
+
+class SchedulingApi:
+    """`resolve` and `list_schedules` work on the leader of the partition; the rest on any node."""
+
+    def __init__(self, api: ClientApi) -> None:
+        self._api = api
+
+    def resolve(self, context: RequestContext, request: pb.ResolveRequest, reply: Reply[pb.ResolveResponse]) -> None:
+        """Cancel a timer, commit a half message, or delete a schedule."""
+        with self._api.serving(context, "resolve") as broker:
+            broker.scheduling.resolve(request, reply)
+
+    def list_schedules(
+        self, context: RequestContext, request: pb.ListSchedulesRequest, reply: Reply[pb.ListSchedulesResponse]
+    ) -> None:
+        """The schedules of a partition."""
+        with self._api.serving(context, "list_schedules") as broker:
+            broker.scheduling.list_schedules(request, reply)
+
+    def checks(self, context: RequestContext, request: pb.ChecksRequest, reply: Reply[pb.ChecksResponse]) -> None:
+        """Half messages that are due for a check-back."""
+        with self._api.serving(context, "checks") as broker:
+            broker.scheduling.checks(request, reply)
+
+    def inbox(self, context: RequestContext, request: pb.InboxRequest, send: Reply[pb.InboxResponse]) -> Cancel:
+        """Receive replies until the returned function is called."""
+        with self._api.serving(context, "inbox") as broker:
+            if len(request.inbox_id) != INBOX_ID_BYTES:
+                message = f"inbox_id has {len(request.inbox_id)} bytes"
+                raise RequestRejected(make_error(pb.INVALID_REQUEST, message, hint="send 16 random bytes"))
+            send(pb.InboxResponse(node_id=broker.node_id))
+            return broker.inboxes.open(request.inbox_id, send, context.reservation)
+
+    def reply(self, context: RequestContext, request: pb.ReplyRequest, reply: Reply[pb.ReplyResponse]) -> None:
+        """Pass a reply to an inbox on this node."""
+        with self._api.serving(context, "reply") as broker:
+            reply(broker.inboxes.deliver(request))

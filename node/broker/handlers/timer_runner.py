@@ -1,0 +1,275 @@
+"""Fires the timers of one partition during one term of leadership.
+
+It decides from the applied state. That is safe because it starts once all earlier terms are applied, has one firing
+or copy in flight at a time, and leaves out the timers that an uncommitted command is about to change.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from quorumlog.node.broker.core.cold_reads import TimedReads
+from quorumlog.node.broker.core.request_memory import UNLIMITED
+from quorumlog.node.broker.core.routing import Router
+from quorumlog.node.clock import ClusterClock
+from quorumlog.node.errors import ReplicaStopped, StorageCorrupt
+from quorumlog.node.metadata.configs import effective
+from quorumlog.node.replica.replica import Replica, Reply
+from quorumlog.node.scheduling.cron import next_run_ms
+from quorumlog.node.scheduling.table import DUE, ENTRY, Pending
+from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.storage.log.entry import EntryHeader, payload_of
+from quorumlog.node.storage.log.reads import read_entries
+from quorumlog.node.timers import Timer, Timers
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from quorumlog.proto.batch import header_of, pack_stored
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.rows import rows_to_batch
+from quorumlog.raft import Entry, EntryKind, LogIndex, NotLeader, ProposalRefused
+
+log = logging.getLogger(__name__)
+
+BATCH_RECORDS_MAX: Final = 512
+BATCH_BYTES_MAX: Final = 256 << 10
+RETRY_SECONDS: Final = 0.05
+FAILED_RETRY_SECONDS: Final = 10.0
+SLEEP_SECONDS_MAX: Final = 1.0
+"""The time of day may jump."""
+CHECK_INTERVAL_MS_MAX: Final = 30_000
+CHECKS_MAX: Final = 32
+IDS_PER_MS: Final = 1024
+
+Loaded = list[tuple[Pending, bytes]]
+
+
+@dataclass(frozen=True, slots=True)
+class RunnerHost:
+    """What the runners of a node share. `full` gives the nodes whose disks are full."""
+
+    router: Router
+    cold: TimedReads
+    clock: ClusterClock
+    timers: Timers
+    full: Callable[[], Collection[int]]
+
+
+class TimerRunner:
+    """All timer commands of the term go through `propose`."""
+
+    def __init__(self, replica: Replica, host: RunnerHost) -> None:
+        assert replica.partition is not None
+        assert replica.ready_to_decide
+        self.replica = replica
+        self.state = replica.partition.timers
+        # Starting from the clock keeps ids unique even after an unsafe recovery has lost the end of the log.
+        self.next_id = max(self.state.next_id, host.clock.wall_ms() * IDS_PER_MS, 1)
+        self.closed = False
+        self._host = host
+        self._term = replica.raft.term
+        self._changing: dict[int, int | str] = {}
+        """The timer id or schedule name that each uncommitted entry changes, by index."""
+        self._failed: dict[int, float] = {}
+        """Timers that cannot fire, and when to try again. They must not hold up the others."""
+        self._checked_ms: dict[int, int] = {}
+        self._copy_upto = 0
+        self._copied_last = False
+        self._working = False
+        self._wakeup: Timer | None = None
+        self._wake()
+
+    @property
+    def leads(self) -> bool:
+        """Whether its term lasts."""
+        return not self.closed and self.replica.leads and self.replica.raft.term == self._term
+
+    def propose(self, command: internal_pb2.TimerCommand, reply: Reply, changes: int | str = "") -> EntryHeader:
+        """Append a command that `changes` an existing timer or schedule. Raises what `Replica.propose` raises."""
+
+        def on_result(result: object) -> None:
+            self._changing.pop(header.index, None)
+            self._wake()
+            reply(result)
+
+        payload = internal_pb2.QueueCommand(timers=command).SerializeToString(deterministic=True)
+        header = self.replica.propose(EntryKind.QUEUE, payload, wall_ms=self._host.clock.wall_ms(), reply=on_result)
+        if changes:
+            self._changing[header.index] = changes
+        self._host.router.touch(self.replica)
+        return header
+
+    def release_log(self, upto: int) -> None:
+        """Copy the timers at or below an index to the end of the log, if that frees at least twice their size."""
+        if not self._copy_upto and 2 * self.state.table.size_through(upto) <= self.replica.log.size_through(upto):
+            self._copy_upto = upto
+            self._wake()
+
+    def take_checks(self, checker: str) -> list[Pending]:
+        """The half messages that a checker is to be asked about now, those that have waited longest first."""
+        now_ms, halves = self._host.clock.earlier_wall_ms(), self.state.halves
+        checked = self._checked_ms = {timer_id: ms for timer_id, ms in self._checked_ms.items() if timer_id in halves}
+        due = sorted(
+            (checked.get(timer_id, 0), timer_id)
+            for timer_id, half in halves.items()
+            if half.checker == checker
+            and now_ms >= half.prepared_ms + half.check_after_ms
+            and now_ms >= checked.get(timer_id, 0) + min(5 * half.check_after_ms, CHECK_INTERVAL_MS_MAX)
+        )
+        taken = self._one_batch([timer for _, one in due[:CHECKS_MAX] if (timer := self.state.table.get(one))])
+        checked.update((timer.timer_id, now_ms) for timer in taken)
+        return taken
+
+    def _wake(self, after_seconds: float = 0.0) -> None:
+        if self._wakeup is not None:
+            self._wakeup.cancel()
+        self._wakeup = self._host.timers.at(self._host.clock.now() + after_seconds, self._step)
+
+    def _finish(self, after_seconds: float = 0.0) -> None:
+        self._working = False
+        self._wake(after_seconds)
+
+    def _excluded(self) -> set[int]:
+        now, by_name = self._host.clock.now(), self.state.schedule_ids
+        self._failed = {timer_id: until for timer_id, until in self._failed.items() if until > now}
+        return {
+            *self._failed,
+            *(by_name.get(one, 0) if isinstance(one, str) else one for one in self._changing.values()),
+        }
+
+    def _step(self) -> None:
+        table, clock = self.state.table, self._host.clock
+        if self._working or not self.leads or not table:
+            return
+        now_ms, excluded = clock.earlier_wall_ms(), self._excluded()
+        wait_ms = table.minimum(DUE) - now_ms
+        # One machine's clock may be far ahead.
+        trusted = clock.corroborated or len(self._host.router.catalogue.nodes) == 1
+        may_fire = wait_ms <= 0 and trusted and set(self._host.full()).isdisjoint(self.replica.members)
+        due = table.lowest(DUE, now_ms, BATCH_RECORDS_MAX, excluded) if may_fire else []
+        old = []
+        if self._copy_upto and not (due and self._copied_last):  # copying and firing take turns
+            old = table.lowest(ENTRY, self._copy_upto, BATCH_RECORDS_MAX, excluded)
+            self._copy_upto = self._copy_upto if old else 0
+        self._copied_last = bool(old)
+        if old or due:
+            self._working = True
+            self.load(
+                self._one_batch(old or due), lambda loaded: self._write(self._copy if old else self._fire, loaded)
+            )
+        else:
+            self._wake(min(wait_ms / 1000, SLEEP_SECONDS_MAX) if wait_ms > 0 else RETRY_SECONDS)
+
+    def _one_batch(self, timers: list[Pending]) -> list[Pending]:
+        topic = self._host.router.catalogue.topic_by_id(self.replica.descriptor.topic_id)
+        room = min(BATCH_BYTES_MAX, effective(topic.configs).max_message_bytes if topic else 0)
+        for position, timer in enumerate(timers):
+            room -= timer.size_bytes
+            if room < 0:
+                return timers[: max(1, position)]
+        return timers
+
+    def _write(self, append: Callable[[Loaded], None], loaded: Loaded) -> None:
+        if not self.leads:
+            return
+        excluded, table = self._excluded(), self.state.table  # timers may have changed while the disk was read
+        loaded = [(one, row) for one, row in loaded if one.timer_id not in excluded and table.get(one.timer_id) == one]
+        try:
+            if loaded:
+                append(loaded)
+            else:
+                self._finish()
+        except (NotLeader, ProposalRefused, ReplicaStopped):
+            self._host.timers.at(self._host.clock.now() + RETRY_SECONDS, self._finish)
+
+    def _fire(self, loaded: Loaded) -> None:
+        clock, rows, fire = self._host.clock, pb.Rows(), internal_pb2.FireTimers()
+        for timer, record in loaded:
+            fire.ids.append(timer.timer_id)
+            rows.records.add().MergeFromString(record)
+            if (schedule := self.state.schedules.get(timer.timer_id)) is not None:
+                try:  # counted from now, so that missed runs become one
+                    fire.next_due_ms[timer.timer_id] = next_run_ms(schedule, max(timer.due_ms, clock.earlier_wall_ms()))
+                except BatchInvalid as error:
+                    self._fail([timer], f"schedule {schedule.name}: {error.message}")
+                    self._finish()
+                    return
+        batch = rows_to_batch(rows, clock.wall_ms())
+        fire.batch_crc = batch.crc
+        self.propose(internal_pb2.TimerCommand(fire=fire), lambda _: None)
+        self.replica.propose(
+            EntryKind.RECORDS,
+            pack_stored(header_of(batch), batch.payload),
+            count=batch.count,
+            batch_crc=batch.crc,
+            wall_ms=clock.wall_ms(),
+            reply=lambda _: self._finish(),
+        )
+
+    def _copy(self, loaded: Loaded) -> None:
+        ids, state = [timer.timer_id for timer, _ in loaded], self.state
+        store = internal_pb2.StoreTimers(
+            ids=ids,
+            due_ms=[timer.due_ms for timer, _ in loaded],
+            records=[record for _, record in loaded],
+            halves={one: state.halves[one] for one in ids if one in state.halves},
+            schedules={one: state.schedules[one] for one in ids if one in state.schedules},
+        )
+        self.propose(internal_pb2.TimerCommand(store=store), lambda _: self._finish())
+
+    def load(self, timers: Sequence[Pending], done: Callable[[Loaded], None]) -> None:
+        """Read the records of timers, from the disk in a thread if necessary. Unreadable ones are left out."""
+        stored, group_id = self.replica.log, self.replica.group_id
+        by_entry: defaultdict[LogIndex, list[Pending]] = defaultdict(list)
+        for timer in timers:
+            by_entry[LogIndex(timer.entry)].append(timer)
+        records: dict[Pending, bytes] = {}
+        for index in [index for index in by_entry if stored.is_cached(index)]:
+            records |= _records_in(stored.entries(index, index, 1)[0], by_entry.pop(index))
+
+        def read(storage: Storage) -> dict[LogIndex, str]:
+            errors = {}
+            for index, wanted in by_entry.items():
+                try:
+                    records.update(_records_in(read_entries(storage, group_id, index, index, 1)[0], wanted))
+                except StorageCorrupt as error:
+                    errors[index] = str(error)
+            return errors
+
+        def on_read(errors: dict[LogIndex, str]) -> None:
+            for index, why in errors.items():
+                if self.leads and (pending := [t for t in by_entry[index] if self.state.table.get(t.timer_id) == t]):
+                    self._on_unreadable(index, pending, why)
+            done([(timer, records[timer]) for timer in timers if timer in records])
+
+        if by_entry:
+            self._host.cold.submit(read, on_read, UNLIMITED, lambda: done([]))
+        else:
+            on_read({})
+
+    def _on_unreadable(self, index: LogIndex, timers: list[Pending], why: str) -> None:
+        if index >= self.replica.log.first_index():
+            self._fail(timers, why)
+            self.replica.note_damage(index)  # another replica leads until it is repaired
+            self._host.router.touch(self.replica)
+            return
+        # The partition was recovered from a replica that had a snapshot, but not yet the log after it.
+        self._fail(timers, "their records were lost in an unsafe recovery, so they are dropped")
+        with suppress(NotLeader, ProposalRefused, ReplicaStopped):
+            for timer in timers:
+                self.propose(internal_pb2.TimerCommand(discard=timer.timer_id), lambda _: None, timer.timer_id)
+
+    def _fail(self, timers: list[Pending], why: str) -> None:
+        place = self.replica.descriptor
+        log.error("%d timers of %s[%d] cannot fire: %s", len(timers), place.topic, place.partition, why)
+        self._failed.update((timer.timer_id, self._host.clock.now() + FAILED_RETRY_SECONDS) for timer in timers)
+
+
+def _records_in(entry: Entry, timers: list[Pending]) -> dict[Pending, bytes]:
+    store = internal_pb2.QueueCommand.FromString(payload_of(entry.data)).timers.store
+    ids = store.ids[:]
+    return {timer: store.records[ids.index(timer.timer_id)] for timer in timers}

@@ -1,0 +1,65 @@
+"""Timers and replies on gRPC."""
+
+# ruff: noqa: N802 # the methods have the names of the contract
+
+from __future__ import annotations
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.scheduling import SchedulingApi
+from quorumlog.node.listeners.grpc.service import (
+    ClientService,
+    Outgoing,
+    api_call,
+    read_and_write,
+    reject_unknown_fields,
+)
+from quorumlog.node.net.grpc_errors import Context
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.client_pb2_grpc import SchedulingServicer
+
+
+class SchedulingService(ClientService, SchedulingServicer):
+    """Delayed, scheduled and half messages, and request/reply."""
+
+    def __init__(self, api: ClientApi) -> None:
+        super().__init__(api)
+        self._scheduling = SchedulingApi(api)
+
+    async def Resolve(self, request: pb.ResolveRequest, context: Context) -> pb.ResolveResponse:
+        """Cancel, commit or delete."""
+        return await self.unary(request, context, self._scheduling.resolve)
+
+    async def ListSchedules(self, request: pb.ListSchedulesRequest, context: Context) -> pb.ListSchedulesResponse:
+        """The schedules of a partition."""
+        return await self.unary(request, context, self._scheduling.list_schedules)
+
+    async def Checks(self, request: pb.ChecksRequest, context: Context) -> pb.ChecksResponse:
+        """Half messages for a checker."""
+        return await self.unary(request, context, self._scheduling.checks)
+
+    async def Reply(self, request: pb.ReplyRequest, context: Context) -> pb.ReplyResponse:
+        """Answer a request."""
+        return await self.unary(request, context, self._scheduling.reply)
+
+    async def Inbox(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]
+        """The replies to one client."""
+        request = await context.read()
+        if not isinstance(request, pb.InboxRequest):
+            return
+        await reject_unknown_fields(request, context)
+        outgoing = Outgoing()
+
+        async def read() -> None:
+            await context.read()
+            outgoing.close()
+
+        async def write() -> None:
+            while responses := await outgoing.take(1):
+                await context.write(responses[0])
+
+        async with api_call(context) as caller:
+            close = self._scheduling.inbox(caller, request, outgoing.put)
+        try:
+            await read_and_write(read(), write())
+        finally:
+            close()

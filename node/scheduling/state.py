@@ -1,0 +1,154 @@
+"""The replicated timers of one partition.
+
+A timer is a record that is stored in the log without an offset, and appended as an ordinary record when it is due.
+A half message is a timer that is not due until it is committed. A schedule is a timer that gets a new due time
+whenever it fires. The state holds no records, only where they are.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from typing import Final
+
+from quorumlog.node.scheduling.table import ENTRY, TimerTable
+from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.storage.log.entry import EntryHeader
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from quorumlog.raft.types import EntryKind
+
+CANCELLED_REMEMBERED: Final = 4096
+"""So that a repeated cancel gets the same answer."""
+
+COMMITTED: Final = 0
+"""The due time of a committed half message, and of no other timer."""
+
+
+class PartitionTimers:
+    """See `TimersSnapshot` for the fields. Parts of messages are copied, or they would keep the whole in memory."""
+
+    def __init__(self, stored: internal_pb2.TimersSnapshot | None = None) -> None:
+        stored = stored or internal_pb2.TimersSnapshot()
+        self.next_id = stored.next_id
+        self.table = TimerTable(stored.blocks)
+        self.halves = {timer_id: copy(half) for timer_id, half in sorted(stored.halves.items())}
+        self.schedules = {timer_id: copy(schedule) for timer_id, schedule in stored.schedules.items()}
+        self.schedule_ids = {schedule.name: timer_id for timer_id, schedule in self.schedules.items()}
+        self.firing = copy(stored.firing) if stored.HasField("firing") else None
+        self._cancelled = dict.fromkeys(stored.cancelled)
+        self._forgotten_id = stored.forgotten_id
+
+    @property
+    def delayed(self) -> int:
+        """The number of messages that wait for their time."""
+        return len(self.table) - len(self.halves) - len(self.schedules)
+
+    def clamp(self, index: int) -> int:
+        """How far the log may be dropped towards `index` without losing the record of a timer."""
+        return min(index, self.table.minimum(ENTRY) - 1)
+
+    def apply(self, header: EntryHeader, command: internal_pb2.TimerCommand) -> int | None:
+        """Apply a command. Returns the first id of stored timers, or a Resolution. Raises UnknownCommand."""
+        match command.WhichOneof("command"):
+            case "store":
+                self._store(header, command.store)
+                return command.store.ids[0]
+            case "fire":
+                self.firing = command.fire
+                return None
+            case "cancel":
+                return self._cancel(command.cancel)
+            case "commit":
+                return self._commit(command.commit)
+            case "discard":
+                self._remove(command.discard)
+                self._forgotten_id = max(self._forgotten_id, command.discard)
+                return None
+            case "delete_schedule":
+                if (timer_id := self.schedule_ids.get(command.delete_schedule)) is None:
+                    return pb.ResolveResponse.NOT_FOUND
+                self._remove(timer_id)
+                return pb.ResolveResponse.CANCELLED
+            case _:
+                raise UnknownCommand("a timer command is empty; a later version may have written it")
+
+    def finish_firing(self, header: EntryHeader) -> None:
+        """Take the entry after a `fire`. The timers have fired only if this is their batch.
+
+        A new leader begins with a no-op, so a `fire` whose batch was lost has no effect.
+        """
+        fire, self.firing = self.firing, None
+        if fire is None or header.kind is not EntryKind.RECORDS or header.batch_crc != fire.batch_crc:
+            return
+        for timer_id in fire.ids:
+            if timer_id in fire.next_due_ms:
+                self._set_due(timer_id, fire.next_due_ms[timer_id])
+            else:
+                self._remove(timer_id)
+
+    def _store(self, header: EntryHeader, store: internal_pb2.StoreTimers) -> None:
+        sizes = [len(record) for record in store.records]
+        overhead = (header.payload_length - sum(sizes)) // len(sizes)
+        for timer_id, due_ms, size in zip(store.ids, store.due_ms, sizes, strict=True):
+            self.table.put(timer_id, due_ms, header.index, size + overhead)
+        self.next_id = max(self.next_id, max(store.ids) + 1)
+        self.halves.update((timer_id, copy(half)) for timer_id, half in sorted(store.halves.items()))
+        for timer_id, schedule in store.schedules.items():
+            old = self.table.get(self.schedule_ids.get(schedule.name, 0))
+            if old is not None and old.timer_id != timer_id:
+                if self.schedules[old.timer_id] == schedule:  # putting it again neither skips nor repeats a run
+                    self._set_due(timer_id, old.due_ms)
+                self._remove(old.timer_id)
+            self.schedules[timer_id], self.schedule_ids[schedule.name] = copy(schedule), timer_id
+
+    def _cancel(self, timer_id: int) -> int:
+        timer = self.table.get(timer_id)
+        if timer is None:
+            return self._outcome(timer_id)
+        if timer.due_ms == COMMITTED:
+            return pb.ResolveResponse.SENT
+        self._remove(timer_id)
+        self._cancelled[timer_id] = None
+        if len(self._cancelled) > CANCELLED_REMEMBERED:
+            oldest = next(iter(self._cancelled))
+            del self._cancelled[oldest]
+            self._forgotten_id = max(self._forgotten_id, oldest)
+        return pb.ResolveResponse.CANCELLED
+
+    def _commit(self, timer_id: int) -> int:
+        if self.halves.pop(timer_id, None) is not None:
+            self._set_due(timer_id, COMMITTED)
+        if (timer := self.table.get(timer_id)) is None:
+            return self._outcome(timer_id)
+        return pb.ResolveResponse.SENT if timer.due_ms == COMMITTED else pb.ResolveResponse.NOT_FOUND
+
+    def _outcome(self, timer_id: int) -> int:
+        if not 0 < timer_id < self.next_id:
+            return pb.ResolveResponse.NOT_FOUND
+        if timer_id in self._cancelled:
+            return pb.ResolveResponse.CANCELLED
+        return pb.ResolveResponse.SENT if timer_id > self._forgotten_id else pb.ResolveResponse.FORGOTTEN
+
+    def _set_due(self, timer_id: int, due_ms: int) -> None:
+        if (timer := self.table.get(timer_id)) is not None:
+            self.table.put(*timer._replace(due_ms=due_ms))
+
+    def _remove(self, timer_id: int) -> None:
+        self.table.remove(timer_id)
+        self.halves.pop(timer_id, None)
+        if (schedule := self.schedules.pop(timer_id, None)) is not None:
+            del self.schedule_ids[schedule.name]
+
+    def stored(self) -> internal_pb2.TimersSnapshot | None:
+        """The state for a snapshot; None if the partition never had a timer."""
+        if not self.next_id:
+            return None
+        return internal_pb2.TimersSnapshot(
+            next_id=self.next_id,
+            blocks=self.table.stored(),
+            halves=self.halves,
+            schedules=self.schedules,
+            firing=self.firing,
+            cancelled=list(self._cancelled),
+            forgotten_id=self._forgotten_id,
+        )

@@ -1,0 +1,298 @@
+"""Timers fire once, never early, and are never lost: through restarts, elections, snapshots and retention."""
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.replica import snapshots
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.kv.interface import Family
+from quorumlog.node.storage.kv.keys import log_key
+from quorumlog.node.storage.log import raft_log, reads
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.raft import EntryKind, ProposalRefused
+from tests.simulation.scenes import (
+    acked,
+    answer,
+    batch,
+    fetch,
+    fetched,
+    isolate,
+    leader,
+    others,
+    produce,
+    replica_of,
+    restart,
+    values_on,
+    with_topic,
+)
+
+CANCELLED, SENT, NOT_FOUND = pb.ResolveResponse.CANCELLED, pb.ResolveResponse.SENT, pb.ResolveResponse.NOT_FOUND
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def many_snapshots(monkeypatch):
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
+
+
+def call(node, method, request):
+    results = []
+    method(request, results.append)
+    node.pump()
+    return results
+
+
+def send(node, *values, producer_id=0, sequence=0, **when):
+    delayed = pb.DelayedBatch(batch=batch(list(values), producer_id=producer_id, sequence=sequence), **when)
+    request = pb.ProduceRequest(batches=[pb.PartitionBatch(topic="t", delayed=delayed)])
+    return call(node, node.broker.producing.produce, request)
+
+
+def store(world, *values, **when):
+    return acked(world, send(leader(world), *values, **when)).base_offset
+
+
+def resolve(world, **action):
+    node = leader(world)
+    response = answer(world, call(node, node.broker.scheduling.resolve, pb.ResolveRequest(topic="t", **action)))
+    assert not response.HasField("error")
+    return response.resolution
+
+
+def checks(world, checker):
+    node = leader(world)
+    response = answer(world, call(node, node.broker.scheduling.checks, pb.ChecksRequest(checker=checker)))
+    return [record.value for record in response.records]
+
+
+def visible(world, start=0):
+    return values_on(world, leader(world), start=start)
+
+
+def set_clocks(world, seconds):
+    for node in world.nodes.values():
+        node.clock.set_wall_offset(seconds)
+    world.run(1.5)
+
+
+def assert_replicas_agree(world):
+    assert len({replica_of(node).machine.snapshot() for node in world.nodes.values()}) == 1
+
+
+def test_timers_fire_in_due_order_and_on_time_in_a_quiesced_group():
+    world, _ = with_topic()
+    now = world.clock.wall_ms()
+    first = store(world, b"3000", b"2000", b"gone", b"2500", at_ms=[now + ms for ms in (3000, 2000, 2200, 2500)])
+    assert [resolve(world, cancel=first + 2) for _ in range(2)] == [CANCELLED, CANCELLED]
+    replica = replica_of(leader(world))
+    world.run_until(lambda: replica.raft.quiesced, 1.5, "the group stays awake")
+    for count, due in enumerate((2000, 2500, 3000), 1):
+        world.run_until(lambda count=count: replica.high_watermark == count, 5, "no firing")
+        assert -1 <= world.clock.wall_ms() - now - due < 100
+    assert visible(world) == [b"2000", b"2500", b"3000"]
+    assert (resolve(world, cancel=first), resolve(world, cancel=first + 4)) == (SENT, NOT_FOUND)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_each_timer_fires_once_or_is_cancelled_while_leaders_fail(seed, many_snapshots):
+    world, _ = with_topic(seed)
+    due = [world.clock.wall_ms() + 100 + 7 * number for number in range(500)]
+    first = store(world, *(b"%d" % ms for ms in due), at_ms=due)
+    expected = set(due)
+    for fault in ("restart", "isolate", "power", "restart", "isolate"):
+        for _ in range(4):
+            replica_of(leader(world)).log.drop_tail()  # so that cancels also race reads from disk
+            number = min((world.clock.wall_ms() - due[0]) // 7 + world.rng.randint(0, 1), 499)
+            if number >= 0 and resolve(world, cancel=first + number) == CANCELLED:
+                expected.discard(due[number])
+        world.run(world.rng.uniform(0.1, 0.2))
+        node = leader(world)
+        if fault == "isolate":
+            isolate(world, node)
+            world.run(0.6)
+            world.heal()
+        for victim in {"restart": [node], "power": world.nodes.values()}.get(fault, ()):
+            restart(world, victim)
+    world.run(4.0)
+    records = fetched(world, fetch(leader(world), 0)).rows.records
+    assert len(expected) < len(due)
+    assert [int(record.value) for record in records] == sorted(expected)
+    assert all(record.timestamp_ms >= int(record.value) for record in records)
+    assert_replicas_agree(world)
+
+
+def test_a_firing_whose_batch_is_refused_is_not_completed_by_another_batch(monkeypatch):
+    world, _ = with_topic()
+    store(world, b"timer", delay_ms=[100])
+    propose, refused = Replica.propose, []
+
+    def refuse_once(self, kind, payload, **options):
+        if kind is EntryKind.RECORDS and not refused:
+            refused.append(payload)
+            raise ProposalRefused(1, 1, 1)
+        return propose(self, kind, payload, **options)
+
+    monkeypatch.setattr(Replica, "propose", refuse_once)
+    world.run_until(lambda: bool(refused), 1, "no firing")
+    acked(world, produce(leader(world), batch([b"plain"])))
+    world.run(0.3)
+    assert visible(world) == [b"plain", b"timer"]
+
+
+def test_a_retried_batch_gets_the_same_timers_from_the_same_or_the_next_leader():
+    world, _ = with_topic()
+    old = leader(world)
+    attempts = [send(old, b"a", producer_id=7, delay_ms=[1000]) for _ in range(2)]
+    assert len({acked(world, one).base_offset for one in attempts}) == 1
+    send(old, b"b", producer_id=7, sequence=1, delay_ms=[1000])
+    index, rest = replica_of(old).raft.last_index, others(world, old)
+    world.run_until(lambda: all(replica_of(one).raft.last_index >= index for one in rest), 1, "not replicated")
+    old.crash()
+    world.run_until(lambda: any(replica_of(one).leads for one in rest), 5, "no leader")
+    new = next(one for one in rest if replica_of(one).leads)
+    assert replica_of(new).applied < index
+    again = acked(world, send(new, b"b", producer_id=7, sequence=1, delay_ms=[1000]))
+    assert (again.duplicate, again.base_offset) == (True, attempts[0][0].base_offset + 1)
+    acked(world, produce(new, batch([b"c"], producer_id=7, sequence=2)))
+    world.run(1.5)
+    assert sorted(visible(world)) == [b"a", b"b", b"c"]
+
+
+def test_retention_frees_the_log_and_a_replica_built_from_a_snapshot_fires_the_timers(many_snapshots):
+    world, _ = with_topic(configs={"retention.bytes": "4000", "max.message.bytes": "3000"})
+    node = leader(world)
+    late = others(world, node)[0]
+    late.crash()
+    first = store(world, b"delayed", b"cancelled", delay_ms=[HOUR_MS] * 2)
+    half = store(world, b"half", checker="shop")
+    store(world, b"cron", schedule=pb.Schedule(name="daily", cron="@daily"))
+    stored_at = replica_of(node).applied
+    for _ in range(60):
+        acked(world, produce(node, batch([b"x" * 300])))
+    world.run(3.0)
+    assert replica_of(node).log.first_index() > stored_at
+    end = replica_of(node).raft.last_index
+    world.run(1.0)
+    assert replica_of(node).raft.last_index == end, "copying and trimming come to an end"
+    late.start()
+    world.run(3.0)
+    assert late.broker.snapshots.installed
+    assert_replicas_agree(world)
+    replica_of(node).raft.transfer_leadership(late.node_id)
+    node.broker.multi.touch(replica_of(node))
+    world.run_until(lambda: replica_of(late).ready_to_decide, 5, "no transfer")
+    node.crash()
+    assert (resolve(world, cancel=first + 1), resolve(world, commit=half)) == (CANCELLED, SENT)
+    set_clocks(world, 86_400)
+    assert leader(world) is late
+    assert sorted(visible(world, 60)) == [b"cron", b"delayed", b"half"]
+
+
+def test_a_log_of_pending_timers_outlives_retention_without_being_copied(many_snapshots):
+    world, _ = with_topic(configs={"retention.ms": "2000"})
+    for number in range(10):
+        store(world, b"%d" % number * 600, delay_ms=[4000])
+    replica = replica_of(leader(world))
+    size_bytes = replica.log.size_bytes
+    world.run(3.5)
+    assert replica.log.size_bytes == size_bytes
+    world.run(1.0)
+    assert visible(world) == [b"%d" % number * 600 for number in range(10)]
+
+
+def test_a_leader_whose_clock_is_ahead_fires_nothing_early():
+    world, _ = with_topic()
+    store(world, b"a", delay_ms=[HOUR_MS])
+    node = leader(world)
+    node.clock.set_wall_offset(86_400)
+    world.run(1.5)
+    restart(world, node)
+    world.run(1.5)
+    assert visible(world) == []
+
+
+def test_a_timer_fires_although_the_leader_has_lost_its_entry():
+    world, _ = with_topic()
+    store(world, b"a", delay_ms=[500])
+    node = leader(world)
+    replica = replica_of(node)
+    node.broker.multi.next_batch.delete(Family.LOG, log_key(replica.group_id, replica.applied))
+    acked(world, produce(node, batch([b"plain"])))
+    replica.log.drop_tail()
+    world.run(3.0)
+    assert visible(world) == [b"plain", b"a"]
+
+
+def test_a_schedule_runs_once_per_time_and_missed_runs_become_one():
+    world, _ = with_topic()
+    daily = pb.Schedule(name="report", cron="0 3 * * *", zone="Europe/Berlin")
+    store(world, b"old", schedule=daily)
+    set_clocks(world, 86_400)
+    store(world, b"new", schedule=daily)
+    restart(world, leader(world))
+    world.run(1.0)
+    assert visible(world) == [b"old"]
+    set_clocks(world, 5 * 86_400)
+    assert visible(world) == [b"old", b"new"]
+    assert [resolve(world, delete_schedule="report") for _ in range(2)] == [CANCELLED, NOT_FOUND]
+    set_clocks(world, 6 * 86_400)
+    assert visible(world) == [b"old", b"new"]
+
+
+def test_half_messages_wait_are_checked_and_reported_and_the_first_decision_stands():
+    world, _ = with_topic()
+    first = store(world, b"yes", b"no", checker="shop")
+    assert checks(world, "shop") == []
+    restart(world, leader(world))
+    set_clocks(world, 7)
+    assert [checks(world, name) for name in ("other", "shop", "shop")] == [[], [b"yes", b"no"], []]
+    set_clocks(world, 100)
+    assert (checks(world, "shop"), visible(world)) == ([b"yes", b"no"], [])
+
+    def findings():
+        return [one.message for one in leader(world).broker.findings.look() if "half" in one.message]
+
+    assert "checker 'shop': 2," in findings()[0]
+    assert [resolve(world, commit=first), resolve(world, cancel=first), resolve(world, commit=first)] == [SENT] * 3
+    assert [resolve(world, cancel=first + 1), resolve(world, commit=first + 1)] == [CANCELLED] * 2
+    assert (visible(world), findings()) == ([b"yes"], [])
+
+
+def test_bad_requests_store_nothing():
+    world, _ = with_topic()
+    node = leader(world)
+    for when, expected in [
+        ({}, "needs one of"),
+        ({"delay_ms": [1], "checker": "x"}, "needs one of"),
+        ({"delay_ms": [1, 2]}, "2 times for 1 records"),
+        ({"at_ms": [2**64 - 1]}, "too far in the future"),
+        ({"checker": "a b"}, "checker name"),
+        ({"schedule": pb.Schedule(name="x", cron="61 * * * *")}, "bad minute"),
+    ]:
+        error = answer(world, send(node, b"a", **when)).error
+        assert (expected in error.message, error.outcome) == (True, pb.NOT_APPENDED), error
+    assert replica_of(node).partition.timers.stored() is None
+
+
+def test_a_cluster_below_the_feature_level_refuses_timers():
+    def old_world(*arguments, **options):
+        world = World(*arguments, **options)
+        world.founding.ClearField("feature_level")
+        return world
+
+    world, _ = with_topic(make=old_world)
+    assert "cluster upgrade" in answer(world, send(leader(world), b"a", delay_ms=[1])).error.hint
+
+
+def test_a_fetch_from_disk_does_not_read_through_a_long_run_of_timers(monkeypatch):
+    monkeypatch.setattr(reads, "SKIPPED_BYTES_MAX", 1000)
+    world, _ = with_topic()
+    node = leader(world)
+    acked(world, produce(node, batch([b"before"])))
+    store(world, b"x" * 2000, delay_ms=[HOUR_MS])
+    acked(world, produce(node, batch([b"after"])))
+    replica_of(node).log.drop_tail()
+    assert len(fetched(world, fetch(node, 0)).rows.records) == 1
+    assert visible(world) == [b"before", b"after"]
