@@ -28,6 +28,8 @@ from quorumlog.util import process as _process  # noqa: F401 - notices forks fro
 if TYPE_CHECKING:
     from quorumlog import aio
     from quorumlog.codecs import JSON, Codec
+    from quorumlog.core.queues.job import Job, Reject, SettleFuture
+    from quorumlog.core.queues.settings import QueueDescription, QueueInfo
     from quorumlog.descriptions import (
         ClusterStatus,
         ConfigEntry,
@@ -58,12 +60,15 @@ if TYPE_CHECKING:
         ForkedProcess,
         GroupNotEmpty,
         InvalidRequest,
+        LeaseLost,
         NoLeader,
         NotCoordinator,
         NotLeader,
         NotYetAvailable,
         OffsetOutOfRange,
         Outcome,
+        QueueExists,
+        QueueFull,
         QuorumlogError,
         RecordTooLarge,
         Retriable,
@@ -72,16 +77,19 @@ if TYPE_CHECKING:
         TopicExists,
         UnknownGroup,
         UnknownPartition,
+        UnknownQueue,
         UnknownTopic,
         WrongCluster,
     )
     from quorumlog.futures import BulkFuture, SendFuture
     from quorumlog.records import AppendedRange, Offset, Record, RecordMetadata, TopicPartition
-    from quorumlog.sync import Client, Consumer, Producer, connect
+    from quorumlog.sync import Client, Consumer, Producer, Worker, connect
     from quorumlog.waiting import Wait
 
 _HOMES = {
     "codecs": ("JSON", "Codec"),
+    "core.queues.job": ("Job", "Reject", "SettleFuture"),
+    "core.queues.settings": ("QueueDescription", "QueueInfo"),
     "descriptions": (
         "ClusterStatus",
         "ConfigEntry",
@@ -113,12 +121,15 @@ _HOMES = {
         "ForkedProcess",
         "GroupNotEmpty",
         "InvalidRequest",
+        "LeaseLost",
         "NoLeader",
         "NotCoordinator",
         "NotLeader",
         "NotYetAvailable",
         "OffsetOutOfRange",
         "Outcome",
+        "QueueExists",
+        "QueueFull",
         "QuorumlogError",
         "RecordTooLarge",
         "Retriable",
@@ -127,12 +138,13 @@ _HOMES = {
         "TopicExists",
         "UnknownGroup",
         "UnknownPartition",
+        "UnknownQueue",
         "UnknownTopic",
         "WrongCluster",
     ),
     "futures": ("BulkFuture", "SendFuture"),
     "records": ("AppendedRange", "Offset", "Record", "RecordMetadata", "TopicPartition"),
-    "sync": ("Client", "Consumer", "Producer", "connect"),
+    "sync": ("Client", "Consumer", "Producer", "Worker", "connect"),
     "waiting": ("Wait",),
 }
 # gRPC reads this when it is loaded. Its fork handlers sometimes crash the child, which uses `aio.http2` anyway.
@@ -183,6 +195,8 @@ __all__ = [
     "GroupOffset",
     "GroupSummary",
     "InvalidRequest",
+    "Job",
+    "LeaseLost",
     "MemberDescription",
     "MovingPartition",
     "NoLeader",
@@ -197,14 +211,20 @@ __all__ = [
     "PartitionDescription",
     "PlacementChange",
     "Producer",
+    "QueueDescription",
+    "QueueExists",
+    "QueueFull",
+    "QueueInfo",
     "QuorumlogError",
     "Record",
     "RecordMetadata",
     "RecordTooLarge",
     "Recovery",
+    "Reject",
     "ReplicaDescription",
     "Retriable",
     "SendFuture",
+    "SettleFuture",
     "Throttled",
     "TimedOut",
     "TopicDescription",
@@ -212,8 +232,10 @@ __all__ = [
     "TopicPartition",
     "UnknownGroup",
     "UnknownPartition",
+    "UnknownQueue",
     "UnknownTopic",
     "Wait",
+    "Worker",
     "WrongCluster",
     "aio",
     "connect",

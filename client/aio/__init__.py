@@ -14,5 +14,6 @@ async with quorumlog.aio.connect("localhost:7070") as client:
 from quorumlog.aio.client import Client, Connecting, connect
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.worker import Worker
 
-__all__ = ["Client", "Connecting", "Consumer", "Producer", "connect"]
+__all__ = ["Client", "Connecting", "Consumer", "Producer", "Worker", "connect"]

@@ -20,9 +20,11 @@ from quorumlog.aio.groups import Groups
 from quorumlog.aio.lifetime import Lifetime
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.queues import Queues
 from quorumlog.aio.subscription import Commit, ConsumerSettings
 from quorumlog.aio.telemetry.switch import make_consumer, make_producer
 from quorumlog.aio.tls import VARIABLE, ClientTls, TlsFolder
+from quorumlog.aio.worker import Worker
 from quorumlog.codecs import CodecLike
 from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetcher import FetchSettings, OnDiverged, Reset
@@ -69,11 +71,12 @@ class Client:
         self._cluster = self._new_cluster(random.Random())
         self._lifetime = Lifetime(self._cluster)
         self._process = PROCESS.generation
-        self._open: dict[Consumer, None] = {}
+        self._open: dict[Worker | Consumer, None] = {}
         self._lost: list[FailedBatch] = []
         """What producers could not deliver, until a close has told it: one that is cancelled tells nothing."""
         self.topics = Topics(self._cluster)
         self.groups = Groups(self._cluster)
+        self.queues = Queues(self._cluster)
         self.cluster = ClusterAdmin(self._cluster)
 
     async def connect(self, *, timeout: Timeout = CONNECT_SECONDS) -> None:
@@ -238,7 +241,29 @@ class Client:
         self._remember(consumer)
         return cast("Consumer[V, K]", consumer)
 
-    def _remember(self, part: Consumer) -> None:
+    def worker(
+        self,
+        queue: str,
+        *,
+        prefetch: int = 1,
+        value_codec: CodecLike[Any] | None = None,
+        key_codec: CodecLike[Any] | None = None,
+    ) -> Worker:
+        """Return a worker, which takes jobs from a queue. Any number of workers can share a queue.
+
+        Args:
+            queue: its name.
+            prefetch: how many unsettled jobs it holds per partition, up to 4096. Use the number of jobs that you run at
+                once, or a few hundred for very short jobs. If the worker dies, each of them loses an attempt.
+            value_codec: decodes `job.value`; see `quorumlog.codecs`.
+            key_codec: decodes `job.key`.
+        """
+        self._check_usable()
+        worker = Worker(self._cluster, queue, prefetch, value_codec, key_codec)
+        self._remember(worker)
+        return worker
+
+    def _remember(self, part: Worker | Consumer) -> None:
         # Others may do the same just now: the face without asyncio makes them in any thread.
         self._open[part] = None
         for other in list(self._open):

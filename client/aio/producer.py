@@ -14,6 +14,7 @@ from quorumlog.aio.timeouts import within
 from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.batch import Headers, PendingBatch
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
+from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.partitioner import StickyPartitioner
 from quorumlog.core.producer.send_plan import (
     Chunk,
@@ -40,7 +41,7 @@ from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import SentK, SentV, Typed
 from quorumlog.util.clock import monotonic, wall_ms
-from quorumlog.util.durations import Timeout, When, limit, timestamp_ms
+from quorumlog.util.durations import Duration, Timeout, When, limit, timestamp_ms
 from quorumlog.util.process import PROCESS, check_process
 from quorumlog.waiting import timed_out
 
@@ -129,6 +130,9 @@ class Producer(Typed[SentV, SentK]):
         headers: HeadersLike | None = None,
         partition: int | None = None,
         timestamp: When | None = None,
+        priority: int | None = None,
+        ttl: Duration | None = None,
+        tag: str | None = None,
         timeout: Timeout = None,
     ) -> SendFuture:
         """Put one record into the buffer and return its future; waits while the buffer is full.
@@ -143,6 +147,9 @@ class Producer(Typed[SentV, SentK]):
             headers: a mapping of names to bytes or str, or pairs if a name repeats.
             partition: overrides the partition that the key selects.
             timestamp: the record's time; by default now.
+            priority: 0 to 255; a queue with `priorities` delivers higher ones first.
+            ttl: a queue dead-letters the message once it has waited this long.
+            tag: for queues that filter by `tags`.
             timeout: how long to wait for room in the buffer and for the topic lookup; the delivery itself has
                 `delivery_timeout`.
 
@@ -152,6 +159,8 @@ class Producer(Typed[SentV, SentK]):
         """
         deadline = Deadline(limit("timeout", timeout))
         pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
+        if priority is not None or ttl is not None or tag is not None:
+            pairs += option_headers(priority, ttl, tag)
         if self._serializer.has_codec:
             value, key = self._serializer.record(value, key)
         if self._dispatcher is not None and self._dispatcher.starved(deadline.began):

@@ -13,6 +13,7 @@ from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.input_files import STDIN, add_input_options, format_of, located, read_records
 from quorumlog.cli.input_formats import InputRecord
 from quorumlog.cli.output import Progress, counted, note
+from quorumlog.core.producer.options import option_headers
 from quorumlog.errors import DeliveryFailed, QuorumlogError, UnknownPartition
 from quorumlog.futures import SendFuture
 from quorumlog.proto.paths import user_path
@@ -44,6 +45,9 @@ def produce(parser: argparse.ArgumentParser) -> None:
         metavar="NAME=VALUE",
         help="add a header to every record; repeatable",
     )
+    parser.add_argument("--priority", type=whole_32, metavar="0..255", help="for queues: higher is delivered first")
+    parser.add_argument("--ttl", type=duration, metavar="DURATION", help="for queues: expire after waiting this long")
+    parser.add_argument("--tag", help="for queues that filter by tag")
     parser.add_argument("--compression", choices=("gzip", "snappy", "lz4", "zstd"), help="compress record batches")
     parser.add_argument(
         "--delivery-timeout",
@@ -110,6 +114,7 @@ class _Sender:
         self._producer = producer
         self._arguments = arguments
         self._headers = tuple((name, value.encode()) for name, value in arguments.header)
+        self._headers += option_headers(arguments.priority, arguments.ttl, arguments.tag)
         self._progress = Progress()
         self._warnings: Counter[str] = Counter()
 

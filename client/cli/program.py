@@ -17,12 +17,16 @@ from quorumlog.cli.errors import FAILED, USAGE, CommandFailed, UsageError, descr
 from quorumlog.cli.examples import examples_section
 from quorumlog.cli.group import group
 from quorumlog.cli.produce import produce
+from quorumlog.cli.queue import queue
 from quorumlog.cli.topic import topic
+from quorumlog.cli.work import work
 from quorumlog.errors import InvalidRequest, QuorumlogError
 
 GROUP = "quorumlog.commands"
 
-VERBS = {verb.__name__: verb for verb in (topic, produce, consume, group, cluster, bench, doctor, completion)}
+VERBS = {
+    verb.__name__: verb for verb in (topic, produce, consume, group, queue, work, cluster, bench, doctor, completion)
+}
 
 EXTRAS = {
     "cert": ("node", "create a certificate authority, and certificates for nodes and clients"),
@@ -52,6 +56,11 @@ class Parser(argparse.ArgumentParser):
     def parse_known_args(self, *given: Any, **settings: Any) -> Any:
         """Parse, and refuse what is left over. It would go up to the program's own parser otherwise, whose help says
         nothing about it."""
+        if self.get_default("command_line") is not None and "--" in (words := given[0]):
+            # Another program's arguments: argparse would drop a second `--` among them.
+            parsed, left = self.parse_known_args(words[: words.index("--")], *given[1:], **settings)
+            parsed.command_line = words[words.index("--") + 1 :]
+            return parsed, left
         parsed, left = super().parse_known_args(*given, **settings)
         many = [action for action in self._actions if not action.option_strings and action.nargs in ("*", "+")]
         if left and many and not any(word.startswith("-") and word != "-" for word in left):

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.client import CONNECT_SECONDS, CompressionName
@@ -25,6 +25,7 @@ from quorumlog.sync.admin import ClusterFace, GroupsFace, TopicsFace
 from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.producer import Producer
+from quorumlog.sync.queues import Queues, Worker
 from quorumlog.sync.session import Session
 from quorumlog.util.durations import Duration, Size, Timeout
 from quorumlog.waiting import OnWaiting
@@ -46,6 +47,7 @@ class Client:
     ) -> None:
         self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls), timeout)
         self.topics = TopicsFace(self._session)
+        self.queues = Queues(self._session)
         self.groups = GroupsFace(self._session)
         self.cluster = ClusterFace(self._session)
 
@@ -134,6 +136,18 @@ class Client:
             on_decode_error=on_decode_error,
         )
         return Consumer(self._session, consumer)
+
+    def worker(
+        self,
+        queue: str,
+        *,
+        prefetch: int = 1,
+        value_codec: CodecLike[Any] | None = None,
+        key_codec: CodecLike[Any] | None = None,
+    ) -> Worker:
+        """Return a worker of a queue; for the options see `quorumlog.aio.Client.worker`."""
+        worker = self._session.client.worker(queue, prefetch=prefetch, value_codec=value_codec, key_codec=key_codec)
+        return Worker(self._session, worker)
 
     def offsets(self, topic: str, *, at: Where = "latest", timeout: Timeout = DEFAULT_TIMEOUT) -> dict[int, int]:
         """Return an offset per partition; see `quorumlog.aio.Client.offsets`."""

@@ -8,12 +8,13 @@ from typing import Self, TypeVar
 from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.producer import Producer as AsyncProducer
+from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.send_plan import HeadersLike, headers_of
 from quorumlog.errors import Closed, ForkedProcess, leaving
 from quorumlog.futures import BulkFuture, SendFuture
 from quorumlog.records import SentK, SentV, Typed
 from quorumlog.sync.session import Session
-from quorumlog.util.durations import Timeout, When, limit
+from quorumlog.util.durations import Duration, Timeout, When, limit
 from quorumlog.util.process import PROCESS
 
 _T = TypeVar("_T")
@@ -53,10 +54,15 @@ class Producer(Typed[SentV, SentK]):
         headers: HeadersLike | None = None,
         partition: int | None = None,
         timestamp: When | None = None,
+        priority: int | None = None,
+        ttl: Duration | None = None,
+        tag: str | None = None,
         timeout: Timeout = None,
     ) -> SendFuture:
         """Put one record into the buffer and return its future; see `quorumlog.aio.Producer.send`."""
         pairs = headers_of(headers) if headers is not None else ()
+        if priority is not None or ttl is not None or tag is not None:
+            pairs += option_headers(priority, ttl, tag)
         if self._serializer.has_codec:
             value, key = self._serializer.record(value, key)
         try:

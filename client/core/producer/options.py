@@ -8,7 +8,7 @@ from quorumlog.proto.queue_headers import PRIORITY, PRIORITY_MAX, TAG, TTL
 from quorumlog.util.durations import Duration, limit
 
 
-def option_headers(priority: int | None, ttl: Duration | None, tag: str | None) -> Headers:
+def option_headers(priority: object, ttl: Duration | None, tag: object) -> Headers:
     """Return the headers for the options that are set. Raises InvalidRequest."""
     headers = []
     if priority is not None:

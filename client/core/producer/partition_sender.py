@@ -31,7 +31,7 @@ from dataclasses import dataclass
 
 from quorumlog.core.producer.batch import PendingBatch
 from quorumlog.core.producer.send_plan import TOO_LARGE_HINT
-from quorumlog.errors import Fenced, Outcome, QuorumlogError, RecordTooLarge, TimedOut
+from quorumlog.errors import Fenced, Outcome, QueueFull, QuorumlogError, RecordTooLarge, TimedOut
 from quorumlog.util.backoff import full_jitter
 from quorumlog.waiting import timed_out
 
@@ -265,6 +265,9 @@ class PartitionSender:
         if error.code == RECORD_TOO_LARGE and not batch.maybe_appended:
             self._too_large(batch, error)
             return
+        if isinstance(error, QueueFull) and 0 < error.room < batch.count and not batch.maybe_appended:
+            self._split(batch)  # so that as many records as fit are accepted
+            return
         if error.code == PRODUCER_FENCED:
             self._fence(batch, error)
         elif not error.retriable or now >= batch.deadline:
@@ -287,6 +290,9 @@ class PartitionSender:
             return
         # Half of what was refused is at least half of what is allowed.
         self.batch_size_max = min(self.batch_size_max, batch.size_bytes // 2)
+        self._split(batch)
+
+    def _split(self, batch: PendingBatch) -> None:
         self._open_hole(batch.order, unknown=False)
         for half in batch.split():
             half.order = batch.order

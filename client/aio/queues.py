@@ -1,0 +1,229 @@
+"""Administration of work queues."""
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Literal, Unpack
+
+from quorumlog.aio.admin import DEFAULT_TIMEOUT, _written
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.offsets import list_offsets
+from quorumlog.aio.queue_calls import RemoteQueue, list_queues
+from quorumlog.aio.redrive import Redrive
+from quorumlog.core.consumer.positions import Where, one_of, text, to_start, whole_number
+from quorumlog.core.queues.job import headers_of
+from quorumlog.core.queues.settings import (
+    Backoff,
+    Overflow,
+    QueueChanges,
+    QueueDescription,
+    QueueInfo,
+    description_of,
+    info_of,
+    positive,
+    queue_name,
+    to_policy,
+)
+from quorumlog.errors import InvalidRequest, Outcome, QueueExists, Retriable, UnknownQueue
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.queue_headers import PRIORITY_MAX
+from quorumlog.records import Record
+from quorumlog.util import durations
+from quorumlog.util.durations import Duration, Size, Timeout
+
+
+class Queues:
+    """The work queues of the cluster; `client.queues`. Methods that take a name raise `UnknownQueue`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    async def create(
+        self,
+        name: str,
+        *,
+        lease: Duration = 30,
+        max_attempts: int | None = 8,
+        backoff: Backoff = (1, 600),
+        dead_letters: str | bool | None = True,
+        ttl: Duration | None = None,
+        max_length: int | None = None,
+        max_bytes: Size | None = None,
+        overflow: Overflow = "reject",
+        priorities: int = 0,
+        ordered_by: Literal["key"] | None = None,
+        topic: str | None = None,
+        tags: Sequence[str] = (),
+        start: Where = "earliest",
+        partitions: int | None = None,
+        replicas: int | None = None,
+        configs: Mapping[str, str | int] | None = None,
+        if_not_exists: bool = False,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> QueueInfo:
+        """Create a queue. Unless `topic` is given it gets a topic of the same name, to which producers send.
+
+        Args:
+            name: 1 to 249 of the characters a-z A-Z 0-9 . _ -
+            lease: how long a silent worker keeps its jobs. A running worker renews its leases.
+            max_attempts: deliveries before a message is dead-lettered; None: unlimited.
+            backoff: the wait after a nack: `(first, longest)` doubles with jitter; one duration is constant.
+            dead_letters: the queue for them, created if missing. True: `NAME.dead`. None or False: drop them.
+            ttl: how long a message may wait before it is dead-lettered.
+            max_length: how many messages may wait in each partition.
+            max_bytes: how large their values may be together.
+            overflow: at a limit, "reject" fails the send, and "drop-head" dead-letters the oldest message.
+            priorities: the highest priority, up to 255. Higher ones are delivered first.
+            ordered_by: "key": a message waits until the previous one with its key is settled.
+            topic: attach the queue to this existing topic.
+            tags: with `topic`: take only records that were sent with one of these tags.
+            start: with `topic`: "earliest", "latest", or a time.
+            partitions: of its own topic; None: 1, which serves any number of workers.
+            replicas: of its own topic.
+            configs: of its own topic, such as `max.message.bytes`.
+            if_not_exists: return an existing queue of this name, whatever its settings.
+            timeout: for all of it.
+
+        Raises:
+            QueueExists: there is one, and `if_not_exists` was not given.
+            TopicExists: a topic has the name; pass `topic=` to attach to it.
+            InvalidRequest: a bad setting, or settings that exclude each other.
+        """
+        deadline = _deadline(timeout)
+        policy, _ = to_policy(
+            QueueChanges(
+                lease=lease,
+                max_attempts=max_attempts,
+                backoff=backoff,
+                dead_letters=dead_letters,
+                ttl=ttl,
+                max_length=max_length,
+                max_bytes=max_bytes,
+                overflow=overflow,
+            )
+        )
+        policy.max_priority = whole_number("priorities", priorities, PRIORITY_MAX)
+        policy.ordered_by_key = ordered_by is not None and bool(one_of("ordered_by", ordered_by, ("key",)))
+        policy.tags.extend(text("tags", tag, "give strings") for tag in ([tags] if isinstance(tags, str) else tags))
+        request = pb.CreateQueueRequest(
+            name=queue_name(name),
+            policy=policy,
+            topic="" if topic is None else text("topic", topic, "give its name"),
+            partitions=0 if partitions is None else positive("partitions", partitions),
+            replicas=0 if replicas is None else positive("replicas", replicas),
+            configs=_written(configs),
+        )
+        if (position := to_start("start", start)) != "earliest" and topic:
+            known = await self._cluster.topic(topic, deadline.left())
+            starts = await list_offsets(self._cluster, known, None, position, deadline)
+            request.start_offsets.extend(one.offset for one in starts.values())
+        try:
+            await self._cluster.ask_cluster_leader(
+                lambda to, t: to.queues.CreateQueue(request, timeout=t), deadline.left()
+            )
+        except QueueExists as error:
+            if not if_not_exists and error.outcome is not Outcome.UNKNOWN:  # else an earlier attempt created it
+                raise
+        found = await RemoteQueue.find(self._cluster, name, deadline)
+        with suppress(Retriable):  # it exists, whether or not it has leaders in time
+            await found.stats(deadline)
+        return info_of(found.queue)
+
+    async def alter(
+        self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT, **changes: Unpack[QueueChanges]
+    ) -> QueueInfo:
+        """Change `lease`, `max_attempts`, `backoff`, `dead_letters`, `ttl`, `max_length`, `max_bytes` or `overflow`."""
+        policy, fields = to_policy(changes)
+        request = pb.AlterQueueRequest(name=queue_name(name), policy=policy, fields=fields)
+        answer = await self._cluster.ask_cluster_leader(
+            lambda to, t: to.queues.AlterQueue(request, timeout=t), _deadline(timeout).left()
+        )
+        return info_of(answer.queue)
+
+    async def delete(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+        """Delete a queue with its messages. Its dead-letter queue stays, and so does a topic it was attached to."""
+        deadline = _deadline(timeout)
+        (queue,) = await list_queues(self._cluster, queue_name(name), deadline)
+        request = pb.DeleteQueueRequest(name=name, queue_id=queue.queue_id)
+        with suppress(UnknownQueue):  # an earlier attempt deleted it
+            await self._cluster.ask_cluster_leader(
+                lambda to, t: to.queues.DeleteQueue(request, timeout=t), deadline.left()
+            )
+
+    async def describe(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> QueueDescription:
+        """Return a queue's settings and counts."""
+        deadline = _deadline(timeout)
+        found = await RemoteQueue.find(self._cluster, name, deadline)
+        stats, dead = await found.stats(deadline), []
+        if target := found.queue.policy.dead_letters:
+            with suppress(UnknownQueue):
+                dead = await (await RemoteQueue.find(self._cluster, target, deadline)).stats(deadline)
+        return description_of(found.queue, stats, dead)
+
+    async def peek(self, name: str, *, limit: int = 10, timeout: Timeout = DEFAULT_TIMEOUT) -> list[Record]:
+        """Return up to `limit` unsettled messages, by partition and offset, without leasing them."""
+        deadline, limit = _deadline(timeout), positive("limit", limit)
+        found = await RemoteQueue.find(self._cluster, name, deadline)
+        records: list[Record] = []
+        for partition in range(found.partitions):
+            offset = 0
+            while (left := limit - len(records)) and (
+                rows := (await found.peek(partition, offset, left, deadline)).records
+            ):
+                records += [_record(found.queue.topic, partition, row) for row in rows]
+                offset = rows[-1].offset + 1
+        return records
+
+    async def purge(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> int:
+        """Drop all messages that are ready or wait for a retry, and return their number. Leased ones stay."""
+        deadline = _deadline(timeout)
+        found = await RemoteQueue.find(self._cluster, name, deadline)
+        return sum([await found.purge(partition, deadline) for partition in range(found.partitions)])
+
+    async def redrive(
+        self,
+        name: str,
+        *,
+        limit: int | None = None,
+        rate: float | None = None,
+        to: str | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> int:
+        """Move a queue's dead letters back into it, with fresh attempts, and return their number.
+
+        An attached queue delivers the original records again, so other readers of the topic see no copy.
+
+        Args:
+            name: the queue whose messages died, not its dead-letter queue.
+            limit: at most this many.
+            rate: at most this many per second.
+            to: send copies to this topic instead.
+            timeout: for each step.
+
+        Raises:
+            InvalidRequest: retention has deleted some original records; use `to` for those.
+            DeliveryFailed: the target refused some. They stay in the dead-letter queue.
+        """
+        if rate is not None and not rate > 0:
+            raise InvalidRequest(f"rate={rate!r} is not possible", hint="give messages per second, above 0")
+        deadline, most = _deadline(timeout), math.inf if limit is None else positive("limit", limit)
+        origin = await RemoteQueue.find(self._cluster, name, deadline)
+        if not origin.queue.policy.dead_letters:
+            hint = "name the queue whose messages died, not its dead-letter queue"
+            raise InvalidRequest(f"queue {name!r} has no dead-letter queue", hint=hint)
+        dead = await RemoteQueue.find(self._cluster, origin.queue.policy.dead_letters, deadline)
+        topic = to or (origin.queue.topic if origin.queue.owns_topic else None)
+        return await Redrive(origin, dead, topic, deadline.timeout).run(most, rate or math.inf)
+
+    async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> list[QueueInfo]:
+        """Return all queues, by name."""
+        return [info_of(queue) for queue in await list_queues(self._cluster, "", _deadline(timeout))]
+
+
+def _deadline(timeout: Timeout) -> Deadline:
+    return Deadline(durations.limit("timeout", timeout))
+
+
+def _record(topic: str, partition: int, row: pb.Record) -> Record:
+    key, value = row.key if row.HasField("key") else None, row.value if row.HasField("value") else None
+    return Record(topic, partition, row.offset, row.timestamp_ms / 1000, key, value, headers_of(row), row.leader_epoch)

@@ -1,0 +1,198 @@
+"""The asyncio worker of a queue."""
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+from types import TracebackType
+from typing import Any, Self
+
+from quorumlog.aio.admin import DEFAULT_TIMEOUT
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.queue_calls import RemoteQueue
+from quorumlog.aio.timeouts import within
+from quorumlog.aio.work_stream import WorkStream
+from quorumlog.codecs import CodecLike, codec_for
+from quorumlog.core.queues.job import Job
+from quorumlog.core.queues.session import PREFETCH_MAX
+from quorumlog.core.queues.settings import positive, queue_name
+from quorumlog.errors import Closed, Outcome, QuorumlogError, TimedOut, leaving, unexpected
+from quorumlog.util.durations import Timeout, limit
+from quorumlog.util.process import PROCESS, check_process
+
+NEW_PARTITIONS_SECONDS = 10.0
+
+
+class Worker:
+    """Takes jobs from a queue; made by `Client.worker`, used as a context manager.
+
+    Several tasks may iterate over one worker. Leases are renewed while the event loop runs, so do not block it.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        queue: str,
+        prefetch: int,
+        value_codec: CodecLike[Any] | None = None,
+        key_codec: CodecLike[Any] | None = None,
+    ) -> None:
+        self._cluster = cluster
+        self._name = queue_name(queue)
+        self._prefetch = positive("prefetch", prefetch, PREFETCH_MAX)
+        self._decode_value = None if value_codec is None else codec_for(value_codec, "value_codec").decode
+        self._decode_key = None if key_codec is None else codec_for(key_codec, "key_codec").decode
+        self._process = PROCESS.generation
+        self._jobs: deque[Job] = deque()
+        self._changed = asyncio.Event()
+        self._streams: dict[WorkStream, asyncio.Task[None]] = {}
+        self._watching: asyncio.Task[None] | None = None
+        self._error: QuorumlogError | None = None
+        self._stopped = self._closed = False
+
+    async def open(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+        """Look the queue up and begin to prefetch. Entering the context or asking for a job does this too.
+
+        Raises:
+            UnknownQueue: there is no such queue.
+        """
+        if self._watching is None and not self._stopped:
+            self._start(await RemoteQueue.find(self._cluster, self._name, Deadline(limit("timeout", timeout))))
+
+    def _start(self, queue: RemoteQueue) -> None:
+        if self._watching is None and not self._stopped:
+            self._add_streams(queue, queue.partitions)
+            self._watching = asyncio.ensure_future(self._watch_partitions(queue))
+
+    def _add_streams(self, queue: RemoteQueue, partitions: int) -> None:
+        for partition in range(len(self._streams), partitions):
+            stream = WorkStream(queue, partition, self._prefetch, self._on_jobs)
+            stream.session.decode_value, stream.session.decode_key = self._decode_value, self._decode_key
+            self._streams[stream] = asyncio.ensure_future(self._run(stream))
+
+    async def _watch_partitions(self, queue: RemoteQueue) -> None:
+        while True:
+            await asyncio.sleep(NEW_PARTITIONS_SECONDS)
+            with suppress(QuorumlogError):  # the streams report what lasts
+                topic = await self._cluster.topic(queue.queue.topic, NEW_PARTITIONS_SECONDS)
+                self._add_streams(queue, len(topic.leaders))
+
+    async def _run(self, stream: WorkStream) -> None:
+        try:
+            await stream.run()
+        except Exception as error:  # noqa: BLE001 - raised to whoever asks for the next job
+            self._error = error if isinstance(error, QuorumlogError) else unexpected("a worker's stream", error)
+            stream.session.fail(self._error)
+            self._changed.set()
+
+    def _on_jobs(self, jobs: list[Job]) -> None:
+        self._jobs.extend(jobs)
+        self._changed.set()
+
+    def _take(self) -> Job | None:
+        """The next prefetched job. Safe to call from any thread."""
+        check_process(self._process, "worker")
+        while not self._stopped:
+            if self._error is not None:
+                raise self._error.with_traceback(None)
+            try:
+                job = self._jobs.popleft()
+            except IndexError:
+                break
+            if not job.lost:
+                return job
+            job.release()  # frees its place in the prefetch
+        return None
+
+    async def _wait(self, deadline: Deadline) -> bool:
+        """Wait until `_take` is worth calling. False if the worker is stopped or the time is up."""
+        await self.open()
+        try:
+            async with within(deadline.left()):
+                while not (self._jobs or self._error or self._stopped):
+                    self._changed.clear()
+                    await self._changed.wait()
+        except TimeoutError:
+            return False
+        return not self._stopped
+
+    async def get(self, *, timeout: Timeout = None) -> Job | None:
+        """Return the next job; None if there is none within `timeout`, or the worker is stopped.
+
+        Raises:
+            UnknownQueue: the queue does not exist, or was deleted.
+        """
+        deadline = Deadline(limit("timeout", timeout))
+        while (job := self._take()) is None and await self._wait(deadline):
+            pass
+        return job
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Job:
+        if (job := self._take() or await self.get()) is None:
+            raise StopAsyncIteration
+        return job
+
+    def stop(self) -> None:
+        """End the iteration. Running jobs keep their leases until `close`. Safe in any thread or signal handler."""
+        self._stopped = True
+        for stream in list(self._streams):
+            stream.session.prefetch = 0
+        if self._watching is not None and not (loop := self._watching.get_loop()).is_closed():
+            loop.call_soon_threadsafe(self._changed.set)
+
+    @property
+    def closed(self) -> bool:
+        """Whether it was closed."""
+        return self._closed
+
+    async def close(self, *, timeout: Timeout = 10.0) -> None:
+        """Wait until all settlements are committed, and release the unsettled jobs.
+
+        Raises:
+            TimedOut: some were not committed in time, so those jobs may be delivered again.
+        """
+        seconds = limit("timeout", timeout)
+        self.stop()
+        if self._watching is None or self._closed:
+            self._closed = True
+            return
+        self._watching.cancel()
+        for stream, task in self._streams.items():
+            stream.session.drain()
+            if not (stream.connected or stream.session.pending):
+                task.cancel()
+        try:
+            await asyncio.wait(self._streams.values(), timeout=seconds)
+        finally:
+            self._closed = True
+            self._jobs.clear()
+            pending = sum(stream.session.pending for stream in self._streams)
+            closed = Closed("the worker is closed, so the job may run again", hint="settle jobs before closing it")
+            for stream, task in self._streams.items():
+                task.cancel()
+                stream.session.fail(closed)
+        await asyncio.wait([self._watching, *self._streams.values()])
+        if pending:
+            raise TimedOut(
+                f"{pending} acks or nacks for queue {self._name!r} were not committed within {seconds} s",
+                hint="those jobs may be delivered again; see quorumlog doctor",
+                outcome=Outcome.UNKNOWN,
+            )
+
+    async def __aenter__(self) -> Self:
+        await self.open()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.stop()
+        if isinstance(error, Exception):  # a message that crashes its workers must run out of attempts
+            untouched = set(self._jobs.copy())
+            for job in [job for stream in self._streams for job in stream.session.held.values()]:
+                if job not in untouched and job._future is None:
+                    job.nack(reason=f"{type(error).__name__}: {error}")
+        with leaving("worker", error):
+            await self.close()

@@ -1,0 +1,224 @@
+"""`quorumlog queue`: creates, inspects and empties work queues."""
+
+import argparse
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+from quorumlog.cli.arguments import add_common, byte_size, duration, open_client, pair, pairs, position, positive, whole
+from quorumlog.cli.errors import UsageError
+from quorumlog.cli.formats import record_json
+from quorumlog.cli.output import Cell, counted, print_json, print_table
+from quorumlog.core.queues.settings import QueueChanges, QueueDescription
+from quorumlog.errors import UnknownQueue
+from quorumlog.proto.queue_headers import DEAD_ERROR, DEAD_REASON
+from quorumlog.proto.text import printable
+from quorumlog.sync import Client
+
+SHOWN_CHARACTERS = 60
+
+_Command = Callable[[Client, argparse.Namespace], None]
+
+
+def queue(parser: argparse.ArgumentParser) -> None:
+    """Create, inspect, purge, redrive and delete work queues."""
+    commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+
+    def add(name: str, command: _Command, what: str) -> argparse.ArgumentParser:
+        def run(arguments: argparse.Namespace) -> int:
+            with open_client(arguments) as client:
+                command(client, arguments)
+            return 0
+
+        one = commands.add_parser(name, help=what, description=f"{what.capitalize()}.")
+        if name != "list":
+            one.add_argument("name", help="queue name")
+        add_common(one)
+        one.set_defaults(run=run)
+        return one
+
+    create = add("create", _create, "create a queue, with its own topic or attached to one")
+    _add_settings(create)
+    create.add_argument(
+        "--priorities", type=whole, default=0, metavar="N", help="deliver by priority, from N down to 0"
+    )
+    create.add_argument("--ordered-by", choices=("key",), help="run messages with the same key one after another")
+    create.add_argument("--topic", help="attach to this existing topic")
+    create.add_argument(
+        "--tag", action="append", default=[], help="with --topic: only records with this tag; repeatable"
+    )
+    create.add_argument(
+        "--start", type=position, default="start", metavar="start|end|@TIME", help="with --topic (default start)"
+    )
+    create.add_argument("-p", "--partitions", type=positive, help="of its own topic (default 1)")
+    create.add_argument("-r", "--replicas", type=positive, help="of its own topic (default 3)")
+    create.add_argument(
+        "-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help="of its own topic; repeatable"
+    )
+    create.add_argument("--if-not-exists", action="store_true", help="succeed if the queue exists")
+    _add_settings(add("alter", _alter, "change the settings of a queue"))
+    add("list", _list, "list queues with their counts")
+    add("describe", _describe, "show the counts and settings of a queue")
+    peek = add("peek", _peek, "show unsettled messages without taking them")
+    peek.add_argument("-n", "--limit", type=positive, default=10, help="at most this many (default 10)")
+    add("purge", _purge, "drop all messages that are ready or wait for a retry")
+    redrive = add("redrive", _redrive, "move the dead letters of a queue back into it")
+    redrive.add_argument("-n", "--limit", type=positive, help="at most this many")
+    redrive.add_argument("--rate", type=float, help="at most this many per second")
+    redrive.add_argument("--to", metavar="TOPIC", help="send copies to this topic instead")
+    delete = add("delete", _delete, "delete a queue with its messages")
+    delete.add_argument("--if-exists", action="store_true", help="succeed if there is no such queue")
+
+
+def _add_settings(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("settings", argument_default=argparse.SUPPRESS)
+    for flag, kind, metavar, what in (
+        ("--lease", duration, "DURATION", "how long a silent worker keeps its jobs (default 30s)"),
+        ("--max-attempts", _or_none(positive), "N|none", "deliveries before a message is dead-lettered (default 8)"),
+        ("--backoff", _backoff, "FIRST[,LONGEST]", "wait after a failure, doubling up to LONGEST (default 1s,10m)"),
+        ("--dead-letters", _or_none(str), "QUEUE|none", "where dead letters go; none drops them (default NAME.dead)"),
+        ("--ttl", _or_none(duration), "DURATION|none", "dead-letter messages that have waited this long"),
+        ("--max-length", _or_none(positive), "N|none", "how many messages may wait in each partition"),
+        ("--max-bytes", _or_none(byte_size), "SIZE|none", "how large their values may be together"),
+    ):
+        group.add_argument(flag, type=kind, metavar=metavar, help=what)
+    group.add_argument(
+        "--overflow",
+        choices=("reject", "drop-head"),
+        help="at a limit: fail the send (default), or dead-letter the oldest",
+    )
+
+
+def _or_none(parse: Callable[[str], object]) -> Callable[[str], object]:
+    return lambda text: None if text.lower() == "none" else parse(text)
+
+
+def _backoff(text: str) -> tuple[str, str]:
+    first, _, longest = text.partition(",")
+    return first, longest or first
+
+
+def _settings(arguments: argparse.Namespace) -> dict[str, Any]:
+    return {name: value for name, value in vars(arguments).items() if name in QueueChanges.__annotations__}
+
+
+def _report(arguments: argparse.Namespace, result: object, text: str) -> None:
+    if arguments.output == "json":
+        print_json(result)
+    else:
+        print(printable(text))
+
+
+def _create(client: Client, arguments: argparse.Namespace) -> None:
+    if arguments.start.offset is not None:
+        raise UsageError("a queue cannot start at an offset", "use --start start, end or @TIME")
+    info = client.queues.create(
+        arguments.name,
+        priorities=arguments.priorities,
+        ordered_by=arguments.ordered_by,
+        topic=arguments.topic,
+        tags=arguments.tag,
+        start=arguments.start.word or arguments.start.time,
+        partitions=arguments.partitions,
+        replicas=arguments.replicas,
+        configs=pairs("--config", arguments.config),
+        if_not_exists=arguments.if_not_exists,
+        timeout=arguments.timeout,
+        **_settings(arguments),
+    )
+    dead = f"go to {info.dead_letters}" if info.dead_letters else "are dropped"
+    _report(arguments, asdict(info), f"queue {info.name} reads topic {info.topic}; dead letters {dead}")
+
+
+def _alter(client: Client, arguments: argparse.Namespace) -> None:
+    if not (settings := _settings(arguments)):
+        raise UsageError("no setting to alter was given", "see quorumlog queue alter --help")
+    info = client.queues.alter(arguments.name, timeout=arguments.timeout, **settings)
+    _report(arguments, asdict(info), f"altered queue {info.name}")
+
+
+def _print_counts(queues: list[QueueDescription]) -> None:
+    print_table(
+        ("queue", "topic", "ready", "leased", "delayed", "dead", "workers", "oldest (s)"),
+        [(q.name, q.topic, q.ready, q.leased, q.delayed, q.dead, q.workers, q.oldest_age or None) for q in queues],
+    )
+    for one in queues:
+        for problem in one.problems:
+            print(printable(f"problem: {one.name} {problem}"))
+
+
+def _list(client: Client, arguments: argparse.Namespace) -> None:
+    queues = []
+    for info in client.queues.list(timeout=arguments.timeout):
+        with suppress(UnknownQueue):  # deleted meanwhile
+            queues.append(client.queues.describe(info.name, timeout=arguments.timeout))
+    if arguments.output == "json":
+        print_json([asdict(one) for one in queues])
+    else:
+        _print_counts(queues)
+
+
+def _describe(client: Client, arguments: argparse.Namespace) -> None:
+    found = client.queues.describe(arguments.name, timeout=arguments.timeout)
+    if arguments.output == "json":
+        print_json(asdict(found))
+        return
+    _print_counts([found])
+    print()
+    names = (*QueueChanges.__annotations__, "priorities", "ordered_by", "tags", "partitions")
+    print_table(("setting", "value"), [(name.replace("_", "-"), _setting(getattr(found, name))) for name in names])
+    if found.totals:
+        print()
+        print_table(("since creation", "messages"), list(found.totals.items()))
+
+
+def _setting(value: object) -> str:
+    if isinstance(value, tuple):
+        return ",".join(map(_setting, value))
+    return f"{value:.12g}s" if isinstance(value, float) else "none" if value is None else str(value)
+
+
+def _peek(client: Client, arguments: argparse.Namespace) -> None:
+    records = client.queues.peek(arguments.name, limit=arguments.limit, timeout=arguments.timeout)
+    if arguments.output == "json":
+        sys.stdout.buffer.write(b"".join(map(record_json, records)))
+        return
+    rows: list[tuple[Cell, ...]] = []
+    for record in records:
+        headers = dict(record.headers)
+        shown = map(_shortened, (record.key, record.value, headers.get(DEAD_REASON), headers.get(DEAD_ERROR)))
+        rows.append((record.partition, record.offset, *shown))
+    columns = 6 if any(row[4] for row in rows) else 4
+    print_table(("partition", "offset", "key", "value", "reason", "error")[:columns], [row[:columns] for row in rows])
+
+
+def _shortened(data: bytes | None) -> str:
+    text = (data or b"")[: 5 * SHOWN_CHARACTERS].decode(errors="backslashreplace")
+    return text if len(text) <= SHOWN_CHARACTERS else text[:SHOWN_CHARACTERS] + "..."
+
+
+def _purge(client: Client, arguments: argparse.Namespace) -> None:
+    count = client.queues.purge(arguments.name, timeout=arguments.timeout)
+    _report(arguments, {"purged": count}, f"purged {counted(count, 'message')} from {arguments.name}")
+
+
+def _redrive(client: Client, arguments: argparse.Namespace) -> None:
+    count = client.queues.redrive(
+        arguments.name, limit=arguments.limit, rate=arguments.rate, to=arguments.to, timeout=arguments.timeout
+    )
+    _report(
+        arguments, {"redriven": count}, f"moved {counted(count, 'dead letter')} to {arguments.to or arguments.name}"
+    )
+
+
+def _delete(client: Client, arguments: argparse.Namespace) -> None:
+    try:
+        client.queues.delete(arguments.name, timeout=arguments.timeout)
+    except UnknownQueue:
+        if not arguments.if_exists:
+            raise
+        _report(arguments, {"deleted": False}, f"queue {arguments.name} does not exist")
+    else:
+        _report(arguments, {"deleted": True}, f"deleted queue {arguments.name}")

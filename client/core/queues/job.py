@@ -1,0 +1,192 @@
+"""A message that a worker has leased, and the ways to settle it."""
+
+import logging
+import math
+from collections.abc import Callable, Generator
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+from quorumlog.errors import InvalidRequest, QuorumlogError
+from quorumlog.futures import Completion
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.durations import Duration, Timeout, seconds
+
+if TYPE_CHECKING:
+    from quorumlog.core.queues.session import WorkSession
+
+DELAY_SECONDS_MAX = 365 * 24 * 3600
+REASON_CHARACTERS_MAX = 500
+
+_log = logging.getLogger("quorumlog")
+
+
+class Reject(Exception):
+    """Raise it inside `with job:` to dead-letter the message without retries. Its text is recorded as the reason."""
+
+
+class SettleFuture(Completion):
+    """Done when an ack, nack, reject or release is committed: `result(timeout)` in threads, `await` in asyncio."""
+
+    __slots__ = ()
+
+    def result(self, timeout: Timeout = None) -> None:
+        """Wait for the commit.
+
+        Raises:
+            LeaseLost: the lease had ended. An ack still counts, but another worker may have run the job too.
+            Closed: the worker was closed first, so the job may be delivered again.
+            TimedOut: not within `timeout`.
+        """
+        if (error := self.exception(timeout)) is not None:
+            raise error.with_traceback(None)
+
+    def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
+        """Wait as `result` does, and return the error instead of raising it."""
+        self.wait(timeout, "settling a job")
+        return self.error
+
+    def __await__(self) -> Generator[Any, None, None]:
+        yield from self.wait_async().__await__()
+        self.result()
+
+
+class Job:
+    """A leased message. Settle it once, from any thread; no method blocks.
+
+    `with job:` acks it when the block ends. An exception nacks it, and is logged instead of raised, so that the worker
+    goes on. `Reject` dead-letters it. Ctrl-C and cancellation release it, and are raised.
+
+    `attempt` counts from 1. `redelivered` is False only if no worker can have seen the message before. `token` rises
+    with every delivery from a partition, and can fence writes to other systems. `lost` turns True when the node
+    reports that the lease has ended.
+    """
+
+    __slots__ = (
+        "_future", "_record", "_resent", "_session", "_settlement", "_stream", "_values", "attempt", "lost", "offset",
+        "redelivered", "token",
+    )  # fmt: skip
+
+    def __init__(
+        self, session: "WorkSession", record: pb.Record, attempt: int, redelivered: bool, token: tuple[int, int]
+    ) -> None:
+        self.offset = record.offset
+        self.attempt = attempt
+        self.redelivered = redelivered
+        self.token = token
+        self.lost = self._resent = False
+        self._session = session
+        self._stream = session.stream
+        self._record = record
+        self._values: dict[str, Any] = {}
+        self._future: SettleFuture | None = None
+        self._settlement: pb.Settlement | None = None
+
+    @property
+    def queue(self) -> str:
+        """The name of its queue."""
+        return self._session.source.queue
+
+    @property
+    def partition(self) -> int:
+        """The partition of the queue's topic."""
+        return self._session.source.partition
+
+    @property
+    def value(self) -> Any:
+        """Bytes, or what `value_codec` makes of them; None for a tombstone. Raises `Reject` if decoding fails."""
+        record = self._record
+        return self._decoded("value", record.value, self._session.decode_value) if record.HasField("value") else None
+
+    @property
+    def key(self) -> Any:
+        """Like `value`, with `key_codec`."""
+        record = self._record
+        return self._decoded("key", record.key, self._session.decode_key) if record.HasField("key") else None
+
+    def _decoded(self, what: str, data: bytes, decode: Callable[[bytes], Any] | None) -> Any:
+        if decode is None:
+            return data
+        if what not in self._values:
+            try:
+                self._values[what] = decode(data)
+            except Exception as error:
+                raise Reject(f"the {what} cannot be decoded: {error}") from error
+        return self._values[what]
+
+    @property
+    def headers(self) -> tuple[tuple[str, bytes | None], ...]:
+        """Name and value of each header, in order."""
+        return headers_of(self._record)
+
+    @property
+    def timestamp(self) -> float:
+        """The record's timestamp, in seconds since 1970."""
+        return self._record.timestamp_ms / 1000
+
+    def ack(self) -> SettleFuture:
+        """The job is done: remove the message."""
+        return self._settle(None)
+
+    def nack(self, *, delay: Duration | None = None, reason: str = "") -> SettleFuture:
+        """The attempt failed: retry after `delay` or the queue's backoff, or dead-letter it after the last attempt."""
+        wait = None if delay is None else seconds("delay", delay)
+        if wait is not None and wait > DELAY_SECONDS_MAX:
+            raise InvalidRequest(f"delay={delay!r} is too long", hint="use at most 365 days")
+        delay_ms = None if wait is None else math.ceil(wait * 1000)
+        return self._settle(pb.Settlement(action=pb.Settlement.NACK, delay_ms=delay_ms, reason=_text(reason)))
+
+    def reject(self, reason: str = "") -> SettleFuture:
+        """No retry can succeed: dead-letter it now."""
+        return self._settle(pb.Settlement(action=pb.Settlement.REJECT, reason=_text(reason)))
+
+    def release(self) -> SettleFuture:
+        """Give it back unprocessed. It keeps its place, and no attempt is counted."""
+        return self._settle(pb.Settlement(action=pb.Settlement.RELEASE))
+
+    def _settle(self, settlement: pb.Settlement | None) -> SettleFuture:
+        if self._future is not None:
+            raise InvalidRequest(f"{self!r} is already settled", hint="call only one of ack, nack, reject and release")
+        return self._session.submit(self, settlement)
+
+    def _lease(self) -> pb.Lease:
+        return pb.Lease(offset=self.offset, leader_epoch=self.token[0], serial=self.token[1], attempt=self.attempt)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        if self._future is not None:
+            return False
+        if error is None:
+            self.ack()
+        elif isinstance(error, Reject):
+            _log.warning("%r was rejected: %r", self, str(error))
+            self.reject(str(error))
+        elif isinstance(error, Exception):
+            _log.error("%r failed", self, exc_info=error)
+            self.nack(reason=f"{type(error).__name__}: {error}")
+        else:
+            self.release()
+        return isinstance(error, Exception)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        return self.__exit__(kind, error, trace)
+
+    def __repr__(self) -> str:
+        return f"Job({self.queue}[{self.partition}]@{self.offset}, attempt {self.attempt})"
+
+
+def headers_of(record: pb.Record) -> tuple[tuple[str, bytes | None], ...]:
+    """The headers of a row, as `Record.headers` has them."""
+    return tuple((header.name, header.value if header.HasField("value") else None) for header in record.headers)
+
+
+def _text(reason: object) -> str:
+    return str(reason)[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()

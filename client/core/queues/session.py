@@ -1,0 +1,177 @@
+"""A worker's side of the Work streams to one partition: credit, held leases, and settlements until their commit.
+
+`submit` may be called from any thread or signal handler, and takes no lock. Everything else runs on the event loop.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+from quorumlog.core.queues.job import Job, SettleFuture
+from quorumlog.errors import LeaseLost, QuorumlogError
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.process import PROCESS, check_process
+
+PREFETCH_MAX = 4096
+SETTLEMENTS_MAX = 1024
+"""In one request."""
+UNCONFIRMED_MAX = 4096
+"""Settlements awaiting their commit; beyond it no credit is given."""
+
+_log = logging.getLogger("quorumlog")
+
+
+class WorkSession:
+    """Outlives its streams. `wake` is called, from any thread, when `next_request` has something new."""
+
+    def __init__(self, source: pb.QueuePartition, worker_id: int, prefetch: int, wake: Callable[[], None]) -> None:
+        self.source = source
+        self.prefetch = prefetch
+        self.stream = 0
+        """Counts the streams that were opened."""
+        self.lease_seconds = 1.0
+        self.held: dict[int, Job] = {}
+        """Jobs whose lease stands and whose settlement was not sent, by offset."""
+        self.decode_value: Callable[[bytes], Any] | None = None
+        self.decode_key: Callable[[bytes], Any] | None = None
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self.drained = False
+        """After `drain`: the node has confirmed that nothing is held any more."""
+        self._worker_id = worker_id
+        self._wake = wake
+        self._process = PROCESS.generation
+        self._outbox: deque[Job] = deque()
+        self._unconfirmed: dict[int, list[Job]] = {}
+        self._sequence = self._last_sequence = 0
+        self._credit = self._unsettled = 0
+        self._woken = self._draining = False
+        self._error: QuorumlogError | None = None
+
+    def submit(self, job: Job, settlement: pb.Settlement | None) -> SettleFuture:
+        """Queue a settlement; None is an ack."""
+        check_process(self._process, "job")
+        future = SettleFuture()
+        future.loop = self.loop
+        job._future, job._settlement = future, settlement
+        self._outbox.append(job)
+        if self._error is not None:
+            self._fail_outbox()
+        elif not self._woken:
+            self._woken = True
+            self._wake()
+        return future
+
+    @property
+    def pending(self) -> int:
+        """Settlements that are not committed yet."""
+        return len(self._outbox) + sum(map(len, self._unconfirmed.values()))
+
+    def open_request(self) -> pb.WorkRequest:
+        """Begin a stream. It claims the leases, and then repeats the settlements that were not confirmed."""
+        self._take_back()
+        self.stream += 1
+        self._credit = self._last_sequence = 0
+        # A released message may be with another worker by now, under the same attempt.
+        resent = (job for job in self._outbox.copy() if job._resent and not job.lost and not _is_release(job))
+        held = [job._lease() for job in (*self.held.values(), *resent)]
+        return pb.WorkRequest(open=pb.WorkOpen(source=self.source, worker_id=self._worker_id, held=held))
+
+    def _take_back(self) -> None:
+        while self._unconfirmed:
+            for job in reversed(self._unconfirmed.popitem()[1]):
+                job._resent = True
+                self._unsettled += 1
+                self._outbox.appendleft(job)
+
+    def next_request(self, *, renew: bool = False) -> pb.WorkRequest | None:
+        """Everything there is to say, in one message."""
+        self._woken = False
+        request, acks = pb.WorkRequest(renew=renew), []
+        jobs = [self._outbox.popleft() for _ in range(min(len(self._outbox), SETTLEMENTS_MAX))]
+        for job in jobs:
+            if self.held.get(job.offset) is job:
+                del self.held[job.offset]
+            if job._settlement is None and job._stream == self.stream:
+                acks.append(job.offset)
+            else:
+                request.settlements.add(lease=job._lease()).MergeFrom(job._settlement or pb.Settlement())
+        request.acks.extend(acks)
+        self._unsettled -= len(jobs)
+        request.release_all = self._draining and not self._last_sequence and not self._outbox
+        if jobs or request.release_all:
+            self._sequence = request.sequence = self._sequence + 1
+            self._unconfirmed[self._sequence] = jobs
+        if request.release_all:
+            self._last_sequence = self._sequence
+            self.held.clear()
+        if self.pending < UNCONFIRMED_MAX:
+            request.credit = max(0, self.prefetch - self._unsettled - self._credit)
+            self._credit += request.credit
+        return request if renew or request.sequence or request.credit else None
+
+    def on_response(self, response: pb.WorkResponse) -> list[Job]:
+        """Handle a response without an error, and return the new jobs."""
+        if response.lease_ms:
+            self.lease_seconds = response.lease_ms / 1000
+        for offset in response.lost:
+            if (job := self.held.pop(offset, None)) is not None:
+                job.lost = True
+        if response.committed:
+            self._confirm(self._unconfirmed.pop(response.committed), set(response.refused))
+            self.drained = bool(self._last_sequence) and not self.pending
+        if not response.HasField("deliveries") or self._draining:
+            return []
+        new, epoch = response.deliveries, response.deliveries.leader_epoch
+        rows = zip(new.records, new.attempts, new.redelivered, count(new.first_serial))
+        jobs = [Job(self, record, attempt, again, (epoch, serial)) for record, attempt, again, serial in rows]
+        self.held.update({job.offset: job for job in jobs})
+        self._credit -= len(jobs)
+        self._unsettled += len(jobs)
+        return jobs
+
+    def _confirm(self, jobs: list[Job], refused: set[int]) -> None:
+        for job in jobs:
+            # A repeated nack is refused if the first one was committed.
+            job.lost = job.lost or (job.offset in refused and not (job._resent and job._settlement is not None))
+            _finish(job, _lease_lost(job) if job.lost and not _is_release(job) else None)
+
+    def drain(self) -> None:
+        """Take no more jobs, and release the unsettled ones."""
+        self._draining, self.prefetch = True, 0
+        self._wake()
+
+    def fail(self, error: QuorumlogError) -> None:
+        """There will be no further stream."""
+        self._take_back()
+        self._error = self._error or error
+        self._fail_outbox()
+
+    def _fail_outbox(self) -> None:
+        with suppress(IndexError):
+            while True:
+                _finish(self._outbox.popleft(), self._error)
+
+
+def _is_release(job: Job) -> bool:
+    return job._settlement is not None and job._settlement.action == pb.Settlement.RELEASE
+
+
+def _finish(job: Job, error: QuorumlogError | None) -> None:
+    assert job._future is not None
+    if not job._future.done:  # two threads may have settled it at once
+        job._future.finish(error)
+        job._future.call_back()
+
+
+def _lease_lost(job: Job) -> LeaseLost:
+    effect = "the ack counts, but the job may have run twice" if job._settlement is None else "the queue took it back"
+    error = LeaseLost(
+        f"the lease of {job!r} had ended before it was settled; {effect}",
+        hint="the worker was paused or disconnected: raise the queue's lease, and do not block the event loop",
+    )
+    _log.warning("%s", error)
+    return error

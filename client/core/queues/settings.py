@@ -1,0 +1,161 @@
+"""Queue settings and descriptions as Python programs see them, and their conversion to and from the wire."""
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Literal, TypedDict
+
+from quorumlog.core.consumer.positions import one_of, text, whole_number
+from quorumlog.errors import InvalidRequest
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.names import NAME_CHARACTERS_MAX
+from quorumlog.util.durations import Duration, Size, seconds, size_bytes
+
+Overflow = Literal["reject", "drop-head"]
+Backoff = Duration | tuple[Duration, Duration]
+COUNT_MAX = (1 << 31) - 1
+SECONDS_MAX = 100 * 365 * 24 * 3600
+
+
+class QueueChanges(TypedDict, total=False):
+    """The settings that `queues.alter` can change."""
+
+    lease: Duration
+    max_attempts: int | None
+    backoff: Backoff
+    dead_letters: str | bool | None
+    ttl: Duration | None
+    max_length: int | None
+    max_bytes: Size | None
+    overflow: Overflow
+
+
+@dataclass(frozen=True, slots=True)
+class QueueInfo:
+    """A queue and its settings, named as in `queues.create`. Times are in seconds."""
+
+    name: str
+    topic: str
+    attached: bool
+    lease: float
+    max_attempts: int | None
+    backoff: tuple[float, float]
+    dead_letters: str | None
+    ttl: float | None
+    max_length: int | None
+    max_bytes: int | None
+    overflow: Overflow
+    priorities: int
+    tags: tuple[str, ...]
+    ordered_by: Literal["key"] | None
+
+
+@dataclass(frozen=True, slots=True)
+class QueueDescription(QueueInfo):
+    """A queue with its counts over all partitions.
+
+    `delayed` messages are not due yet. `dead` ones are in the dead-letter queue or on their way. `oldest_age` is that
+    of the oldest unsettled message. `totals` counts since creation: acked, retried, rejected, max_attempts, expired,
+    overflow and purged. `problems` says what keeps messages from moving.
+    """
+
+    partitions: int
+    ready: int
+    leased: int
+    delayed: int
+    dead: int
+    workers: int
+    oldest_age: float
+    totals: Mapping[str, int]
+    problems: tuple[str, ...]
+
+
+def queue_name(name: str) -> str:
+    """Return a name that can be looked up. Raises InvalidRequest."""
+    if not 0 < len(text("queue", name, "give its name")) <= NAME_CHARACTERS_MAX:
+        raise InvalidRequest(f"{name[:40]!r} is not a queue name", hint=f"use 1 to {NAME_CHARACTERS_MAX} characters")
+    return name
+
+
+def positive(name: str, given: object, most: int = COUNT_MAX) -> int:
+    """Return a whole number from 1 to `most`. Raises InvalidRequest."""
+    if not isinstance(given, int) or not 1 <= given <= most:
+        raise InvalidRequest(f"{name}={given!r} is not possible", hint=f"use a whole number from 1 to {most}")
+    return given
+
+
+def _ms(name: str, given: Duration) -> int:
+    if (value := seconds(name, given)) > SECONDS_MAX:
+        raise InvalidRequest(f"{name}={given!r} is too long", hint="give a shorter time, in seconds")
+    return math.ceil(round(value * 1000, 6))
+
+
+def to_policy(changes: QueueChanges) -> tuple[pb.QueuePolicy, list[str]]:
+    """Return a policy with these settings, and the names of the fields that they stand for. Raises InvalidRequest."""
+    if unknown := sorted(changes.keys() - QueueChanges.__annotations__.keys()):
+        raise InvalidRequest(
+            f"{unknown[0]} cannot be altered", hint=f"these can: {', '.join(QueueChanges.__annotations__)}"
+        )
+    fields: dict[str, int | str | None] = {}
+    if "lease" in changes:
+        fields["lease_ms"] = _ms("lease", changes["lease"])
+    if "max_attempts" in changes:
+        attempts = changes["max_attempts"]
+        fields["max_attempts"] = 0 if attempts is None else positive("max_attempts", attempts)
+    if "backoff" in changes:
+        backoff = changes["backoff"]
+        bounds: Sequence[Duration] = backoff if isinstance(backoff, tuple | list) else (backoff, backoff)
+        if len(bounds) != 2:
+            raise InvalidRequest(f"backoff={backoff!r} is not possible", hint="give a duration, or (first, longest)")
+        fields["backoff_min_ms"], fields["backoff_max_ms"] = (_ms("backoff", bound) for bound in bounds)
+    if "dead_letters" in changes:
+        target = changes["dead_letters"]
+        fields["dead_letters"] = None if target is True else queue_name(target) if target else ""
+    if "ttl" in changes:
+        fields["ttl_ms"] = None if (ttl := changes["ttl"]) is None else _ms("ttl", ttl)
+    if "max_length" in changes:
+        fields["max_length"] = None if (length := changes["max_length"]) is None else positive("max_length", length)
+    if "max_bytes" in changes:
+        size = changes["max_bytes"]
+        fields["max_bytes"] = None if size is None else whole_number("max_bytes", size_bytes("max_bytes", size))
+    if "overflow" in changes:
+        fields["drop_head"] = one_of("overflow", changes["overflow"], ("reject", "drop-head")) == "drop-head"
+    return pb.QueuePolicy(**fields), list(fields)  # type: ignore[arg-type] # each has the type of its field
+
+
+def info_of(queue: pb.Queue) -> QueueInfo:
+    """Return the settings of a queue."""
+    policy = queue.policy
+    return QueueInfo(
+        name=queue.name,
+        topic=queue.topic,
+        attached=not queue.owns_topic,
+        lease=policy.lease_ms / 1000,
+        max_attempts=policy.max_attempts or None,
+        backoff=(policy.backoff_min_ms / 1000, policy.backoff_max_ms / 1000),
+        dead_letters=policy.dead_letters or None,
+        ttl=policy.ttl_ms / 1000 if policy.HasField("ttl_ms") else None,
+        max_length=policy.max_length if policy.HasField("max_length") else None,
+        max_bytes=policy.max_bytes if policy.HasField("max_bytes") else None,
+        overflow="drop-head" if policy.drop_head else "reject",
+        priorities=policy.max_priority,
+        tags=tuple(policy.tags),
+        ordered_by="key" if policy.ordered_by_key else None,
+    )
+
+
+def description_of(queue: pb.Queue, stats: Sequence[pb.QueueStats], dead: Sequence[pb.QueueStats]) -> QueueDescription:
+    """Add up the partitions of a queue and of its dead-letter queue."""
+    return QueueDescription(
+        **asdict(info_of(queue)),
+        partitions=len(stats),
+        ready=sum(one.ready for one in stats),
+        leased=sum(one.leased for one in stats),
+        delayed=sum(one.delayed for one in stats),
+        dead=sum(one.dying for one in stats) + sum(one.ready + one.leased + one.delayed for one in dead),
+        workers=max(one.workers for one in stats),
+        oldest_age=max(one.oldest_age_ms for one in stats) / 1000,
+        totals=dict(sorted(sum((Counter(one.totals) for one in stats), Counter[str]()).items())),
+        problems=tuple(f"partition {one.source.partition}: {one.problem}" for one in stats if one.problem),
+    )

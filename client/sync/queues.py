@@ -1,0 +1,96 @@
+"""Work queues in the blocking client."""
+
+from collections.abc import Callable, Coroutine
+from functools import wraps
+from types import TracebackType
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+
+from quorumlog.aio.admin import DEFAULT_TIMEOUT
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.queues import Queues as AsyncQueues
+from quorumlog.aio.worker import Worker as AsyncWorker
+from quorumlog.core.queues.job import Job
+from quorumlog.errors import leaving
+from quorumlog.sync.session import Session
+from quorumlog.util.durations import Timeout, limit
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+def _blocking(
+    method: Callable[Concatenate[AsyncQueues, _P], Coroutine[Any, Any, _T]], *, timed: bool = True
+) -> Callable[Concatenate["Queues", _P], _T]:
+    @wraps(method)
+    def call(self: "Queues", /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        timeout = cast("Timeout", kwargs.get("timeout", DEFAULT_TIMEOUT)) if timed else None
+        return self._session.call(method(self._session.client.queues, *args, **kwargs), timeout)
+
+    return call
+
+
+class Queues:
+    """The work queues of the cluster; `client.queues`. Methods that take a name raise `UnknownQueue`."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    create = _blocking(AsyncQueues.create)
+    alter = _blocking(AsyncQueues.alter)
+    delete = _blocking(AsyncQueues.delete)
+    describe = _blocking(AsyncQueues.describe)
+    list = _blocking(AsyncQueues.list)
+    peek = _blocking(AsyncQueues.peek)
+    purge = _blocking(AsyncQueues.purge)
+    redrive = _blocking(AsyncQueues.redrive, timed=False)
+
+
+class Worker:
+    """Takes jobs from a queue; made by `Client.worker`, used as a context manager.
+
+    Several threads may iterate over one worker. A background thread renews the leases, however long a job takes.
+    """
+
+    def __init__(self, session: Session, worker: AsyncWorker) -> None:
+        self._session = session  # keeps the connection open
+        self._portal = session.portal
+        self._worker = worker
+
+    def open(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+        """Look the queue up and begin to prefetch; see `quorumlog.aio.Worker.open`."""
+        self._portal.call(self._worker.open(timeout=timeout), timeout)
+
+    def get(self, *, timeout: Timeout = None) -> Job | None:
+        """Return the next job; None if there is none within `timeout`, or the worker is stopped."""
+        worker, deadline = self._worker, Deadline(limit("timeout", timeout))
+        while (job := worker._take()) is None and not worker.closed and self._portal.call(worker._wait(deadline)):
+            pass
+        return job
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Job:
+        if (job := self._worker._take() or self.get()) is None:
+            raise StopIteration
+        return job
+
+    def stop(self) -> None:
+        """End the iteration. Running jobs keep their leases until `close`. Safe in any thread or signal handler."""
+        self._worker.stop()
+
+    def close(self, *, timeout: Timeout = 10.0) -> None:
+        """Wait until all settlements are committed, and release the rest; see `quorumlog.aio.Worker.close`."""
+        if not self._worker.closed:
+            self._portal.call(self._worker.close(timeout=timeout), timeout)
+
+    def __enter__(self) -> Self:
+        self.open()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self._worker.closed:
+            with leaving("worker", error):
+                self._portal.call(self._worker.__aexit__(kind, error, trace))

@@ -1,0 +1,54 @@
+"""`quorumlog queue` and `quorumlog work` on three real nodes."""
+
+import json
+
+import pytest
+
+from quorumlog.cli.main import main
+from tests.queues.test_workers import dead_letters, send
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def run(cluster, monkeypatch, capfd):
+    monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", cluster.bootstrap)
+
+    def run(line, *more, code=0):
+        assert main([*line.split(), *more]) == code
+        printed = capfd.readouterr()
+        return printed.err if code else printed.out
+
+    return run
+
+
+def test_exit_codes_settle_the_messages(run, client, tmp_path):
+    (tmp_path / "jobs").write_text("0\n65\n3\n")
+    run("queue create jobs --max-attempts 2 --backoff 0 --priorities 1")
+    send(client, "jobs", b"\x1b[2J")
+    run(f"produce jobs {tmp_path / 'jobs'} --priority 1 --ttl 1h --tag eu")
+    script = 'read code; echo "$0 $code $QUORUMLOG_JOB_ATTEMPT"; exit $code'
+    assert run("work jobs -n 4 -- sh -c", script, "--") == "-- 0 1\n-- 65 1\n-- 3 1\n-- 3 2\n"
+    dead_letters(client, "jobs", 2)
+    assert "max_attempts  exit code 3" in run("queue peek jobs.dead")
+    assert r"\x1b[2J" in run("queue peek jobs")
+    assert "moved 2 dead letters" in run("queue redrive jobs")
+    run("queue alter jobs --max-attempts none --lease 2m")
+    assert "120s" in run("queue describe jobs")
+    found = json.loads(run("queue list --output json"))[0]
+    assert (found["ready"], found["dead"], found["max_attempts"], found["backoff"]) == (3, 0, None, [0, 0])
+    assert "purged 3 messages" in run("queue purge jobs")
+    assert run("work jobs -j 2 --until-idle 200ms -- cat") == ""
+    run("queue delete jobs")
+    assert "does not exist" in run("work jobs -- cat", code=1)
+
+
+def test_a_broken_command_costs_no_attempt_and_sigterm_finishes_the_job(run, client, name, tmp_path):
+    client.queues.create(name, max_attempts=1)
+    send(client, name, b"first", b"second", key=b"\0")
+    (tmp_path / "script").write_text("no interpreter")
+    assert "not an executable" in run(f"work {name} -- {tmp_path / 'script'}", code=2)
+    (tmp_path / "script").chmod(0o755)
+    assert "cannot run" in run(f"work {name} -- {tmp_path / 'script'}", code=1)
+    assert run(f"work {name} -- sh -c", "kill $PPID; sleep 0.5; cat") == "first"
+    assert [record.value for record in client.queues.peek(name)] == [b"second"]
