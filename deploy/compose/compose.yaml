@@ -18,6 +18,8 @@ x-node: &node
 
 x-node-environment: &node-environment
   QUORUMLOG_PEERS: node-1:7170,node-2:7170,node-3:7170
+  QUORUMLOG_KAFKA_ADDRESS: 0.0.0.0:9092
+  QUORUMLOG_KAFKA_EXTERNAL_ADDRESS: 0.0.0.0:19092 # for Kafka clients on the host
   QUORUMLOG_TLS: /etc/quorumlog/tls
   OTEL_EXPORTER_OTLP_ENDPOINT: http://collector:4317
   OTEL_METRICS_EXPORTER: none # Prometheus scrapes the nodes, and so knows when one is down
@@ -43,7 +45,7 @@ services:
     entrypoint: [sh, -ec]
     command:
       - |
-        quorumlog cert /pki --node 1=node-1 --node 2=node-2 --node 3=node-3 --client admin
+        quorumlog cert /pki --node 1=node-1,localhost --node 2=node-2,localhost --node 3=node-3,localhost --client admin
         chown 10001:10001 /pki/node-*/tls.key /pki/client-*/tls.key
     volumes:
       - authority:/pki/authority
@@ -60,6 +62,9 @@ services:
       QUORUMLOG_NODE_ID: "1"
       QUORUMLOG_CLIENT_ADVERTISED: node-1:7070
       QUORUMLOG_PEER_ADVERTISED: node-1:7170
+      QUORUMLOG_KAFKA_ADVERTISED: node-1:9092
+      QUORUMLOG_KAFKA_EXTERNAL_ADVERTISED: localhost:9092
+    ports: ["127.0.0.1:9092:19092"]
     volumes: ["data-1:/var/lib/quorumlog", "tls-1:/etc/quorumlog/tls:ro"]
 
   node-2:
@@ -70,6 +75,9 @@ services:
       QUORUMLOG_NODE_ID: "2"
       QUORUMLOG_CLIENT_ADVERTISED: node-2:7070
       QUORUMLOG_PEER_ADVERTISED: node-2:7170
+      QUORUMLOG_KAFKA_ADVERTISED: node-2:9092
+      QUORUMLOG_KAFKA_EXTERNAL_ADVERTISED: localhost:9093
+    ports: ["127.0.0.1:9093:19092"]
     volumes: ["data-2:/var/lib/quorumlog", "tls-2:/etc/quorumlog/tls:ro"]
 
   node-3:
@@ -80,6 +88,9 @@ services:
       QUORUMLOG_NODE_ID: "3"
       QUORUMLOG_CLIENT_ADVERTISED: node-3:7070
       QUORUMLOG_PEER_ADVERTISED: node-3:7170
+      QUORUMLOG_KAFKA_ADVERTISED: node-3:9092
+      QUORUMLOG_KAFKA_EXTERNAL_ADVERTISED: localhost:9094
+    ports: ["127.0.0.1:9094:19092"]
     volumes: ["data-3:/var/lib/quorumlog", "tls-3:/etc/quorumlog/tls:ro"]
 
   # Waits for nodes that have started, not for healthy ones: none is before this has run. A second run changes nothing.

@@ -13,6 +13,7 @@ spec:
     statefulset.kubernetes.io/pod-name: {{ $pod }}
   ports:
     - { name: client, port: 7070, targetPort: client }
+    - { name: kafka, port: 9092, targetPort: kafka }
     - { name: peer, port: 7170, targetPort: peer }
 ---
 {{- end }}
@@ -28,6 +29,7 @@ spec:
   selector: {{- include "quorumlog.nodeLabels" . | nindent 4 }}
   ports:
     - { name: client, port: 7070, targetPort: client }
+    - { name: kafka, port: 9092, targetPort: kafka }
     - { name: peer, port: 7170, targetPort: peer }
     - { name: http, port: 7270, targetPort: http }
 ---
@@ -41,3 +43,4 @@ spec:
   selector: {{- include "quorumlog.nodeLabels" . | nindent 4 }}
   ports:
     - { name: client, port: 7070, targetPort: client }
+    - { name: kafka, port: 9092, targetPort: kafka }

@@ -93,13 +93,15 @@ spec:
             - { name: QUORUMLOG_HOST, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: QUORUMLOG_CLIENT_ADVERTISED, value: "$(POD).{{ $domain }}:7070" }
             - { name: QUORUMLOG_PEER_ADVERTISED, value: "$(POD).{{ $domain }}:7170" }
+            - { name: QUORUMLOG_KAFKA_ADDRESS, value: "0.0.0.0:9092" }
+            - { name: QUORUMLOG_KAFKA_ADVERTISED, value: "$(POD).{{ $domain }}:9092" }
             - { name: QUORUMLOG_PEERS, value: "{{ $name }}-nodes.{{ $domain }}:7170" }
             - { name: QUORUMLOG_TLS, value: /etc/quorumlog/tls }
             {{- if and (dig "limits" "memory" "" (.Values.resources | default dict)) (not (hasKey .Values.settings "memory_bytes")) }}
             - { name: QUORUMLOG_MEMORY_BYTES, valueFrom: { resourceFieldRef: { resource: limits.memory } } }
             {{- end }}
             {{- range $key, $value := .Values.settings }}
-            {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "peers" "tls") }}
+            {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "kafka_address" "kafka_advertised" "peers" "tls") }}
             {{- fail (printf "settings.%s is set by the chart, for each pod: leave it out" $key) }}
             {{- end }}
             {{- /* By JSON, or a large whole number would be written with an exponent. */}}
@@ -108,6 +110,7 @@ spec:
             {{- with .Values.env }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - { name: client, containerPort: 7070 }
+            - { name: kafka, containerPort: 9092 }
             - { name: peer, containerPort: 7170 }
             - { name: http, containerPort: 7270 }
           # The peer port opens when the start is over. /livez answers earlier, and then falls silent while RocksDB
