@@ -504,9 +504,15 @@ class Forwarded(_message.Message):
     CORRELATION_ID_FIELD_NUMBER: _builtins.int
     COMMAND_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
+    LEADER_OF_FIELD_NUMBER: _builtins.int
+    LEADER_TERM_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     command: _builtins.bytes
     """internal.ClusterCommand; empty: only ask for `index`"""
+    leader_of: _builtins.int
+    """instead of a command: asks a replica of this Raft group if it leads; from level 2"""
+    leader_term: _builtins.int
+    """with leader_of, the answer: the sender leads in this term"""
     @_builtins.property
     def request(self) -> Global___AdminRequest:
         """instead of a command; from feature level 2"""
@@ -517,10 +523,12 @@ class Forwarded(_message.Message):
         correlation_id: _builtins.int = ...,
         command: _builtins.bytes = ...,
         request: Global___AdminRequest | None = ...,
+        leader_of: _builtins.int = ...,
+        leader_term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "request", b"request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "leader_of", b"leader_of", "leader_term", b"leader_term", "request", b"request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,6 +19,7 @@ from quorumlog.node.broker.controller.scheduler import ReassignmentScheduler
 from quorumlog.node.broker.controller.upgrade import ClusterUpgrade
 from quorumlog.node.broker.core.cold_reads import ColdReader, TimedReads
 from quorumlog.node.broker.core.gate import ProduceGate
+from quorumlog.node.broker.core.leader_lookup import LeaderLookup
 from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.broker.core.loop_lag import LoopLag
 from quorumlog.node.broker.core.metadata_group import MetadataGroup, Outcome
@@ -201,7 +202,9 @@ class Broker(ReplicaHooks):
         self.liveness = Liveness(self.multi, self.clock.now())
         self.lag = LoopLag(self.clock, self.timers)
         self.ticker = Ticker(self.multi, self.catalogue, self.liveness, self.lag)
+        self._leader_lookup = LeaderLookup(self.catalogue, self.multi, self.clock, self._send_forward)
         self.router = Router(
+            lookup=self._leader_lookup if self.endpoints else None,
             node_id=self.node_id,
             catalogue=self.catalogue,
             multi=self.multi,
@@ -482,7 +485,7 @@ class Broker(ReplicaHooks):
             self.multi.step(group_id, message)
         self.catch_up.on_stepped(packet.raft)
         for forwarded in packet.forwarded:
-            self.cluster.on_forwarded(sender, forwarded)
+            self._on_forwarded(sender, forwarded)
         for result in packet.forwarded_results:
             self.cluster.on_forwarded_result(result)
         for chunk in packet.snapshot_chunks:
@@ -742,9 +745,15 @@ class Broker(ReplicaHooks):
         self._register_at = now + REGISTER_SECONDS
         self.cluster.submit(internal_pb2.ClusterCommand(register_node=command), REGISTER_SECONDS, lambda _: None)
 
+    def _on_forwarded(self, sender: int, forwarded: peer_pb2.Forwarded) -> None:
+        if forwarded.leader_of:
+            self._leader_lookup.on_message(sender, forwarded)
+        else:
+            self.cluster.on_forwarded(sender, forwarded)
+
     def _send_forward(self, node_id: int, forwarded: peer_pb2.Forwarded) -> None:
         if node_id == self.node_id:
-            self.cluster.on_forwarded(node_id, forwarded)
+            self._on_forwarded(node_id, forwarded)
         else:
             self.outbox.control(node_id).forwarded.append(forwarded)
 

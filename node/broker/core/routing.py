@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from quorumlog.node.broker.core.leader_lookup import LeaderLookup
 from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.freshness import CatchUp, once_certain
@@ -39,7 +40,9 @@ class Router:
         liveness: Liveness,
         coordination: CoordinationView,
         catch_up: CatchUp,
+        lookup: LeaderLookup | None = None,
     ) -> None:
+        self._lookup = lookup
         self._catch_up = catch_up
         self.node_id = node_id
         self.catalogue = catalogue
@@ -137,6 +140,10 @@ class Router:
             if leader_id == self.node_id or self._liveness.is_alive(leader_id):
                 return self._leader(leader_id, replica.raft.term)
         hint = self.coordination.leader_hint(group_id)
+        if replica is None and self._lookup is not None:
+            term, leader_id = self._lookup.leader(group_id)
+            if self._liveness.is_alive(leader_id) and (hint is None or hint.term <= term):
+                return self._leader(leader_id, term)
         if hint is None or (replica is not None and hint.term <= replica.raft.term):
             return None
         return self._leader(hint.node_id, hint.term)

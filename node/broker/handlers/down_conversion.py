@@ -6,7 +6,7 @@ from typing import Final
 
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import encode_columns, header_for, open_batch, pack_stored, to_wire
+from quorumlog.proto.batch import SEQUENCES, encode_columns, header_for, open_batch, pack_stored, to_wire
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
@@ -53,7 +53,13 @@ def _to_columns(batch: pb.RecordBatch, offset: int, size_bytes_max: int) -> pb.R
         message = f"the record at offset {batch.base_offset + start} has {len(payload)} bytes without compression"
         raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "read it with a current client that has the extra `fast`")
     header = header_for(
-        stop - start, first_timestamp_ms=timestamps[0], max_timestamp_ms=max(timestamps), flags=batch.flags
+        stop - start,
+        first_timestamp_ms=timestamps[0],
+        max_timestamp_ms=max(timestamps),
+        flags=batch.flags,
+        producer_id=batch.producer_id,
+        producer_epoch=batch.producer_epoch,
+        base_sequence=(batch.base_sequence + start) % SEQUENCES if batch.producer_id else 0,
     )
     stored = pack_stored(header, payload)
     return to_wire(

@@ -1,0 +1,53 @@
+"""Asks the replicas of a Raft group who leads it, for a node without a replica.
+
+The gRPC client asks them itself. Kafka clients cannot, and would otherwise depend on the coordination plane.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from quorumlog.node.clock import Clock
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.proto.peer_pb2 import Forwarded
+
+ASK_SECONDS: Final = 0.2
+"""The shortest interval between two questions about a group."""
+
+
+class LeaderLookup:
+    """Both ends. Each use refreshes the cache, so a client that was sent to a former leader succeeds on a retry."""
+
+    def __init__(
+        self, catalogue: Catalogue, multi: MultiRaft, clock: Clock, send: Callable[[int, Forwarded], None]
+    ) -> None:
+        self._catalogue = catalogue
+        self._multi = multi
+        self._clock = clock
+        self._send = send
+        self._asked: set[int] = set()
+        self._asked_until = 0.0
+        self._leaders: dict[int, tuple[int, int]] = {}
+
+    def leader(self, group_id: int) -> tuple[int, int]:
+        """Return the latest known term and its leader, or zeros, and ask again."""
+        if (now := self._clock.now()) >= self._asked_until:
+            self._asked, self._asked_until = set(), now + ASK_SECONDS
+            self._leaders = {key: known for key, known in self._leaders.items() if self._catalogue.group(key)}
+        group = self._catalogue.group(group_id)
+        if group is not None and group_id not in self._asked and self._catalogue.feature_level >= FeatureLevel.KAFKA:
+            self._asked.add(group_id)
+            for node_id in group.replicas:
+                self._send(node_id, Forwarded(leader_of=group_id))
+        return self._leaders.get(group_id, (0, 0))
+
+    def on_message(self, sender: int, message: Forwarded) -> None:
+        """Take a question, which only the leader answers, or an answer."""
+        group_id = message.leader_of
+        if message.leader_term:
+            self._leaders[group_id] = max(self._leaders.get(group_id, (0, 0)), (message.leader_term, sender))
+        elif (replica := self._multi.replicas.get(group_id)) is not None and replica.leads:
+            self._send(sender, Forwarded(leader_of=group_id, leader_term=replica.raft.term))
