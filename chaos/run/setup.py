@@ -21,6 +21,7 @@ from quorumlog.util.clock import monotonic
 
 READY_SECONDS = 60.0
 LOOK_SECONDS = 0.1
+KAFKA_PORT = 9092
 CLIENT_PORT = 7070
 """Where nodes have an address of their own."""
 STARTS_MAX = 3
@@ -42,6 +43,8 @@ class Place(NamedTuple):
     peer_address: str
     client_advertised: str
     peer_advertised: str
+    kafka_address: str
+    kafka_advertised: str
     within: tuple[str, ...] = ()
 
 
@@ -70,7 +73,8 @@ async def serving_cluster(
                     peer_address=place.peer_address,
                     client_advertised=place.client_advertised,
                     peer_advertised=place.peer_advertised,
-                    settings=SETTINGS,
+                    settings=SETTINGS
+                    | {"kafka_address": place.kafka_address, "kafka_advertised": place.kafka_advertised},
                     within=place.within,
                     preload=Preload(library, folder / "preload", folder) if library else None,
                 )
@@ -95,13 +99,14 @@ async def _proxied(count: int, nodes: list[Node], rng: random.Random) -> AsyncIt
         return None if pid is None else numbers[pid]
 
     # Not from the seed: which ports are free is not up to it.
-    first = free_ports(count, random.Random())
+    first = free_ports(2 * count, random.Random())
     async with Proxy(who, rng) as proxy:
         places = []
         for number in range(1, count + 1):
             client = first + number - 1
             peer = client + PEER_PORT_DISTANCE
             for_clients = await proxy.listen(number, ("127.0.0.1", client), for_clients=True)
+            for_kafka = await proxy.listen(number, ("127.0.0.1", client + count), for_clients=True)
             for_peers = await proxy.listen(number, ("127.0.0.1", peer))
             places.append(
                 Place(
@@ -109,6 +114,8 @@ async def _proxied(count: int, nodes: list[Node], rng: random.Random) -> AsyncIt
                     peer_address=f"127.0.0.1:{peer}",
                     client_advertised=f"127.0.0.1:{for_clients}",
                     peer_advertised=f"127.0.0.1:{for_peers}",
+                    kafka_address=f"127.0.0.1:{client + count}",
+                    kafka_advertised=f"127.0.0.1:{for_kafka}",
                 )
             )
         yield proxy, places
@@ -122,7 +129,8 @@ async def _separate(count: int, _: list[Node], __: random.Random) -> AsyncIterat
         for number in range(1, count + 1):
             peer_address = namespaces.address(number, CLIENT_PORT + PEER_PORT_DISTANCE)
             client_address = namespaces.address(number, CLIENT_PORT)
-            places.append(Place(client_address, peer_address, client_address, peer_address, namespaces.within(number)))
+            kafka, within = namespaces.address(number, KAFKA_PORT), namespaces.within(number)
+            places.append(Place(client_address, peer_address, client_address, peer_address, kafka, kafka, within))
         yield namespaces, places
 
 

@@ -13,11 +13,16 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from quorumlog.node.api.records import OPEN_LIMITS
+from quorumlog.node.broker.handlers.down_conversion import down_convert
 from quorumlog.node.config.settings import ConfigError
 from quorumlog.node.config.sources import load_config
 from quorumlog.node.coordination import commands, wire
 from quorumlog.node.errors import EntryCorrupt, StorageCorrupt
 from quorumlog.node.groups.state import GroupsState
+from quorumlog.node.listeners.kafka.batches import parse_batch, to_kafka
+from quorumlog.node.listeners.kafka.codec import ProtocolError, Reader, decoder, encoder
+from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.peer.codec import frame_of, packet_of
 from quorumlog.node.replica.partition import PartitionMachine
@@ -25,11 +30,12 @@ from quorumlog.node.state_machine import UnknownCommand
 from quorumlog.node.storage.datadir import identity, votes, watermark
 from quorumlog.node.storage.log import entry
 from quorumlog.proto import client_pb2, peer_pb2
-from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, unpack_stored
+from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, seal, unpack_stored
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, inflate
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.items import count_items
+from quorumlog.proto.kafka_records import inflate_records, validate_records
 from quorumlog.proto.rows import batch_to_rows, rows_to_batch
 
 LIMITS: Final = BatchLimits(1 << 20, 1 << 20, INFLATED_RATIO_MAX)
@@ -159,6 +165,36 @@ def settings(data: bytes) -> None:
         load_config(Path(file.name), {}).check_private()
 
 
+def kafka_request(data: bytes) -> None:
+    """Two bytes choose the API and its version. What can be read can be written, and read again."""
+    if len(data) < 2 or (api := APIS.get(data[0])) is None:
+        return
+    version = min(max(data[1], api.versions[0]), api.versions[1])
+    layout = api.request, version, api.is_flexible(version)
+    try:
+        message = decoder(*layout)(Reader(data[2:], 4096))
+    except ProtocolError:
+        return
+    encoder(*layout)(chunks := [], message)
+    assert decoder(*layout)(Reader(b"".join(chunks), 4096)) == message
+
+
+def kafka_batch(data: bytes) -> None:
+    """The input is what the CRC covers. A batch that passes validation can be read by every kind of client."""
+    prefix = bytes(8) + (len(data) + 9).to_bytes(4) + b"\0\0\0\0\2" + crc32c(data).to_bytes(4)
+    try:
+        header, payload = parse_batch(prefix + data, LIMITS)
+        records = inflate_records(header.compression, payload, LIMITS.inflated_size_bytes_max)
+        list(validate_records(records, header.count, header.first_timestamp_ms, LIMITS.headers_max))
+    except BatchInvalid:
+        return
+    stored = seal(header, payload)
+    (columns,) = down_convert(client_pb2.FetchedPartition(batches=[stored]), 0, 1 << 30).batches
+    assert batch_to_rows(columns, OPEN_LIMITS) == batch_to_rows(stored, OPEN_LIMITS)
+    for either in (stored, columns):
+        assert sum(parse_batch(b"".join(one), OPEN_LIMITS)[0].count for one in to_kafka(either, 0, 99)) == header.count
+
+
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     target.__name__: target
     for target in (
@@ -174,5 +210,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
         coordination,
         node_files,
         settings,
+        kafka_request,
+        kafka_batch,
     )
 }

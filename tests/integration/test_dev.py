@@ -20,6 +20,7 @@ import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub
 from tests.integration.cluster import eventually, free_ports
+from tests.kafka.wire import Wire
 
 NODE_LINE = re.compile(r"node (\d) pid (\d+) (127\.0\.0\.1:\d+)")
 LINE_SECONDS = 60.0
@@ -53,6 +54,8 @@ class Dev:
             assert found is not None
             assert int(found[1]) == number
             self.nodes[number] = (int(found[2]), found[3])
+        word, self.kafka = self.line().split()
+        assert word == "kafka"
         ready = self.line()
         assert ready == "ready " + ",".join(address for _, address in self.nodes.values())
         return ready.removeprefix("ready ")
@@ -328,3 +331,18 @@ def test_dev_with_numbers_that_cannot_be(make_dev: MakeDev, option: str, value: 
     _, errors = dev.process.communicate(timeout=60)
     assert dev.process.returncode == 2
     assert f"{option} {value}" in errors
+
+
+def test_kafka_ports_move_when_they_are_taken_unless_they_were_asked_for(make_dev: MakeDev, tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    first = make_dev("--port", 0, "--nodes", 1, "--kafka-port", port, "--data", tmp_path)
+    first.until_ready(1)
+    assert first.kafka == f"127.0.0.1:{port}"
+    assert first.interrupt() == 0
+    with socket.create_server(("127.0.0.1", port)):
+        refused = make_dev("--kafka-port", port, "--data", tmp_path).process
+        assert f"a Kafka port is in use ({port})" in refused.communicate()[1]
+        second = make_dev("--data", tmp_path)
+        second.until_ready(1)
+    with Wire(second.kafka) as wire:
+        assert [f"{one['host']}:{one['port']}" for one in wire.call("Metadata", 1)["brokers"]] == [second.kafka]

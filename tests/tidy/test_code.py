@@ -64,6 +64,7 @@ THIRD_PARTY = {
     "grpc_reflection": ("node/listeners/grpc/",),
     "grpc_status": ("node/net/",),
     "google": ("node/", "client/", "proto/"),
+    "confluent_kafka": ("chaos/workloads/kafka.py",),
     "matplotlib": ("chaos/report/picture.py",),
     "pyarrow": ("client/util/arrow.py",),
     "pytest": ("client/testing/plugin.py",),

@@ -12,7 +12,7 @@ from quorumlog.node.replica import producers
 from quorumlog.node.replica.partition import PartitionMachine, Trimmed
 from quorumlog.node.replica.producers import PRODUCER_TTL_MS, PRODUCER_TTL_MS_MIN, TIME_STEP_MS_MAX, Verdict
 from quorumlog.node.storage.log.entry import EntryHeader, decode_header, encode_entry
-from quorumlog.proto import internal_pb2
+from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.batch import BatchHeader, encode_columns, header_for, pack_stored
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft import EntryKind
@@ -252,3 +252,19 @@ def test_headers_are_all_that_is_read_of_a_batch() -> None:
     machine = PartitionMachine()
     machine.apply(header, shortened)
     assert machine.next_offset == 3
+
+
+@given(st.integers(1, 9), st.integers(1, 2**31 - 1), st.booleans())
+def test_only_a_kafka_producer_that_may_have_expired_resumes_at_any_sequence(producer_id, sequence, by_kafka) -> None:
+    log, kind = Log(), client_pb2.KAFKA if by_kafka else client_pb2.COLUMNS
+    log._add(EntryKind.RECORDS, pack_stored(batch(1, 5, 0, 0)[0]._replace(format=kind), b""), 1)
+    while log.time_ms <= BEGIN_MS + PRODUCER_TTL_MS:
+        log.time_ms += TIME_STEP_MS_MAX
+        log.noop()
+    snapshot, machine = replayed(log.entries).snapshot(), PartitionMachine()
+    machine.restore(snapshot)
+    assert internal_pb2.PartitionSnapshot.FromString(snapshot).HasField("forgotten_producer_id_max") == by_kafka
+    later = batch(1, producer_id, 0, sequence)[0]
+    assert machine.judge(later).verdict is Verdict.UNKNOWN_PRODUCER
+    resumes = machine.judge(later._replace(format=client_pb2.KAFKA)).verdict is Verdict.APPEND
+    assert resumes == (by_kafka and producer_id <= 5)
