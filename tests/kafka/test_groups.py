@@ -170,7 +170,7 @@ def test_the_command_line_shows_a_classic_group(cluster, group):
         group.name,
         "-b",
         cluster.bootstrap,
-        "-o",
+        "--output",
         "json",
     ]
     shown = json.loads(subprocess.check_output(command))
