@@ -32,7 +32,7 @@ class Member:
 
     def poll(self):
         while (message := self.client.poll(0.01)) is not None:
-            assert message.error() is None
+            assert message.error() is None, message.error()
             self.values.append(message.value())
 
 
