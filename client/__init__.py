@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         TopicDescription,
     )
     from quorumlog.errors import (
+        AlreadyResolved,
         BatchCorrupt,
         Closed,
         ConnectionFailed,
@@ -82,8 +83,17 @@ if TYPE_CHECKING:
         WrongCluster,
     )
     from quorumlog.futures import BulkFuture, SendFuture
-    from quorumlog.records import AppendedRange, Offset, Record, RecordMetadata, TopicPartition
-    from quorumlog.sync import Client, Consumer, Producer, Worker, connect
+    from quorumlog.records import (
+        AppendedRange,
+        Offset,
+        Record,
+        RecordMetadata,
+        Reply,
+        Schedule,
+        TopicPartition,
+        UnresolvedMessage,
+    )
+    from quorumlog.sync import Checker, Client, Consumer, HalfMessage, Producer, Worker, connect
     from quorumlog.waiting import Wait
 
 _HOMES = {
@@ -109,6 +119,7 @@ _HOMES = {
         "TopicDescription",
     ),
     "errors": (
+        "AlreadyResolved",
         "BatchCorrupt",
         "Closed",
         "ConnectionFailed",
@@ -143,8 +154,17 @@ _HOMES = {
         "WrongCluster",
     ),
     "futures": ("BulkFuture", "SendFuture"),
-    "records": ("AppendedRange", "Offset", "Record", "RecordMetadata", "TopicPartition"),
-    "sync": ("Client", "Consumer", "Producer", "Worker", "connect"),
+    "records": (
+        "AppendedRange",
+        "Offset",
+        "Record",
+        "RecordMetadata",
+        "Reply",
+        "Schedule",
+        "TopicPartition",
+        "UnresolvedMessage",
+    ),
+    "sync": ("Checker", "Client", "Consumer", "HalfMessage", "Producer", "Worker", "connect"),
     "waiting": ("Wait",),
 }
 # gRPC reads this when it is loaded. Its fork handlers sometimes crash the child, which uses `aio.http2` anyway.
@@ -172,9 +192,11 @@ def __dir__() -> list[str]:
 
 __all__ = [
     "JSON",
+    "AlreadyResolved",
     "AppendedRange",
     "BatchCorrupt",
     "BulkFuture",
+    "Checker",
     "Client",
     "Closed",
     "ClusterStatus",
@@ -194,6 +216,7 @@ __all__ = [
     "GroupNotEmpty",
     "GroupOffset",
     "GroupSummary",
+    "HalfMessage",
     "InvalidRequest",
     "Job",
     "LeaseLost",
@@ -222,7 +245,9 @@ __all__ = [
     "Recovery",
     "Reject",
     "ReplicaDescription",
+    "Reply",
     "Retriable",
+    "Schedule",
     "SendFuture",
     "SettleFuture",
     "Throttled",
@@ -234,6 +259,7 @@ __all__ = [
     "UnknownPartition",
     "UnknownQueue",
     "UnknownTopic",
+    "UnresolvedMessage",
     "Wait",
     "Worker",
     "WrongCluster",

@@ -166,6 +166,10 @@ class LeaseLost(Fatal):
     """The job's lease had ended before it was settled, so another worker may run it too."""
 
 
+class AlreadyResolved(Fatal):
+    """A half message was committed or rolled back before this call, which cannot change that."""
+
+
 class TopicExists(Fatal):
     """A topic of this name already exists."""
 

@@ -1,6 +1,7 @@
 """Records, positions and delivery results."""
 
 from dataclasses import dataclass
+from datetime import datetime
 from types import GenericAlias
 from typing import TYPE_CHECKING, Generic, NamedTuple
 
@@ -71,13 +72,25 @@ class RecordMetadata(NamedTuple):
     """Where a record was appended.
 
     `offset` is -1 if the record is in the log, but a retry came so late that the leader no longer knew its offset.
-    `timestamp` is the one that consumers see, as Unix time in seconds.
+    `timestamp` is the one that consumers see, as Unix time in seconds. A delayed record gets both when it is due, so
+    both are -1.
     """
 
     topic: str
     partition: int
     offset: int
     timestamp: float
+
+    @property
+    def handle(self) -> str:
+        """Names a delayed record for `Client.cancel`; empty for other records."""
+        return getattr(self, "_handle", "")
+
+
+class DelayedMetadata(RecordMetadata):
+    """Holds the handle outside the tuple, which programs unpack."""
+
+    _handle: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,3 +114,31 @@ class Offset(NamedTuple):
 
     offset: int
     leader_epoch: int | None = None
+
+
+class Schedule(NamedTuple):
+    """A cron schedule. `next_run` is in UTC."""
+
+    name: str
+    topic: str
+    partition: int
+    cron: str
+    zone: str
+    next_run: datetime
+
+
+class UnresolvedMessage(NamedTuple):
+    """A half message that a checker is asked about. `id` is the one that `Producer.prepare` gave it."""
+
+    id: str
+    topic: str
+    key: bytes | None
+    value: bytes | None
+    headers: tuple[tuple[str, bytes | None], ...]
+
+
+class Reply(NamedTuple):
+    """The answer to a `Client.request`."""
+
+    value: bytes | None
+    headers: tuple[tuple[str, bytes | None], ...]

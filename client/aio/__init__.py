@@ -14,6 +14,8 @@ async with quorumlog.aio.connect("localhost:7070") as client:
 from quorumlog.aio.client import Client, Connecting, connect
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.producer import Producer
+from quorumlog.aio.schedules import Schedules
+from quorumlog.aio.timers import Checker, HalfMessage
 from quorumlog.aio.worker import Worker
 
-__all__ = ["Client", "Connecting", "Consumer", "Producer", "Worker", "connect"]
+__all__ = ["Checker", "Client", "Connecting", "Consumer", "HalfMessage", "Producer", "Schedules", "Worker", "connect"]

@@ -97,6 +97,7 @@ class Connection:
         self.log = pb_grpc.LogStub(self.channel)
         self.groups = pb_grpc.GroupsStub(self.channel)
         self.queues = pb_grpc.QueuesStub(self.channel)
+        self.scheduling = pb_grpc.SchedulingStub(self.channel)
         self.admin = pb_grpc.AdminStub(self.channel)
         self._client_id = client_id
         self._greeting: asyncio.Task[None] | None = None

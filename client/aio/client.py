@@ -21,8 +21,11 @@ from quorumlog.aio.lifetime import Lifetime
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.queues import Queues
+from quorumlog.aio.replies import REPLY_SECONDS, Requester, send_reply
+from quorumlog.aio.schedules import Schedules
 from quorumlog.aio.subscription import Commit, ConsumerSettings
 from quorumlog.aio.telemetry.switch import make_consumer, make_producer
+from quorumlog.aio.timers import Check, Checker, cancel
 from quorumlog.aio.tls import VARIABLE, ClientTls, TlsFolder
 from quorumlog.aio.worker import Worker
 from quorumlog.codecs import CodecLike
@@ -30,12 +33,14 @@ from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetcher import FetchSettings, OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, one_of, text, to_start, whole_number
 from quorumlog.core.producer.core import ProducerSettings
+from quorumlog.core.producer.send_plan import HeadersLike, headers_of
 from quorumlog.core.producer.serializer import Serializer
+from quorumlog.core.replies import reply_to
 from quorumlog.errors import DeliveryFailed, FailedBatch, InvalidRequest, client_closed, leaving
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import CodecUnavailable, require_codec
 from quorumlog.proto.names import NameInvalid, check_group_name
-from quorumlog.records import K, SentK, SentV, TopicPartition, V
+from quorumlog.records import K, Record, Reply, SentK, SentV, TopicPartition, V
 from quorumlog.util.addresses import parse_addresses
 from quorumlog.util.durations import Duration, Size, Timeout, limit, milliseconds_32, seconds, size_bytes
 from quorumlog.util.process import PROCESS, check_process
@@ -71,12 +76,14 @@ class Client:
         self._cluster = self._new_cluster(random.Random())
         self._lifetime = Lifetime(self._cluster)
         self._process = PROCESS.generation
-        self._open: dict[Worker | Consumer, None] = {}
+        self._open: dict[Worker | Consumer | Checker | Requester, None] = {}
+        self._requester: Requester | None = None
         self._lost: list[FailedBatch] = []
         """What producers could not deliver, until a close has told it: one that is cancelled tells nothing."""
         self.topics = Topics(self._cluster)
         self.groups = Groups(self._cluster)
         self.queues = Queues(self._cluster)
+        self.schedules = Schedules(self._cluster)
         self.cluster = ClusterAdmin(self._cluster)
 
     async def connect(self, *, timeout: Timeout = CONNECT_SECONDS) -> None:
@@ -263,7 +270,60 @@ class Client:
         self._remember(worker)
         return worker
 
-    def _remember(self, part: Worker | Consumer) -> None:
+    async def cancel(self, handle: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
+        """Cancel a delayed message. True: it will never be delivered. False: too late.
+
+        Raises:
+            InvalidRequest: that is not a handle.
+            UnknownTopic: its topic was deleted.
+        """
+        self._check_usable()
+        return await cancel(self._cluster, handle, timeout)
+
+    def checker(self, name: str, check: Check) -> Checker:
+        """Start to resolve the half messages that were prepared with `checker=name` and then abandoned.
+
+        `check` gets one `UnresolvedMessage` at a time, and returns True to commit it, False to roll it back, or None
+        to be asked again. A plain function runs in a thread, a coroutine function on the event loop.
+        """
+        self._check_usable()
+        checker = Checker(self._cluster, name, check)
+        self._remember(checker)
+        return checker
+
+    async def request(
+        self,
+        topic: str,
+        value: bytes | str | None,
+        *,
+        key: bytes | str | None = None,
+        headers: HeadersLike | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Reply:
+        """Send a request to a queue or topic, and return the first reply. In a queue it expires after `timeout`.
+
+        Raises:
+            TimedOut: no reply came, though the request may have been processed; also what `Producer.send` raises.
+        """
+        self._check_usable()
+        if self._requester is None or self._requester.closed:
+            self._requester = Requester(self._cluster, self.producer())
+            self._remember(self._requester)
+        return await self._requester.request(topic, value, key, headers_of(headers or ()), limit("timeout", timeout))
+
+    async def reply(
+        self,
+        request: Record[Any, Any],
+        value: bytes | str | None,
+        *,
+        headers: HeadersLike | None = None,
+        timeout: Timeout = REPLY_SECONDS,
+    ) -> bool:
+        """Answer a request that a consumer has read; workers use `job.reply`. False: the requester was not reached."""
+        self._check_usable()
+        return await send_reply(self._cluster, *reply_to(request.headers, value, headers), limit("timeout", timeout))
+
+    def _remember(self, part: Worker | Consumer | Checker | Requester) -> None:
         # Others may do the same just now: the face without asyncio makes them in any thread.
         self._open[part] = None
         for other in list(self._open):

@@ -197,12 +197,14 @@ class ProduceStream:
 
     def _encode(self, attempt: Attempt) -> pb.PartitionBatch:
         sender, batch = attempt.sender, attempt.batch
+        records = encode(batch, sender.producer_id, self._compression)
         return pb.PartitionBatch(
             topic_id=sender.topic_id,
             topic=sender.topic,
             partition=sender.partition,
             attempt=attempt.number,
-            batch=encode(batch, sender.producer_id, self._compression),
+            batch=records if batch.trigger is None else None,
+            delayed=None if batch.trigger is None else batch.trigger.wrap(records, batch.timestamps_ms),
         )
 
     def _take(self, result: pb.ProduceResult) -> None:

@@ -11,6 +11,7 @@ from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.dispatch import Dispatcher
 from quorumlog.aio.timeouts import within
+from quorumlog.aio.timers import HalfMessage, Preparing
 from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.batch import Headers, PendingBatch
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
@@ -24,6 +25,7 @@ from quorumlog.core.producer.send_plan import (
     headers_of,
     plan_chunks,
 )
+from quorumlog.core.producer.timing import Timing, half_timing, timing_of
 from quorumlog.errors import (
     Closed,
     DeliveryFailed,
@@ -130,6 +132,8 @@ class Producer(Typed[SentV, SentK]):
         headers: HeadersLike | None = None,
         partition: int | None = None,
         timestamp: When | None = None,
+        delay: Duration | None = None,
+        at: When | None = None,
         priority: int | None = None,
         ttl: Duration | None = None,
         tag: str | None = None,
@@ -147,6 +151,8 @@ class Producer(Typed[SentV, SentK]):
             headers: a mapping of names to bytes or str, or pairs if a name repeats.
             partition: overrides the partition that the key selects.
             timestamp: the record's time; by default now.
+            delay: store the record now, and append it after this long. The result's `handle` can cancel it.
+            at: like `delay`, with a datetime or Unix time.
             priority: 0 to 255; a queue with `priorities` delivers higher ones first.
             ttl: a queue dead-letters the message once it has waited this long.
             tag: for queues that filter by `tags`.
@@ -161,16 +167,57 @@ class Producer(Typed[SentV, SentK]):
         pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
         if priority is not None or ttl is not None or tag is not None:
             pairs += option_headers(priority, ttl, tag)
+        timing = None if delay is None and at is None else timing_of(delay, at, timestamp)
         if self._serializer.has_codec:
             value, key = self._serializer.record(value, key)
         if self._dispatcher is not None and self._dispatcher.starved(deadline.began):
             await asyncio.sleep(LEAVING_SECONDS)
         while True:
             seen = self.progress(topic)
-            future = self.try_send(topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp)
+            future = self.try_send(
+                topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp, timing=timing
+            )
             if future is not None:
                 return future
             await self.ready(topic, deadline, seen)
+
+    def prepare(
+        self,
+        topic: str,
+        value: SentV | None,
+        *,
+        checker: str,
+        check_after: Duration = 6.0,
+        key: SentK | None = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        timeout: Timeout = None,
+    ) -> Preparing:
+        """Store a half message, which nobody sees until it is committed; see `HalfMessage`.
+
+        If it is unresolved after `check_after`, the cluster asks a `Client.checker` with the name `checker`.
+        `timeout` is for the whole call. The other arguments are those of `send`.
+
+        Raises:
+            DeliveryFailed: it was not stored, or is left to the checker; also TimedOut, and what `send` raises.
+        """
+        deadline, timing = Deadline(limit("timeout", timeout)), half_timing(checker, check_after)
+        pairs, (data, key_data) = headers_of(headers or ()), self._serializer.record(value, key)
+
+        async def store() -> HalfMessage:
+            seen = self.progress(topic)
+            while not (
+                sent := self.try_send(topic, data, key=key_data, headers=pairs, partition=partition, timing=timing)
+            ):
+                await self.ready(topic, deadline, seen)
+                seen = self.progress(topic)
+            with contextlib.suppress(TimeoutError):
+                async with within(deadline.left()):
+                    return HalfMessage(self._cluster, (await sent).handle)
+            message = f"the half message for {topic} was not confirmed within {deadline.timeout} s"
+            raise TimedOut(message, hint="if it is stored later, its checker decides", outcome=Outcome.UNKNOWN)
+
+        return Preparing(store())
 
     def try_send(
         self,
@@ -181,6 +228,7 @@ class Producer(Typed[SentV, SentK]):
         headers: Headers = (),
         partition: int | None = None,
         timestamp: When | None = None,
+        timing: Timing | None = None,
     ) -> SendFuture | None:
         """Do what `send` does if that needs no waiting, otherwise return None. Safe to call from any thread."""
         route = self._routes.get(topic)
@@ -202,12 +250,15 @@ class Producer(Typed[SentV, SentK]):
             if route.sticky_bytes >= self._settings.batch_size:
                 route.sticky_bytes = 0
                 route.partitioner.turn()
-        stamp = wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
+        if timing is None:
+            trigger, stamp = None, wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
+        else:
+            trigger, stamp = timing
         now, tracer, follow = monotonic(), self._tracer, None
         if tracer is not None and (now >= tracer.root_at or tracer.context()):
             headers, follow = tracer.begin(core, topic, value, key, headers)
         try:
-            future = core.append(topic, route.topic_id, partition, value, key, headers, stamp, now)
+            future = core.append(topic, route.topic_id, partition, value, key, headers, stamp, now, trigger)
         except RecordTooLarge:
             if route.doubt_limit():
                 return None

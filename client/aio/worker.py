@@ -9,6 +9,7 @@ from typing import Any, Self
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.queue_calls import RemoteQueue
+from quorumlog.aio.replies import Replier
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.work_stream import WorkStream
 from quorumlog.codecs import CodecLike, codec_for
@@ -60,6 +61,7 @@ class Worker:
 
     def _start(self, queue: RemoteQueue) -> None:
         if self._watching is None and not self._stopped:
+            self._replier = Replier(self._cluster)
             self._add_streams(queue, queue.partitions)
             self._watching = asyncio.ensure_future(self._watch_partitions(queue))
 
@@ -67,6 +69,7 @@ class Worker:
         for partition in range(len(self._streams), partitions):
             stream = WorkStream(queue, partition, self._prefetch, self._on_jobs)
             stream.session.decode_value, stream.session.decode_key = self._decode_value, self._decode_key
+            stream.session.send_reply = self._replier.submit
             self._streams[stream] = asyncio.ensure_future(self._run(stream))
 
     async def _watch_partitions(self, queue: RemoteQueue) -> None:
@@ -164,7 +167,7 @@ class Worker:
             if not (stream.connected or stream.session.pending):
                 task.cancel()
         try:
-            await asyncio.wait(self._streams.values(), timeout=seconds)
+            await asyncio.gather(asyncio.wait(self._streams.values(), timeout=seconds), self._replier.flush(seconds))
         finally:
             self._closed = True
             self._jobs.clear()

@@ -187,6 +187,16 @@ def position(text: str) -> Position:
     raise argparse.ArgumentTypeError(f"{text!r} is not start, end, an offset or @TIME")
 
 
+def moment(text: str) -> float:
+    """Return the Unix time that an ISO 8601 or Unix time names."""
+    with contextlib.suppress(argparse.ArgumentTypeError):
+        if (seconds := _time(text.removeprefix("@"))) >= 1e9:  # a small number is a delay or a time of day
+            return seconds
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not a date and time: write 2030-01-31T09:00 (local), 2030-01-31T09:00Z, or Unix time in seconds"
+    )
+
+
 def _time(text: str) -> float:
     if text == "now":
         return wall_seconds()

@@ -3,12 +3,12 @@
 import argparse
 import os
 import sys
-from collections import Counter
+from collections import Counter, deque
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from quorumlog.cli.arguments import add_bootstrap, duration, open_client, pair, whole_32
+from quorumlog.cli.arguments import add_bootstrap, duration, moment, open_client, pair, whole_32
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.input_files import STDIN, add_input_options, format_of, located, read_records
 from quorumlog.cli.input_formats import InputRecord
@@ -18,6 +18,7 @@ from quorumlog.errors import DeliveryFailed, QuorumlogError, UnknownPartition
 from quorumlog.futures import SendFuture
 from quorumlog.proto.paths import user_path
 from quorumlog.sync import Producer
+from quorumlog.util.clock import wall_seconds
 
 _REPARTITION_HINT = "use --repartition to choose partitions by key, or a topic with more partitions"
 
@@ -45,6 +46,11 @@ def produce(parser: argparse.ArgumentParser) -> None:
         metavar="NAME=VALUE",
         help="add a header to every record; repeatable",
     )
+    later = parser.add_mutually_exclusive_group()
+    later.add_argument(
+        "--delay", type=duration, metavar="DURATION", help="deliver after this long; prints a handle per record"
+    )
+    later.add_argument("--at", type=moment, metavar="TIME", help="like --delay, with a time such as 2030-01-31T09:00Z")
     parser.add_argument("--priority", type=whole_32, metavar="0..255", help="for queues: higher is delivered first")
     parser.add_argument("--ttl", type=duration, metavar="DURATION", help="for queues: expire after waiting this long")
     parser.add_argument("--tag", help="for queues that filter by tag")
@@ -62,6 +68,8 @@ def produce(parser: argparse.ArgumentParser) -> None:
 
 def run_produce(arguments: argparse.Namespace) -> int:
     """Send the input. Raises CommandFailed if a line is refused, DeliveryFailed if one is not delivered."""
+    if arguments.at is not None and arguments.at < wall_seconds():
+        note("warning: --at is in the past, so the records are delivered now")
     paths = arguments.files or [STDIN]
     highest_partition = max(_validate(path, arguments) for path in paths)
     with (
@@ -115,6 +123,8 @@ class _Sender:
         self._arguments = arguments
         self._headers = tuple((name, value.encode()) for name, value in arguments.header)
         self._headers += option_headers(arguments.priority, arguments.ttl, arguments.tag)
+        self._delayed = arguments.delay is not None or arguments.at is not None
+        self._unprinted: deque[SendFuture] = deque()
         self._progress = Progress()
         self._warnings: Counter[str] = Counter()
 
@@ -123,6 +133,9 @@ class _Sender:
         with closing(read_records(path, self._arguments, partial(self._warn, path))) as records:
             for record in records:
                 future = self._send(path, record)
+                if self._delayed:
+                    self._unprinted.append(future)
+                    self._print_handles()
                 # An endless input must not hide that deliveries are failing.
                 if oldest is None or oldest.done():
                     if oldest is not None and (failure := oldest.exception()) is not None:
@@ -141,7 +154,9 @@ class _Sender:
                 key=record.key,
                 headers=record.headers + self._headers or None,
                 partition=record.partition if keep_partition else arguments.partition,
-                timestamp=record.timestamp,
+                timestamp=None if self._delayed else record.timestamp,
+                delay=arguments.delay,
+                at=arguments.at,
                 timeout=arguments.delivery_timeout,
             )
         except DeliveryFailed:
@@ -156,7 +171,14 @@ class _Sender:
             self._progress.clear()
             note("warning: " + located(path, f"line {line} {problem}"))
 
+    def _print_handles(self) -> None:
+        while self._unprinted and self._unprinted[0].done():
+            if (future := self._unprinted.popleft()).exception() is None:
+                self._progress.clear()
+                print(future.result().handle)
+
     def finish(self) -> None:
+        self._print_handles()
         self._progress.clear()
         for problem, count in self._warnings.items():
             if count > 1:

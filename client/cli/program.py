@@ -18,6 +18,7 @@ from quorumlog.cli.examples import examples_section
 from quorumlog.cli.group import group
 from quorumlog.cli.produce import produce
 from quorumlog.cli.queue import queue
+from quorumlog.cli.schedule import cancel, schedule
 from quorumlog.cli.topic import topic
 from quorumlog.cli.work import work
 from quorumlog.errors import InvalidRequest, QuorumlogError
@@ -25,7 +26,8 @@ from quorumlog.errors import InvalidRequest, QuorumlogError
 GROUP = "quorumlog.commands"
 
 VERBS = {
-    verb.__name__: verb for verb in (topic, produce, consume, group, queue, work, cluster, bench, doctor, completion)
+    verb.__name__: verb
+    for verb in (topic, produce, consume, group, queue, work, schedule, cancel, cluster, bench, doctor, completion)
 }
 
 EXTRAS = {

@@ -4,5 +4,6 @@ from quorumlog.sync.client import Client, connect
 from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.producer import Producer
 from quorumlog.sync.queues import Worker
+from quorumlog.sync.scheduling import Checker, HalfMessage
 
-__all__ = ["Client", "Consumer", "Producer", "Worker", "connect"]
+__all__ = ["Checker", "Client", "Consumer", "HalfMessage", "Producer", "Worker", "connect"]

@@ -12,20 +12,24 @@ from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.membership import Callback as AsyncCallback
 from quorumlog.aio.membership import callback_failed
 from quorumlog.aio.producer import Producer as AsyncProducer
+from quorumlog.aio.replies import REPLY_SECONDS
 from quorumlog.aio.subscription import Commit
 from quorumlog.aio.threads import in_thread
+from quorumlog.aio.timers import Check
 from quorumlog.aio.tls import TlsFolder
 from quorumlog.codecs import CodecLike
 from quorumlog.core.consumer.decoding import OnDecodeError
 from quorumlog.core.consumer.fetcher import OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where
+from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.errors import leaving
-from quorumlog.records import K, SentK, SentV, TopicPartition, V
+from quorumlog.records import K, Record, Reply, SentK, SentV, TopicPartition, V
 from quorumlog.sync.admin import ClusterFace, GroupsFace, TopicsFace
 from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.producer import Producer
 from quorumlog.sync.queues import Queues, Worker
+from quorumlog.sync.scheduling import Checker, Schedules
 from quorumlog.sync.session import Session
 from quorumlog.util.durations import Duration, Size, Timeout
 from quorumlog.waiting import OnWaiting
@@ -48,6 +52,7 @@ class Client:
         self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls), timeout)
         self.topics = TopicsFace(self._session)
         self.queues = Queues(self._session)
+        self.schedules = Schedules(self._session)
         self.groups = GroupsFace(self._session)
         self.cluster = ClusterFace(self._session)
 
@@ -148,6 +153,39 @@ class Client:
         """Return a worker of a queue; for the options see `quorumlog.aio.Client.worker`."""
         worker = self._session.client.worker(queue, prefetch=prefetch, value_codec=value_codec, key_codec=key_codec)
         return Worker(self._session, worker)
+
+    def cancel(self, handle: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
+        """Cancel a delayed message; see `quorumlog.aio.Client.cancel`."""
+        return self._session.call(self._client.cancel(handle, timeout=timeout), timeout)
+
+    def checker(self, name: str, check: Check) -> Checker:
+        """Start to resolve abandoned half messages; see `quorumlog.aio.Client.checker`."""
+        return Checker(self._session, name, check)
+
+    def request(
+        self,
+        topic: str,
+        value: bytes | str | None,
+        *,
+        key: bytes | str | None = None,
+        headers: HeadersLike | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Reply:
+        """Send a request and return the first reply; see `quorumlog.aio.Client.request`."""
+        return self._session.call(
+            self._client.request(topic, value, key=key, headers=headers, timeout=timeout), timeout
+        )
+
+    def reply(
+        self,
+        request: Record[Any, Any],
+        value: bytes | str | None,
+        *,
+        headers: HeadersLike | None = None,
+        timeout: Timeout = REPLY_SECONDS,
+    ) -> bool:
+        """Answer a request that a consumer has read; workers use `job.reply`. False: the requester was not reached."""
+        return self._session.call(self._client.reply(request, value, headers=headers, timeout=timeout), timeout)
 
     def offsets(self, topic: str, *, at: Where = "latest", timeout: Timeout = DEFAULT_TIMEOUT) -> dict[int, int]:
         """Return an offset per partition; see `quorumlog.aio.Client.offsets`."""

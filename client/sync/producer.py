@@ -10,9 +10,11 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.producer import Producer as AsyncProducer
 from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.send_plan import HeadersLike, headers_of
+from quorumlog.core.producer.timing import timing_of
 from quorumlog.errors import Closed, ForkedProcess, leaving
 from quorumlog.futures import BulkFuture, SendFuture
 from quorumlog.records import SentK, SentV, Typed
+from quorumlog.sync.scheduling import HalfMessage
 from quorumlog.sync.session import Session
 from quorumlog.util.durations import Duration, Timeout, When, limit
 from quorumlog.util.process import PROCESS
@@ -54,6 +56,8 @@ class Producer(Typed[SentV, SentK]):
         headers: HeadersLike | None = None,
         partition: int | None = None,
         timestamp: When | None = None,
+        delay: Duration | None = None,
+        at: When | None = None,
         priority: int | None = None,
         ttl: Duration | None = None,
         tag: str | None = None,
@@ -63,18 +67,53 @@ class Producer(Typed[SentV, SentK]):
         pairs = headers_of(headers) if headers is not None else ()
         if priority is not None or ttl is not None or tag is not None:
             pairs += option_headers(priority, ttl, tag)
+        timing = None if delay is None and at is None else timing_of(delay, at, timestamp)
         if self._serializer.has_codec:
             value, key = self._serializer.record(value, key)
         try:
-            future = self._try_send(topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp)
+            future = self._try_send(
+                topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp, timing=timing
+            )
             if future is not None:
                 return future
         except ForkedProcess:
             pass
         attempt = partial(
-            self._producer.try_send, topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp
+            self._producer.try_send,
+            topic,
+            value,
+            key=key,
+            headers=pairs,
+            partition=partition,
+            timestamp=timestamp,
+            timing=timing,
         )
         return self._retry(attempt, topic, Deadline(limit("timeout", timeout)))
+
+    def prepare(
+        self,
+        topic: str,
+        value: SentV | None,
+        *,
+        checker: str,
+        check_after: Duration = 6.0,
+        key: SentK | None = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        timeout: Timeout = None,
+    ) -> HalfMessage:
+        """Store a half message, which nobody sees until it is committed; see `quorumlog.aio.Producer.prepare`."""
+        preparing = self._producer.prepare(
+            topic,
+            value,
+            checker=checker,
+            check_after=check_after,
+            key=key,
+            headers=headers,
+            partition=partition,
+            timeout=timeout,
+        )
+        return HalfMessage(self._session, self._session.call(preparing._work, timeout))
 
     def send_many(
         self,

@@ -3,8 +3,11 @@
 import math
 from collections.abc import Sequence
 
+from quorumlog.core.handles import Handle
+from quorumlog.core.producer.timing import Trigger
 from quorumlog.errors import DeliveryFailed, FailedBatch, Outcome, QuorumlogError
 from quorumlog.futures import BatchCompletion
+from quorumlog.records import DelayedMetadata, RecordMetadata
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
@@ -36,6 +39,7 @@ class PendingBatch(BatchCompletion):
         "payload",
         "sent_at",
         "size_bytes",
+        "trigger",
         "values",
         "whole",
     )
@@ -57,6 +61,7 @@ class PendingBatch(BatchCompletion):
         self.payload: bytes | None = None
         self.compression = 0
         self.whole: PendingBatch | None = None
+        self.trigger: Trigger | None = None
 
     @property
     def count(self) -> int:
@@ -123,11 +128,14 @@ class PendingBatch(BatchCompletion):
         if self.headers is not None:
             self.headers.pop(index, None)
 
+    def _empty(self) -> "PendingBatch":
+        return PendingBatch(self.topic, self.partition, self.created, self.deadline)
+
     def split(self) -> "tuple[PendingBatch, PendingBatch]":
         """Let two halves, which were never sent, carry the records instead; this one is done when both are."""
         middle = self.count // 2
         assert middle, "one record cannot be split"
-        first, second = (PendingBatch(self.topic, self.partition, self.created, self.deadline) for _ in range(2))
+        first, second = self._empty(), self._empty()
         for half, start, stop in ((first, 0, middle), (second, middle, self.count)):
             half.whole = self
             half.values = self.values[start:stop]
@@ -183,6 +191,33 @@ class PendingBatch(BatchCompletion):
         self.keys = None
         self.headers = None
         self.payload = None
+
+
+class DelayedBatch(PendingBatch):
+    """Records that become timers. They have no timestamps yet, so `timestamps_ms` holds their delays or due times."""
+
+    __slots__ = ("_first_timer_id", "_topic_id")
+
+    def __init__(self, like: PendingBatch, topic_id: bytes, trigger: Trigger | None) -> None:
+        super().__init__(like.topic, like.partition, like.created, like.deadline)
+        self.trigger = trigger
+        self._topic_id = topic_id
+        self._first_timer_id = -1
+
+    def _empty(self) -> PendingBatch:
+        return DelayedBatch(self, self._topic_id, self.trigger)
+
+    def complete(self, base_offset: int, append_time_ms: int) -> None:
+        """Finish it as stored. The leader gives the first timer id in place of an offset."""
+        self._first_timer_id = base_offset
+        super().complete(-1, 0)
+
+    def metadata(self, index: int) -> RecordMetadata:
+        """Return the result for the record at `index`, with its handle."""
+        metadata = DelayedMetadata(self.topic, self.partition, -1, -1.0)
+        if self._first_timer_id >= 0:
+            metadata._handle = str(Handle(self.topic, self._topic_id, self.partition, self._first_timer_id + index))
+        return metadata
 
 
 def _size_bytes(batch: PendingBatch) -> int:

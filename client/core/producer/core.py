@@ -12,10 +12,11 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, PendingBatch, headers_size_bytes
+from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, DelayedBatch, Headers, PendingBatch, headers_size_bytes
 from quorumlog.core.producer.partition_sender import MAX_IN_FLIGHT, Attempt, PartitionSender
 from quorumlog.core.producer.send_plan import too_large
 from quorumlog.core.producer.serializer import Serializer
+from quorumlog.core.producer.timing import Trigger
 from quorumlog.errors import Closed, DeliveryFailed, FailedBatch, Outcome, QuorumlogError, Retriable
 from quorumlog.futures import SendFuture
 from quorumlog.util.locks import interrupted, new_lock
@@ -119,6 +120,7 @@ class ProducerCore:
         headers: Headers,
         timestamp_ms: int,
         now: float,
+        trigger: Trigger | None = None,
     ) -> SendFuture | None:
         """Put one record into the open batch of its partition; None if the buffer is full.
 
@@ -146,7 +148,7 @@ class ProducerCore:
             sender = self._senders.get((topic_id, partition))
             if sender is None or sender.fenced is not None or self.closed:
                 sender = self._sender(topic, topic_id, partition)
-            batch = self._batch(sender, size, now)
+            batch = self._batch(sender, size, now, trigger)
             index = batch.add(value, key, headers, timestamp_ms, size)
             if batch is not sender.open:
                 self._begin(sender, batch)
@@ -194,16 +196,20 @@ class ProducerCore:
         self._senders[(topic_id, partition)] = sender
         return sender
 
-    def _batch(self, sender: PartitionSender, size_bytes: int, now: float) -> PendingBatch:
+    def _batch(
+        self, sender: PartitionSender, size_bytes: int, now: float, trigger: Trigger | None = None
+    ) -> PendingBatch:
         """Return the open batch where it takes so much more, otherwise a new one."""
         batch = sender.open
         deadline = now + self.settings.delivery_timeout
         if (
             batch is None
+            or batch.trigger != trigger
             or batch.size_bytes + size_bytes > min(sender.batch_size_max, self.settings.batch_size)
             or now - batch.created > self._batch_age_max
         ):
-            return PendingBatch(sender.topic, sender.partition, now, deadline)
+            batch = PendingBatch(sender.topic, sender.partition, now, deadline)
+            return batch if trigger is None else DelayedBatch(batch, sender.topic_id, trigger)
         batch.deadline = deadline
         return batch
 

@@ -6,6 +6,8 @@ from collections.abc import Callable, Generator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from quorumlog.core.producer.send_plan import HeadersLike
+from quorumlog.core.replies import ReplyFuture, reply_to
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.futures import Completion
 from quorumlog.proto import client_pb2 as pb
@@ -122,6 +124,11 @@ class Job:
     def timestamp(self) -> float:
         """The record's timestamp, in seconds since 1970."""
         return self._record.timestamp_ms / 1000
+
+    def reply(self, value: bytes | str | None, *, headers: HeadersLike | None = None) -> ReplyFuture:
+        """Answer a `Client.request`. This does not settle the job. Raises InvalidRequest if it is not a request."""
+        assert self._session.send_reply is not None
+        return self._session.send_reply(*reply_to(self.headers, value, headers))
 
     def ack(self) -> SettleFuture:
         """The job is done: remove the message."""

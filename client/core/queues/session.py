@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any
 
 from quorumlog.core.queues.job import Job, SettleFuture
+from quorumlog.core.replies import ReplyFuture
 from quorumlog.errors import LeaseLost, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.process import PROCESS, check_process
@@ -38,6 +39,7 @@ class WorkSession:
         """Jobs whose lease stands and whose settlement was not sent, by offset."""
         self.decode_value: Callable[[bytes], Any] | None = None
         self.decode_key: Callable[[bytes], Any] | None = None
+        self.send_reply: Callable[[int, pb.ReplyRequest], ReplyFuture] | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
         self.drained = False
         """After `drain`: the node has confirmed that nothing is held any more."""

@@ -1,0 +1,188 @@
+"""Request/reply. A request is an ordinary record; its reply comes through an inbox in one node's memory."""
+
+import asyncio
+import logging
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+from grpc import aio
+
+from quorumlog.aio.channels import Connection
+from quorumlog.aio.cluster import METADATA_SECONDS, Cluster
+from quorumlog.aio.producer import Producer
+from quorumlog.aio.timeouts import within
+from quorumlog.core.producer.batch import Headers
+from quorumlog.core.queues.job import headers_of
+from quorumlog.core.replies import ReplyFuture, reply_header
+from quorumlog.errors import DeliveryFailed, Outcome, QuorumlogError, Retriable, TimedOut, client_closed
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import Reply
+from quorumlog.util.durations import Timeout
+from quorumlog.util.process import PROCESS, check_process
+
+REPLY_SECONDS = 5.0
+RETRY_SECONDS = 0.1
+SEARCHES = 4
+"""Rounds over all nodes, at growing intervals, before a requester counts as gone: it may be reconnecting."""
+
+_log = logging.getLogger("quorumlog")
+
+
+class Requester:
+    """The inbox of a client, and the requests that wait for replies."""
+
+    def __init__(self, cluster: Cluster, producer: Producer[Any, Any]) -> None:
+        self._cluster = cluster
+        self._producer = producer
+        self._inbox_id = cluster.rng.randbytes(16)
+        self._node_id = 0
+        self._opened = asyncio.Event()
+        self._request_ids = count(1)
+        self._waiting: dict[int, asyncio.Future[Reply | QuorumlogError]] = {}
+        self._error: QuorumlogError = client_closed(Outcome.UNKNOWN)
+        self._task = asyncio.ensure_future(self._run())
+        self._task.add_done_callback(self._on_ended)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the inbox has ended."""
+        return self._task.done()
+
+    async def close(self, *, timeout: Timeout = None) -> None:
+        """Fail the requests that wait, and give up those that are not sent yet."""
+        self._task.cancel()
+        await asyncio.wait([self._task])
+        with suppress(DeliveryFailed):
+            await self._producer.close(timeout=0)
+
+    async def request(self, topic: str, value: object, key: object, headers: Headers, timeout: float | None) -> Reply:
+        """See `Client.request`."""
+        request_id, sent = next(self._request_ids), None
+        answer = self._waiting[request_id] = asyncio.get_running_loop().create_future()
+        try:
+            async with within(timeout):
+                await self._opened.wait()
+                if not answer.done():
+                    headers += (reply_header(self._node_id, self._inbox_id, request_id),)
+                    sent = await self._producer.send(topic, value, key=key, headers=headers, ttl=timeout)
+                    await sent
+                result = await answer
+        except TimeoutError:
+            stored = sent is not None and sent.done()
+            raise TimedOut(
+                f"no reply from {topic} within {timeout} s",
+                hint="check that a worker runs and replies"
+                if stored
+                else "the request is unconfirmed: run quorumlog doctor",
+                outcome=Outcome.NOT_APPENDED if sent is None else Outcome.UNKNOWN,
+            ) from None
+        finally:
+            del self._waiting[request_id]
+        if isinstance(result, QuorumlogError):
+            raise result.with_traceback(None)
+        return result
+
+    async def _open(
+        self, connection: Connection, seconds: float
+    ) -> "aio.StreamStreamCall[pb.InboxRequest, pb.InboxResponse]":
+        stream, first = connection.scheduling.Inbox(), None
+        try:
+            with suppress(TimeoutError):
+                async with within(seconds):
+                    with suppress(asyncio.InvalidStateError):  # it has failed, and the read tells why
+                        await stream.write(pb.InboxRequest(inbox_id=self._inbox_id))
+                    first = await stream.read()
+            if not isinstance(first, pb.InboxResponse):
+                raise Retriable(f"{connection.address} did not open an inbox", hint="run quorumlog doctor")
+        except BaseException:
+            stream.cancel()
+            raise
+        self._node_id = first.node_id
+        return stream
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                stream = await self._cluster.ask_anyone(self._open, None, METADATA_SECONDS)
+            except QuorumlogError as error:
+                self._error = error
+                return
+            self._opened.set()
+            try:
+                with suppress(aio.AioRpcError):
+                    while isinstance(response := await stream.read(), pb.InboxResponse):
+                        row = response.record
+                        self._answer(
+                            response.request_id, Reply(row.value if row.HasField("value") else None, headers_of(row))
+                        )
+            finally:
+                stream.cancel()
+            self._opened.clear()
+            await asyncio.sleep(RETRY_SECONDS)
+
+    def _answer(self, request_id: int, result: Reply | QuorumlogError) -> None:
+        if (answer := self._waiting.get(request_id)) is not None and not answer.done():
+            answer.set_result(result)
+
+    def _on_ended(self, _: object) -> None:
+        for request_id in self._waiting:
+            self._answer(request_id, self._error)
+        self._opened.set()
+
+
+async def send_reply(cluster: Cluster, node_id: int, reply: pb.ReplyRequest, timeout: float | None) -> bool:
+    """Pass a reply to its inbox: on the node that the request named, or wherever it is now."""
+
+    async def call(connection: Connection, seconds: float) -> pb.ReplyResponse:
+        return await connection.scheduling.Reply(reply, timeout=seconds)
+
+    with suppress(TimeoutError):
+        async with within(timeout):
+            if node_id not in cluster.cache.nodes:
+                await cluster.connect(timeout)
+            for search in range(SEARCHES):
+                await asyncio.sleep(search * RETRY_SECONDS)
+                for node in sorted(cluster.cache.nodes.values(), key=lambda one: (not one.up, one.node_id != node_id)):
+                    with suppress(Retriable):
+                        if (await cluster.ask(node.address, call, METADATA_SECONDS, awaited=False)).delivered:
+                            return True
+    return False
+
+
+class Replier:
+    """Sends a worker's replies in the background."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._loop = asyncio.get_running_loop()
+        self._process = PROCESS.generation
+        self._tasks: set[asyncio.Task[bool]] = set()
+
+    def submit(self, node_id: int, reply: pb.ReplyRequest) -> ReplyFuture:
+        """Start to send a reply. Safe to call from any thread."""
+        check_process(self._process, "job")
+        future = ReplyFuture()
+        future.loop = self._loop
+
+        def finish(task: asyncio.Task[bool]) -> None:
+            self._tasks.discard(task)
+            if error := client_closed() if task.cancelled() else task.exception():
+                _log.warning("a reply was not sent: %s", error)
+            future._complete(not error and task.result())
+
+        def start() -> None:
+            task = asyncio.ensure_future(send_reply(self._cluster, node_id, reply, REPLY_SECONDS))
+            self._tasks.add(task)
+            task.add_done_callback(finish)
+
+        if self._cluster.pool.closed:
+            raise client_closed()
+        self._loop.call_soon_threadsafe(start)
+        return future
+
+    async def flush(self, timeout: float | None) -> None:
+        """Wait for the replies submitted so far."""
+        await asyncio.sleep(0)  # lets them start
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout)

@@ -1,0 +1,114 @@
+"""`quorumlog schedule` and `quorumlog cancel`."""
+
+import argparse
+from collections.abc import Sequence
+
+from quorumlog.cli.arguments import add_common, open_client, pair
+from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.output import counted, print_json, print_table
+from quorumlog.core.handles import Handle
+from quorumlog.records import Schedule
+
+
+def cancel(parser: argparse.ArgumentParser) -> None:
+    """Cancel delayed messages that are not due yet."""
+    parser.add_argument("handles", nargs="+", metavar="HANDLE", help="as printed by produce --delay or --at")
+    add_common(parser)
+    parser.set_defaults(run=run_cancel)
+
+
+def run_cancel(arguments: argparse.Namespace) -> int:
+    """Cancel each message. Raises CommandFailed if it is too late for any."""
+    handles = [str(Handle.parse(text)) for text in arguments.handles]
+    with open_client(arguments) as client:
+        results = {handle: client.cancel(handle, timeout=arguments.timeout) for handle in handles}
+    if arguments.output == "json":
+        print_json([{"handle": handle, "cancelled": done} for handle, done in results.items()])
+    else:
+        print_table(("handle", "result"), [(one, "cancelled" if done else "too late") for one, done in results.items()])
+    if late := len(results) - sum(results.values()):
+        raise CommandFailed(
+            f"too late for {counted(late, 'message')}", "a message can be cancelled only until it is due"
+        )
+    return 0
+
+
+def schedule(parser: argparse.ArgumentParser) -> None:
+    """Create, list and delete cron schedules."""
+    verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+
+    put = verbs.add_parser("put", help="create or replace a schedule")
+    put.add_argument("name", help="schedule name, unique within the topic")
+    put.add_argument("topic", help="topic or queue to send to")
+    put.add_argument("value", help="the value of each record")
+    put.add_argument("--cron", required=True, metavar="RULE", help="in quotes, such as '0 3 * * *' or @hourly")
+    put.add_argument("--zone", default="UTC", help="time zone of the rule, such as Europe/Berlin (default UTC)")
+    put.add_argument("--key", help="the key of each record")
+    put.add_argument("-H", "--header", type=pair, action="append", default=[], metavar="NAME=VALUE", help="repeatable")
+    put.set_defaults(run=run_put)
+
+    listing = verbs.add_parser("list", help="list schedules and their next runs")
+    listing.add_argument("topic", nargs="?", help="default: all topics")
+    listing.set_defaults(run=run_list)
+
+    delete = verbs.add_parser("delete", help="delete a schedule")
+    delete.add_argument("name", help="schedule name")
+    delete.add_argument("topic", nargs="?", help="needed if several topics have a schedule of that name")
+    delete.add_argument("--if-exists", action="store_true", help="succeed if there is no such schedule")
+    delete.set_defaults(run=run_delete)
+
+    for verb in (put, listing, delete):
+        add_common(verb)
+
+
+def run_put(arguments: argparse.Namespace) -> int:
+    """Put a schedule, and show when it runs next."""
+    with open_client(arguments) as client:
+        stored = client.schedules.put(
+            arguments.name,
+            arguments.topic,
+            arguments.value,
+            cron=arguments.cron,
+            zone=arguments.zone,
+            key=arguments.key,
+            headers=arguments.header,
+            timeout=arguments.timeout,
+        )
+    if arguments.output == "json":
+        print_json(_json(stored))
+    else:
+        _print([stored])
+    return 0
+
+
+def run_list(arguments: argparse.Namespace) -> int:
+    """List schedules."""
+    with open_client(arguments) as client:
+        schedules = client.schedules.list(arguments.topic, timeout=arguments.timeout)
+    if arguments.output == "json":
+        print_json([_json(one) for one in schedules])
+    else:
+        _print(schedules)
+    return 0
+
+
+def run_delete(arguments: argparse.Namespace) -> int:
+    """Delete a schedule. Raises CommandFailed if there is none."""
+    with open_client(arguments) as client:
+        deleted = client.schedules.delete(arguments.name, arguments.topic, timeout=arguments.timeout)
+    if not deleted and not arguments.if_exists:
+        raise CommandFailed(f"no schedule {arguments.name!r}", "see quorumlog schedule list")
+    if arguments.output == "json":
+        print_json({"name": arguments.name, "deleted": deleted})
+    else:
+        print(f"deleted schedule {arguments.name}" if deleted else f"no schedule {arguments.name}")
+    return 0
+
+
+def _json(one: Schedule) -> dict[str, object]:
+    return one._asdict() | {"next_run": one.next_run.isoformat()}
+
+
+def _print(schedules: Sequence[Schedule]) -> None:
+    rows = [(one.name, one.topic, one.cron, one.zone, f"{one.next_run:%Y-%m-%d %H:%M:%S} UTC") for one in schedules]
+    print_table(("name", "topic", "cron", "zone", "next run"), rows)
