@@ -4105,7 +4105,7 @@ class WorkResponse(_message.Message):
     committed: _builtins.int
     """the request with this sequence is committed"""
     lease_ms: _builtins.int
-    """sent on opening and when it changes"""
+    """sent on opening, after `renew`, and when it changes"""
     @_builtins.property
     def error(self) -> Global___Error:
         """ends a stream; if it is retriable, open another and repeat what is uncommitted"""

@@ -85,6 +85,8 @@ class CatalogueState:
         names = (known for known, topic in self.topics.items() if not topic.internal)
         near = difflib.get_close_matches(name, islice(names, NAMES_COMPARED_MAX), n=1, cutoff=0.8)
         hint = f"did you mean {near[0]!r}? Otherwise create it: quorumlog topic create NAME" if near else None
+        if name in self.queues:
+            hint = f"that is a queue; send to the topic that it reads: {self.queues[name].topic}"
         return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} does not exist", hint=hint)
 
     def group(self, group_id: int) -> HostedGroup | None:

@@ -105,6 +105,8 @@ class Leases:
     def settle(self, holder: Holder, settlement: pb.Settlement) -> bool:
         """Apply any settlement but REOPEN. False if the lease was lost; repeating an ack succeeds."""
         lease, action = settlement.lease, settlement.action
+        if action == pb.Settlement.RELEASE and (unclaimed := self._valid(lease)) and unclaimed.token is None:
+            return True  # the previous leader may have passed it on to a worker that has yet to claim it
         message = self.claim(holder, lease)
         if action == pb.Settlement.ACK and self._log.continues(lease.leader_epoch):
             if lease.offset not in self._table.open:

@@ -90,7 +90,8 @@ class PartitionQueues:
         for queue_id in command.removed:
             self.by_id.pop(queue_id, None)
         for queue_id, start_offset in sorted(command.added.items()):
-            self.by_id.setdefault(queue_id, QueueState(queue_id, start_offset))
+            # A leader that has lost its snapshots adds a queue again. Then all replicas start over with it.
+            self.by_id[queue_id] = QueueState(queue_id, start_offset)
 
     def clamp(self, offset: int) -> int:
         """How far the log may be trimmed towards `offset` without dropping an unsettled message."""

@@ -93,7 +93,7 @@ class WorkSession:
         """Everything there is to say, in one message."""
         self._woken = False
         request, acks = pb.WorkRequest(renew=renew), []
-        jobs = [self._outbox.popleft() for _ in range(min(len(self._outbox), SETTLEMENTS_MAX))]
+        jobs = self._next_jobs()
         for job in jobs:
             if self.held.get(job.offset) is job:
                 del self.held[job.offset]
@@ -114,6 +114,13 @@ class WorkSession:
             request.credit = max(0, self.prefetch - self._unsettled - self._credit)
             self._credit += request.credit
         return request if renew or request.sequence or request.credit else None
+
+    def _next_jobs(self) -> list[Job]:
+        """Refusals name offsets, so two deliveries of one message must not share a request."""
+        jobs: dict[int, Job] = {}
+        while self._outbox and len(jobs) < SETTLEMENTS_MAX and (offset := self._outbox[0].offset) not in jobs:
+            jobs[offset] = self._outbox.popleft()
+        return list(jobs.values())
 
     def on_response(self, response: pb.WorkResponse) -> list[Job]:
         """Handle a response without an error, and return the new jobs."""

@@ -1,0 +1,178 @@
+"""The rules of a queue, on a log in memory and a manual clock."""
+
+import random
+
+import pytest
+
+from quorumlog.node.clock import ClusterClock, ManualClock
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.queues import create_queue, with_defaults
+from quorumlog.node.queues import calls, dispatcher
+from quorumlog.node.queues.log import MemoryLog
+from quorumlog.node.timers import Timers
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+
+
+class Queue:
+    def __init__(self, **policy):
+        self.clock, self.timers, self.log, self.dead, self.leases = ManualClock(), Timers(), MemoryLog(), [], {}
+        queue = pb.Queue(name="q", policy=with_defaults("q", pb.QueuePolicy(**policy)))
+        self.dispatcher = dispatcher.Dispatcher(
+            queue, self.route, self.log.state, self.log, ClusterClock(self.clock), self.timers, random.Random(1)
+        )
+
+    def route(self, record, message, done):
+        self.dead.append((record.value, message.reason))
+        done(None)
+
+    def run(self, seconds=0):
+        self.clock.advance(seconds)
+        while self.timers.run(self.clock.now()):
+            pass
+
+    def send(self, *values, key=None, **options):
+        headers = [pb.Header(name="ql-" + name.replace("_", "-"), value=value) for name, value in options.items()]
+        for value in values:
+            self.log.append(pb.Record(value=value, key=key, headers=headers), self.clock.wall_ms())
+        self.dispatcher.wake()
+        self.run()
+
+    def call(self, function, *request):
+        replies = []
+        function(self.dispatcher, *request, replies.append)
+        self.run()
+        (reply,) = replies
+        return reply
+
+    def receive(self, count=10):
+        got = self.call(calls.receive, pb.ReceiveRequest(max_messages=count)).deliveries
+        for serial, record in enumerate(got.records, got.first_serial):
+            self.leases[record.value] = pb.Lease(offset=record.offset, leader_epoch=got.leader_epoch, serial=serial)
+        return [record.value for record in got.records]
+
+    def settle(self, value, action, **more):
+        return self.call(calls.settle, [pb.Settlement(lease=self.leases[value], action=action, **more)])
+
+    def stream(self, worker_id, credit):
+        got, workers = [], self.dispatcher.workers
+        worker = workers.attach(pb.WorkOpen(worker_id=worker_id), lambda one: got.extend(one.deliveries.records))
+        workers.on_request(worker, pb.WorkRequest(credit=credit))
+        self.run()
+        return worker, got
+
+
+def test_backoff_doubles_up_to_its_limit_and_then_the_message_dies():
+    queue = Queue(max_attempts=4, backoff_max_ms=3000)
+    queue.send(b"a")
+    for shortest, longest in ((1, 1.25), (2, 2.5), (3, 3), (0.1, 1)):
+        assert queue.receive() == [b"a"]
+        queue.settle(b"a", "NACK")
+        queue.run(shortest - 0.01)
+        assert queue.receive() == []
+        queue.run(longest - shortest + 0.02)
+    assert queue.dead == [(b"a", "max_attempts")]
+
+
+def test_an_immediate_requeue_keeps_its_place_without_limit():
+    queue = Queue(max_attempts=0, backoff_min_ms=0)
+    queue.send(b"a", b"b")
+    for _ in range(100):
+        assert queue.receive(1) == [b"a"]
+        queue.settle(b"a", "NACK")
+
+
+def test_after_its_lease_only_an_ack_counts():
+    queue = Queue()
+    queue.send(b"a", b"b")
+    queue.receive()
+    queue.run(20)
+    queue.settle(b"a", "RENEW")
+    queue.run(20)
+    stats = queue.dispatcher.stats()
+    assert (stats.ready, stats.leased, stats.oldest_age_ms) == (1, 1, 40_000)
+    assert queue.settle(b"b", "REJECT").refused == queue.settle(b"b", "ACK").refused == [1]
+    assert (queue.receive(), queue.dead) == ([], [])
+    assert queue.settle(b"a", 99).error.code == pb.UNSUPPORTED_VERSION
+    assert queue.settle(b"a", "NACK", delay_ms=1 << 63).error.code == pb.INVALID_REQUEST
+
+
+def test_streams_take_turns_and_a_silent_one_gets_no_more():
+    queue = Queue()
+    (first, one), (_, two) = queue.stream(1, 10), queue.stream(2, 10)
+    queue.send(b"a", b"b", b"c")
+    assert (len(one), len(two)) == (2, 1)
+    queue.dispatcher.workers.detach(first)
+    queue.run()
+    queue.run(31)
+    assert (len(two), queue.receive()) == (3, [b"a", b"b", b"c"])
+
+
+def test_a_stream_that_is_not_read_gets_no_more():
+    queue = Queue()
+    queue.send(*[bytes(600_000)] * 5)
+    worker, got = queue.stream(1, 10)
+    assert len(got) == 2
+    queue.dispatcher.workers.on_written(worker)
+    queue.run()
+    assert len(got) == 4
+
+
+def test_a_failing_key_blocks_only_itself():
+    queue = Queue(ordered_by_key=True)
+    queue.send(b"a1", b"a2", key=b"a")
+    queue.send(b"b1", key=b"b")
+    queue.send(b"x", b"y")
+    assert queue.receive() == [b"a1", b"b1", b"x", b"y"]
+    queue.settle(b"a1", "NACK", delay_ms=0)
+    assert queue.receive() == [b"a1"]
+    queue.settle(b"a1", "REJECT")
+    assert queue.receive() == [b"a2"]
+
+
+def test_malformed_options_are_ignored_and_priorities_are_capped():
+    queue = Queue(max_priority=2)
+    queue.send(b"bad", priority=b"-1", ttl_ms=b"9" * 5000)
+    queue.send(b"top", priority=b"2")
+    queue.send(b"above", priority=b"200")
+    assert queue.receive() == [b"top", b"above", b"bad"]
+
+
+def test_messages_expire_at_the_head_and_on_delivery():
+    queue = Queue(ttl_ms=5000)
+    queue.send(b"a")
+    queue.send(b"short", ttl_ms=b"10")
+    queue.send(b"b", b"c", ttl_ms=b"99999")
+    queue.run(1)
+    assert queue.receive(2) == [b"a", b"b"]
+    queue.run(5)
+    assert queue.dead == [(b"short", "expired"), (b"c", "expired")]
+
+
+@pytest.mark.parametrize("limit", [{"max_length": 2}, {"max_bytes": 4}])
+def test_a_full_queue_drops_its_head_or_refuses(limit):
+    queue = Queue(drop_head=True, **limit)
+    queue.send(b"aa", b"bb", b"cc")
+    assert (queue.dead, queue.receive()) == ([(b"aa", "overflow")], [b"bb", b"cc"])
+    queue = Queue(**limit)
+    queue.send(b"aa")
+    assert queue.dispatcher.refusal(1, 1, 2) is None
+    assert queue.dispatcher.refusal(2, 1, 2).code == pb.QUEUE_FULL  # the uncommitted one counts
+
+
+def test_a_backlog_stores_no_rows_and_too_many_open_messages_pause_it(monkeypatch):
+    monkeypatch.setattr(dispatcher, "OPEN_MAX", 3)
+    queue = Queue()
+    queue.send(*[b"x"] * 5000)
+    assert len(queue.receive()) == 3
+    queue.run(2)
+    assert queue.log.state.stored().ByteSize() < 300
+    assert "new messages wait" in queue.dispatcher.stats().problem
+    assert queue.call(calls.purge).purged == 4997
+    assert len(queue.call(calls.peek, pb.PeekQueueRequest(max_messages=10)).deliveries.records) == 3
+
+
+def test_a_cluster_below_the_feature_level_refuses_queues():
+    catalogue = Catalogue()
+    catalogue.founding = internal_pb2.Founding()
+    assert "cluster upgrade" in create_queue(catalogue, pb.CreateQueueRequest(name="q"), None).hint

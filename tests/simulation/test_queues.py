@@ -1,0 +1,268 @@
+"""Queues on a simulated cluster: commits, failover, retention and dead letters, with the client's own session."""
+
+import random
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.core.queues.session import WorkSession
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.broker.handlers import queue_log
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.queues import backlog, dispatcher, state
+from quorumlog.node.replica import snapshots
+from quorumlog.node.storage.log import raft_log
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.rows import rows_to_batch
+from tests.simulation.scenes import (
+    acked,
+    answer,
+    batch,
+    founded,
+    isolate,
+    leader,
+    leaders,
+    others,
+    produce,
+    replica_of,
+    restart,
+    values_on,
+)
+
+CONTEXT = RequestContext("test")
+SOURCE = pb.QueuePartition(queue="t")
+
+
+@pytest.fixture(autouse=True)
+def small(monkeypatch):
+    """Short logs get snapshots, several blocks and many reads."""
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
+    monkeypatch.setattr(backlog, "BLOCK_OFFSETS", 4)
+    monkeypatch.setattr(state, "BLOCK_OFFSETS", 4)
+    monkeypatch.setattr(dispatcher, "WINDOW_MAX", 4)
+    monkeypatch.setattr(queue_log, "READ_BYTES", 100)
+    monkeypatch.setattr(queue_log, "SEGMENTS_MAX", queue_log.LOADS_MAX)
+
+
+def call(world, node, method, request):
+    replies = []
+    getattr(QueuesApi(node.api), method)(CONTEXT, request, replies.append)
+    node.pump()
+    return answer(world, replies)
+
+
+def with_queue(world, topic="", **policy):
+    follower = next(node for node in world.nodes.values() if not node.broker.cluster.takes_requests)
+    request = pb.CreateQueueRequest(name="t", topic=topic, policy=pb.QueuePolicy(**policy))
+    assert call(world, follower, "change_queue", request).queue.name == "t"
+    leader(world)
+    world.run(0.3)
+    return world
+
+
+def stats(world):
+    return call(world, leader(world), "describe_queue", SOURCE)
+
+
+def send(world, *values):
+    for value in values:
+        acked(world, produce(leader(world), batch([value])))
+
+
+def transfer(world, topic):
+    node, replies = leader(world, topic=topic), []
+    request = pb.TransferLeadershipRequest(topic=topic, to_node_id=others(world, node)[0].node_id)
+    node.api.transfer_leadership(CONTEXT, request, replies.append)
+    node.pump()
+    assert not answer(world, replies).HasField("error")
+
+
+class Worker:
+    """Follows the newest leader."""
+
+    def __init__(self, world, worker_id, prefetch=1):
+        self.world, self.session = world, WorkSession(SOURCE, worker_id, prefetch, lambda: None)
+        self.jobs, self.inbox = [], []
+        self.node = self.broker = self.stream = None
+
+    def step(self):
+        while self.inbox and not self.inbox[0].HasField("error"):
+            self.jobs += self.session.on_response(self.inbox.pop(0))
+        if not (led := leaders(self.world)):
+            return
+        if self.inbox or led[0].broker is not self.broker:
+            self.node, self.broker, self.inbox = led[0], led[0].broker, []
+            self.stream = QueuesApi(self.node.api).work(CONTEXT, self.inbox.append)
+            self.stream.on_request(self.session.open_request())
+        self.stream.on_request(self.session.next_request(renew=True))
+        self.node.pump()
+
+
+def work(world, *workers, seconds=0.4):
+    for _ in range(round(seconds / 0.02)):
+        for worker in workers:
+            worker.step()
+        world.run(0.02)
+
+
+def test_an_ack_is_confirmed_only_after_its_commit_and_survives_a_restart():
+    world = with_queue(founded())
+    send(world, b"a", b"b")
+    work(world, worker := Worker(world, 1))
+    for node in world.nodes.values():
+        node.hold_syncs()
+    future = worker.jobs[0].ack()
+    work(world, worker, seconds=0.1)
+    assert (future.done, [job.value for job in worker.jobs]) == (False, [b"a", b"b"])
+    for node in world.nodes.values():
+        node.release_syncs()
+    work(world, worker)
+    future.result(0)
+    for node in world.nodes.values():
+        restart(world, node)
+    leader(world)
+    work(world, late := Worker(world, 2, 5), seconds=3)
+    assert [(job.value, job.attempt, job.redelivered) for job in late.jobs] == [(b"b", 1, True)]
+
+
+def test_a_new_leader_waits_for_workers_to_claim_their_jobs():
+    world = with_queue(founded())
+    send(world, b"a", b"b")
+    work(world, busy := Worker(world, 1))
+    leader(world).crash()
+    leader(world)
+    work(world, idle := Worker(world, 2, 5), seconds=1)
+    assert idle.jobs == []
+    work(world, idle, busy)
+    assert ([job.value for job in idle.jobs], busy.jobs[0].lost) == ([b"b"], False)
+
+
+@pytest.mark.parametrize("attached", [False, True])
+def test_the_log_is_trimmed_up_to_the_first_unsettled_message(attached):
+    world = founded()
+    if attached:
+        create_topic(world, "t", 1, {"retention.ms": "1"})
+    with_queue(world, "t" * attached)
+    send(world, *[b"x" * 300] * 20)
+    work(world, worker := Worker(world, 1, 20), seconds=1)
+    slow = worker.jobs.pop(7)
+    for job in worker.jobs:
+        job.ack()
+    work(world, worker, seconds=1)
+    node = leader(world)
+    node.broker.retention._trim(replica_of(node), 20, replica_of(node).applied)  # as if it knew no queue
+    work(world, worker)
+    assert {replica_of(node).log_start_offset for node in world.nodes.values()} == {7}
+    slow.ack()
+    work(world, worker, seconds=1)
+    assert all(replica_of(node).log.size_bytes < 1000 for node in world.nodes.values())
+
+
+def test_a_dead_letter_stays_until_its_target_has_it_and_resends_do_not_double_it():
+    world = with_queue(founded())
+    send(world, b"a")
+    work(world, worker := Worker(world, 1))
+    if leader(world) is leader(world, topic="t.dead"):
+        transfer(world, "t.dead")
+    source, target = leader(world), leader(world, topic="t.dead")
+    assert source is not target
+    answers = source.broker.internal_producer
+    answers.on_packet = lambda *_: None
+    worker.jobs[0].reject()
+    work(world, worker, seconds=2)
+    assert stats(world).dying == 1
+    del answers.on_packet
+    target.crash()
+    work(world, worker, seconds=4)
+    assert (stats(world).dying, values_on(world, source, topic="t.dead")) == (0, [b"a"])
+
+
+def test_a_leader_with_old_metadata_keeps_a_queue_that_it_does_not_know():
+    world = with_queue(founded())
+    send(world, b"a")
+    node = leader(world)
+    catalogue = node.broker.catalogue
+    queue, version = catalogue.queues["t"], catalogue.catalogue_version
+    catalogue.remove_queue("t")
+    catalogue.catalogue_version = queue.queue_id - 1
+    node.pump()
+    world.run(0.1)
+    assert queue.queue_id in replica_of(node).partition.queues.by_id
+    catalogue.set_queue(queue)
+    catalogue.catalogue_version = version
+
+
+def test_a_leader_that_has_lost_the_state_delivers_all_that_is_left():
+    world = with_queue(founded())
+    send(world, b"a", b"b")
+    work(world, worker := Worker(world, 1, 2))
+    worker.jobs[1].ack()
+    work(world, worker)
+    replica_of(others(world, leader(world))[0]).partition.queues = state.PartitionQueues()
+    transfer(world, "t")
+    work(world, late := Worker(world, 2, 2))
+    assert [job.value for job in late.jobs] == [b"a", b"b"]
+    assert len({replica_of(node).partition.snapshot() for node in world.nodes.values()}) == 1
+
+
+def test_the_internal_producer_answers_for_each_record():
+    world = with_queue(founded(), max_length=3)
+    node, errors = others(world, leader(world))[0], []
+    topic_id = node.broker.catalogue.queues["t"].topic_id
+    for value in (b"a", bytes(2 << 20), b"b", b"c", b"d"):
+        node.broker.internal_producer.send(topic_id, 0, pb.Record(value=value), errors.append)
+    node.pump()
+    world.run(2)
+    assert [error and error.code for error in errors] == [None, pb.RECORD_TOO_LARGE, None, None, pb.QUEUE_FULL]
+    assert values_on(world, node) == [b"a", b"b", b"c"]
+    (restored := Catalogue()).restore(node.broker.catalogue.snapshot())
+    assert restored.queues_of(topic_id) == (node.broker.catalogue.queues["t"],)
+
+
+@pytest.mark.sweep(quick=4)
+@pytest.mark.parametrize("seed", range(20))
+def test_every_message_ends_acked_or_dead_across_failovers(seed):
+    rng, ordered = random.Random(seed), bool(seed % 2)
+    policy = {"ordered_by_key": True} if ordered else {"max_priority": 5}
+    world = with_queue(founded(seed), max_attempts=3, backoff_min_ms=30, **policy)
+    for first in range(0, 120, 4):
+        rows = pb.Rows()
+        for number in range(first, first + 4):
+            row = rows.records.add(value=b"%d" % number, key=b"%d" % (number % 7))
+            row.headers.add(name="ql-priority", value=b"%d" % rng.randrange(6))
+        acked(world, produce(leader(world), rows_to_batch(rows, 1)))
+    workers, seen, acks = [Worker(world, number, number) for number in (1, 2, 3)], {}, {}
+    for turn in range(2000):
+        if turn in (10, 60, 110):
+            world.heal()
+            rng.choice((isolate, restart))(world, leader(world))
+        for node in world.nodes.values():
+            replica_of(node).log.drop_tail()
+        for worker in workers:
+            known = len(worker.jobs)
+            worker.step()
+            for job in worker.jobs[known:]:
+                assert job.value == b"%d" % job.offset
+                assert job.redelivered or job.offset not in seen
+                assert seen.get(job.offset, 1) <= job.attempt <= 3
+                assert job.offset not in acks
+                assert not ordered or (job.offset + 7 not in seen and (job.offset < 7 or job.offset - 7 in seen))
+                seen[job.offset] = job.attempt
+            if worker.jobs and rng.random() < 0.7:
+                job = worker.jobs.pop(rng.randrange(len(worker.jobs)))
+                if rng.random() < 0.5:
+                    acks[job.offset] = job.ack()
+                else:
+                    rng.choice((job.nack, job.nack, job.release, job.reject))()
+        world.run(0.02)
+        if any(replica_of(node).partition.queues.clamp(120) == 120 for node in leaders(world)):
+            break
+    world.heal()
+    work(world, *workers, seconds=2)
+    dead = {int(value) for value in values_on(world, leader(world, topic="t.dead"), topic="t.dead")}
+    assert sorted([*dead, *acks]) == list(range(120))
+    assert all(future.exception(0) is None for future in acks.values())
+    assert len({replica_of(node).partition.snapshot() for node in world.nodes.values()}) == 1
