@@ -10,7 +10,7 @@ from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
-from quorumlog.node.groups.kafka.errors import GroupError, group_error
+from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.messages import (
     BatchResult,
     Heartbeat,
@@ -128,7 +128,7 @@ class KafkaGroupsApi:
 
             def found(coordinator: KafkaCoordinator | pb.Error) -> None:
                 if isinstance(coordinator, pb.Error):
-                    reply(failure(group_error(coordinator)))
+                    reply(failure(GroupError.NOT_COORDINATOR))
                 elif not coordinator.is_valid_id(group):
                     reply(failure(GroupError.INVALID_GROUP_ID))
                 else:

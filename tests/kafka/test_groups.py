@@ -12,6 +12,7 @@ import kafka
 import pytest
 
 from quorumlog.node.groups.kafka.embedded import decode_assignment
+from quorumlog.proto.murmur2 import partition_for_key
 from tests.kafka.cluster import WAIT, KafkaCluster, fresh, until
 from tests.kafka.members import PROTOCOLS, Group, result_of
 from tests.kafka.wire import Wire
@@ -107,6 +108,36 @@ def test_a_static_member_restarts_without_a_rebalance(group, protocol):
     again = group.join(protocol, group_instance_id="a")
     group.settle()
     assert (again.owned, second.revoked) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["librdkafka", "aiokafka"])
+def test_a_consumer_finds_its_offset_although_the_coordinator_has_just_moved(cluster, group, library):
+    cluster.send(group.topic, [b"done", b"next"])
+    cluster.native.groups.reset(group.name, group.topic, to={0: 1})
+
+    def move():
+        partition = partition_for_key(group.name.encode(), len(cluster.leaders("__groups")))
+        cluster.native.cluster.transfer("__groups", partition, coordinator_of(cluster, group.name) % 3 + 1)
+
+    async def committed():
+        where = aiokafka.TopicPartition(group.topic, 0)
+        async with (
+            asyncio.timeout(WAIT),
+            aiokafka.AIOKafkaConsumer(bootstrap_servers=cluster.kafka, group_id=group.name) as client,
+        ):
+            assert await client.committed(where) == 1
+            await asyncio.to_thread(move)
+            return await client.committed(where)
+
+    if library == "aiokafka":
+        assert asyncio.run(committed()) == 1
+        return
+    with closing(cluster.consumer(group.name)) as client:
+        assert client.committed([ck.TopicPartition(group.topic, 0)], WAIT)[0].offset == 1
+        move()
+        client.assign([ck.TopicPartition(group.topic, 0)])
+        assert client.poll(WAIT).value() == b"next"
 
 
 def test_administration(cluster, group):

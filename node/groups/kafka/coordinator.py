@@ -138,7 +138,8 @@ class KafkaCoordinator(HeartbeatCoordinator):
 
         # A stale catalogue must not turn into "nothing committed", which resets the consumer's position.
         partitions = self._partitions_of(name) if wanted is None else map(self._resolve, wanted)
-        self._hear_of(partitions, answer, lambda behind: reply(OffsetsResult(group_error(behind))))
+        retry = OffsetsResult(GroupError.COORDINATOR_LOAD_IN_PROGRESS)  # the one error here that all clients retry
+        self._hear_of(partitions, answer, lambda behind: reply(retry))
 
     def _committed(self, group: Group, named: NamedPartition) -> Offset:
         partition = self._resolve(named)

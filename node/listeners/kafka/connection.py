@@ -37,6 +37,7 @@ class Connection:
     def __init__(self, node: NodeState, link: Link) -> None:
         self.node = node
         self.link = link
+        self.client_software = ""
         self.requests_read = 0
         self.refusals = Refusals()
         self._slice_end = 0.0

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.messages import BatchResult, NamedPartition, Offset, OffsetsResult, Sender
 from quorumlog.node.listeners.kafka.call import Api, Call
-from quorumlog.node.listeners.kafka.codec import Message
+from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
 from quorumlog.node.listeners.kafka.group_calls import by_topic, for_each, groups_api
 
 
@@ -45,7 +46,10 @@ def _offset_fetch(call: Call) -> None:
     def fetch(name: str, done: Callable[[Message], None]) -> None:
         def fetched(result: OffsetsResult) -> None:
             offsets = result.offsets
-            if result.error and call.version < 2:  # it has no field for an error of the group
+            if result.error == GroupError.NOT_COORDINATOR and wanted[name] and _is_librdkafka(call):
+                # It would not ask again, and never start these partitions. After a disconnect it does.
+                raise ProtocolError("the group's coordinator has moved; the client will reconnect")
+            if result.error:  # aiokafka ignores the group's error, and would reset its position
                 offsets = [Offset(*named) for named in wanted[name] or ()]
             done(
                 {"error_code": result.error, "topics": _topics((one.topic, _row(one, result.error)) for one in offsets)}
@@ -60,6 +64,10 @@ def _offset_fetch(call: Call) -> None:
         for_each(call, wanted, fetch, answer)
     else:
         fetch(call.request["group_id"], call.reply)
+
+
+def _is_librdkafka(call: Call) -> bool:
+    return any(name in call.connection.client_software for name in ("rdkafka", "confluent-kafka"))
 
 
 def _row(offset: Offset, error: int) -> Message:

@@ -15,7 +15,7 @@ from quorumlog.node.listeners.kafka import (
     metadata,
     produce,
 )
-from quorumlog.node.listeners.kafka.call import Api
+from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 
 
@@ -25,6 +25,11 @@ def supported_versions() -> list[Message]:
         {"api_key": key, "min_version": api.versions[0], "max_version": api.versions[1]}
         for key, api in sorted(APIS.items())
     ]
+
+
+def _api_versions(call: Call) -> None:
+    call.connection.client_software = call.request["client_software_name"][:100]
+    call.reply({"api_keys": supported_versions()})
 
 
 API_VERSIONS: Final = Api(
@@ -44,7 +49,7 @@ API_VERSIONS: Final = Api(
             max_version int16
         throttle_time_ms int32 1+
     """,
-    handle=lambda call: call.reply({"api_keys": supported_versions()}),
+    handle=_api_versions,
 )
 
 APIS: Final[dict[int, Api]] = {

@@ -174,7 +174,7 @@ def test_a_coordinator_with_stale_metadata_makes_clients_retry(world):
     world.up_to_date = False
     replies = Client(world).ask(world.coordinator.offset_commit, Sender(""), [Offset("new", 0, 5)])
     world.coordinator.offset_fetch(GROUP, [("new", 0)], replies.append)
-    assert [result.error for result in replies] == [GroupError.COORDINATOR_NOT_AVAILABLE] * 2
+    assert [result.error.name for result in replies] == ["COORDINATOR_NOT_AVAILABLE", "COORDINATOR_LOAD_IN_PROGRESS"]
 
 
 def test_an_unreadable_assignment_counts_as_empty():
