@@ -13,7 +13,7 @@ from quorumlog.cli.program import full_parser
 def test_every_example_parses_and_is_in_the_help_of_its_command(capsys):
     parser = full_parser()
     for example in EXAMPLES:
-        words = shlex.split(example.partition("quorumlog ")[2].partition(" > ")[0])
+        words = shlex.split(example.partition("quorumlog ")[2].partition(" > ")[0].partition(" -- ")[0])
         assert callable(parser.parse_args(words).run)
         with pytest.raises(SystemExit):
             parser.parse_args([*words, "--help"])

@@ -46,7 +46,10 @@ def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
     cluster.found()
     assert next(watch).status == HealthCheckResponse.SERVING
     watch.cancel()
-    assert serving(node) == {"", "quorumlog.v1.Admin", "quorumlog.v1.Log", "quorumlog.v1.Groups"}
+    assert serving(node) == {
+        "",
+        *(f"quorumlog.v1.{name}" for name in ("Admin", "Log", "Groups", "Queues", "Scheduling")),
+    }
     eventually("it is ready", lambda: get(address, "/readyz") == (200, "ok\n"))
 
     cluster.node(3).kill()
