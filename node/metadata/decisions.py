@@ -112,8 +112,10 @@ def add_partitions(
         refusal = _refuse_assignments(catalogue, request.assignments, added, replicas)
         if refusal := refusal or _refuse_replicas(catalogue, topic.name, replicas):
             return refusal
+        existing = (partition.replicas for partition in topic.partitions)
+        placed = place(placement_nodes(catalogue, unfit), added, replicas, rng, existing)
         command.placements.extend(
-            _assigned(request.assignments) or _placements(placement_nodes(catalogue, unfit), added, replicas, rng)
+            _assigned(request.assignments) or (internal_pb2.Placement(replicas=one) for one in placed)
         )
     return command
 

@@ -68,12 +68,18 @@ class _Load:
     tie: dict[int, float] = field(default_factory=dict)
 
 
-def place(nodes: Iterable[PlacementNode], partitions: int, replicas: int, rng: random.Random) -> list[tuple[int, ...]]:
-    """Return for each partition of a new topic the node ids of its replicas, the preferred leader first.
+def place(
+    nodes: Iterable[PlacementNode],
+    partitions: int,
+    replicas: int,
+    rng: random.Random,
+    existing: Iterable[Sequence[int]] = (),
+) -> list[tuple[int, ...]]:
+    """Return for each new partition of a topic the node ids of its replicas, the preferred leader first.
 
     Never two replicas of a partition on one host while another host has a node without one; racks likewise, where
     given. Within that, nodes that are fit come first, and replicas and preferred leaders are even over those; what
-    the nodes have already decides which get one more than others.
+    the nodes have already decides which get one more than others. `existing` are the topic's earlier partitions.
     The same arguments and generator state give the same answer. Needs `1 <= replicas <= len(nodes)`.
     """
     by_id = {node.node_id: node for node in sorted(nodes, key=lambda node: node.node_id)}
@@ -82,6 +88,9 @@ def place(nodes: Iterable[PlacementNode], partitions: int, replicas: int, rng: r
         replicas=Shares(Counter({node_id: node.replicas for node_id, node in by_id.items()})),
         leaders=Shares(Counter({node_id: node.leaders for node_id, node in by_id.items()})),
     )
+    for earlier in existing:
+        load.replicas.own.update(earlier)
+        load.leaders.own.update(earlier[:1])
     sets: list[list[int]] = []
     for _ in range(partitions):
         load.tie = {node_id: rng.random() for node_id in by_id}

@@ -110,6 +110,16 @@ def test_added_partitions_are_not_denied_by_a_stale_node_and_survive_a_restart()
     assert answer(world, produce(stale, batch([b"x"]), partition=2)).error.code == pb.UNKNOWN_PARTITION
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_added_partitions_keep_the_topic_even_on_an_uneven_cluster(replicas):
+    world, _ = with_topic()
+    node = controller(world)
+    ask(world, node, "create_topic", pb.CreateTopicRequest(name="skew", assignments=[{"replicas": [1]}] * 5))
+    ask(world, node, "create_topic", pb.CreateTopicRequest(name="u", partitions=2, replicas=replicas))
+    grown = ask(world, node, "add_partitions", pb.AddPartitionsRequest(name="u", total=3)).topic
+    assert {partition.replicas[0] for partition in grown.partitions} == {1, 2, 3}
+
+
 @pytest.mark.parametrize(("before", "start"), [(21, 21), (-1, 24)])
 def test_deleted_records_stay_deleted_on_every_replica_and_free_their_space(before, start):
     world, _ = with_topic(configs={"retention.ms": "-1"})
