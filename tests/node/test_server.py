@@ -298,7 +298,7 @@ def test_a_node_that_is_long_at_its_database_says_so_and_is_not_given_up(
                 assert diagnosis.message.startswith("node 1 is still opening its database")
                 assert diagnosis.fix.startswith("wait")
                 assert [node.state for node in (await client.cluster.status()).nodes] == ["starting", "member"]
-                with pytest.raises(NotYetAvailable, match=r"node 1 is still opening .* may have more"):
+                with pytest.raises(NotYetAvailable, match=r"node 1 is still opening .* may have newer records"):
                     await client.cluster.recover_all(accept_loss=True, timeout=1.0)
                 await go_on()
                 assert await client.cluster.recover_all(accept_loss=True) == {}
