@@ -59,7 +59,7 @@ class Requester:
     async def request(self, topic: str, value: object, key: object, headers: Headers, timeout: float | None) -> Reply:
         """See `Client.request`."""
         request_id, sent = next(self._request_ids), None
-        answer = self._waiting[request_id] = asyncio.get_running_loop().create_future()
+        answer = self._waiting[request_id] = asyncio.Future[Reply | QuorumlogError]()
         try:
             async with within(timeout):
                 await self._opened.wait()

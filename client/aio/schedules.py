@@ -68,12 +68,13 @@ class Schedules:
         async def call(connection: Connection, seconds: float) -> pb.ProduceResult:
             return (await connection.log.ProduceOnce(pb.ProduceRequest(batches=[batch]), timeout=seconds)).results[0]
 
-        while True:  # again only if another client deletes it at this moment
+        while True:
             await self._cluster.ask_partition_leader(topic, partition, call, deadline.left())
             found = {one.partition: one for one in await self.list(topic, timeout=deadline.left()) if one.name == name}
-            if (stored := found.pop(partition, None)) is not None:
-                await self._delete([*found.values()], deadline)  # it had another key before
+            if (stored := found.pop(partition, None)) is not None and not found:
                 return stored
+            # It had another key before. Put it again afterwards: a concurrent put may be deleting this one.
+            await self._delete([*found.values()], deadline)
 
     async def delete(self, name: str, topic: str | None = None, *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
         """Delete a schedule. Returns False if there was none.
