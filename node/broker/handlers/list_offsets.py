@@ -93,6 +93,10 @@ class ListOffsetsHandler:
         if isinstance(found, client_pb2.Error):
             done(_failed(wanted, found))
             return
+        if found.topic.internal:
+            internal = f"topic {found.topic.name!r} is internal and has no offsets"
+            done(_failed(wanted, make_error(client_pb2.INVALID_REQUEST, internal, hint="name one of your own topics")))
+            return
         replica = found.replica
         if replica is None or not replica.leads:
             done(_failed(wanted, self._router.not_leader(found)))
