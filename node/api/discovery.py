@@ -20,14 +20,19 @@ class Endpoint(NamedTuple):
     rack: str | None
 
 
-def live_endpoints(api: ClientApi, context: RequestContext) -> dict[int, Endpoint]:
-    """By node id: the live nodes that have the caller's listener. It never raises, so callbacks may use it."""
+def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float = 0.0) -> dict[int, Endpoint]:
+    """By node id: the live nodes that have the caller's listener. It never raises, so callbacks may use it.
+
+    A lost node is included until `grace_seconds` after it was last heard.
+    """
     broker, found = api.host.broker, {}
     assert broker is not None, "the request was admitted"
     for node_id, node in sorted(broker.catalogue.nodes.items()):
         is_self = node_id == broker.node_id
         address = dict(broker.endpoints if is_self else node.endpoints).get(context.listener)
-        if address and (is_self or broker.liveness.is_alive(node_id)):
+        peer = broker.liveness.peers.get(node_id)
+        heard = peer is not None and (peer.alive or broker.clock.now() < peer.heard_at + grace_seconds)
+        if address and (is_self or heard):
             found[node_id] = Endpoint(*split_address(address, context.listener), node.rack or None)
     return found
 

@@ -165,7 +165,8 @@ class _TcpLink(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.writable = True
-        self._reserve_unsent()
+        self._output.release(self._unsent_bytes)
+        self._unsent_bytes = 0
         if self._handler is not None:
             self._handler.on_writable()
 
@@ -177,12 +178,9 @@ class _TcpLink(asyncio.Protocol):
         if not self._socket.is_closing():
             self._active_at = self._owner.throttle.clock.now()
             self._socket.write(data if self._tls is None else self._tls.output(data))
-            self._reserve_unsent()
-
-    def _reserve_unsent(self) -> None:
-        unsent_bytes = 0 if self.writable else self._socket.get_write_buffer_size()
-        self._output.release(self._unsent_bytes - unsent_bytes)
-        self._unsent_bytes = unsent_bytes
+            if not self.writable:  # all of it stays in memory until its last byte is sent
+                self._output.hold(len(data))
+                self._unsent_bytes += len(data)
 
     def set_reading(self, reading: bool) -> None:
         if reading != self._reading and not self._socket.is_closing():

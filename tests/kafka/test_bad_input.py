@@ -67,7 +67,7 @@ def test_a_bad_batch_is_refused_and_the_connection_stays(cluster):
         assert produce(wire, topic, batch_of(), acks=2)[0] == Code.INVALID_REQUIRED_ACKS
         assert produce(wire, topic, batch_of(), partition=-1)[0] == Code.UNKNOWN_TOPIC_OR_PARTITION
         assert produce(wire, "__groups", batch_of())[0] == Code.INVALID_TOPIC_EXCEPTION
-        (listed,) = wire.call("ListOffsets", 1, topics=[{"name": "__groups", "partitions": [{}] }])["topics"]
+        (listed,) = wire.call("ListOffsets", 1, topics=[{"name": "__groups", "partitions": [{}]}])["topics"]
         assert listed["partitions"][0]["error_code"] == Code.INVALID_REQUEST
         with pytest.raises(Exception, match="Broker: Message size too large"):
             cluster.send(topic, [bytes(5000)])

@@ -90,9 +90,9 @@ class Call:
         """The client's IP address."""
         return self.connection.link.host
 
-    def brokers(self) -> dict[int, Endpoint]:
+    def brokers(self, grace_seconds: float = 0.0) -> dict[int, Endpoint]:
         """The live nodes, with their addresses for the listener that this client came through."""
-        return live_endpoints(self.api, self.context)
+        return live_endpoints(self.api, self.context, grace_seconds)
 
     def reply(self, response: Message | None) -> None:
         """Finish the request; None sends nothing. Safe in any callback, and ignored once the call is done."""

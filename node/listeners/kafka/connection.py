@@ -40,6 +40,7 @@ class Connection:
         self.client_software = ""
         self.requests_read = 0
         self.refusals = Refusals()
+        self.metadata_delayed_at = float("-inf")
         self._slice_end = 0.0
         self._request_bytes_max = budgets_of(node.config).request_bytes
         self._buffered = Reservation(node.api.pool, link.account, BASE_BYTES)

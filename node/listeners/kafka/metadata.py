@@ -22,6 +22,13 @@ AUTO_CREATE_WAIT_SECONDS: Final = 2.0
 AUTO_CREATES_PER_SECOND: Final = 20
 POLL_SECONDS: Final = 0.025
 
+# Each of these saves librdkafka a wait for its once-a-second topic scan after a leader has died.
+DETECTION_SECONDS: Final = 0.03
+"""A client can notice a dead node before this one does, so a refresh waits this long, at most once a second."""
+ELECTION_WAIT_SECONDS: Final = 0.4
+LOST_BROKER_SECONDS: Final = 3.0
+"""How long a dead node stays listed. librdkafka forgets a new leader that arrives with the old one's removal."""
+
 
 def cluster_id_text(cluster_id: bytes) -> str:
     """The cluster id as Kafka writes it."""
@@ -60,7 +67,12 @@ class _Lookup:
         if names:
             self._query.no_topics = not self._query.topics
             self._call.request["allow_auto_topic_creation"] = False
-        self._ask()
+        call = self._call
+        if self._query.topics and call.began > call.connection.metadata_delayed_at + 1 and len(call.brokers()) > 1:
+            call.connection.metadata_delayed_at = call.began
+            call.after(DETECTION_SECONDS, self._ask)
+        else:
+            self._ask()
 
     def _ask(self) -> None:
         self._call.api.metadata(self._call.context, self._query, self._call.then(self._on_metadata))
@@ -68,13 +80,15 @@ class _Lookup:
     def _on_metadata(self, found: pb.MetadataResponse) -> None:
         call, brokers = self._call, self._call.brokers()
         topics = [self._describe(topic, brokers) for topic in found.topics]
-        pending = any(_lacks_leader(topic) for topic in topics if topic["name"] in self._creating)
-        if pending and call.node.clock.now() < call.began + AUTO_CREATE_WAIT_SECONDS:
+        listed, waited = call.brokers(LOST_BROKER_SECONDS), call.node.clock.now() - call.began
+        leaderless = {topic["name"] for topic in topics if _lacks_leader(topic)}
+        creating = leaderless & self._creating.keys() and waited < AUTO_CREATE_WAIT_SECONDS
+        if creating or (leaderless and listed != brokers and waited < ELECTION_WAIT_SECONDS):
             call.after(POLL_SECONDS * (1 + len(topics) / 100), self._ask)
             return
         call.reply(
             {
-                "brokers": [{"node_id": node_id, **endpoint._asdict()} for node_id, endpoint in brokers.items()],
+                "brokers": [{"node_id": node_id, **endpoint._asdict()} for node_id, endpoint in listed.items()],
                 "cluster_id": cluster_id_text(found.cluster_id),
                 "controller_id": controller_id(call, found, brokers),
                 "topics": topics + self._unknown_ids,

@@ -1,0 +1,182 @@
+"""Failover, recovery, TLS, settings and limits, each on a cluster of its own."""
+
+import random
+import shutil
+import ssl
+from contextlib import ExitStack, closing, suppress
+
+import confluent_kafka as ck
+import pytest
+
+from quorumlog.node.listeners.kafka.errors import Code
+from quorumlog.node.listeners.kafka.layout import parse_layout
+from quorumlog.node.listeners.kafka.registry import APIS
+from tests.integration.cluster import LocalCluster, free_ports
+from tests.integration.test_cli import Program
+from tests.kafka.batches import batch_of, fetch, fetch_fields, produce
+from tests.kafka.cluster import LOG, WAIT, KafkaCluster, until
+from tests.kafka.wire import Wire, request
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def make_nodes(tmp_path):
+    made = []
+
+    def make(count, **settings):
+        made.append(LocalCluster(tmp_path, count))
+        for node, port in zip(made[0].nodes, free_ports(count), strict=True):
+            node.kafka = f"127.0.0.1:{port}"
+            node.configure(kafka_address=node.kafka, **settings)
+        return made[0]
+
+    yield make
+    made[0].clean_up()
+    for node in made[0].nodes:
+        assert "Traceback" not in node.output(), node.output()
+
+
+def described(wire, topic):
+    return wire.call("Metadata", 12, topics=[{"name": topic}])["topics"][0]
+
+
+def epoch_end(wire, topic, epoch):
+    response = wire.call("OffsetForLeaderEpoch", 4, topics=[{"topic": topic, "partitions": [{"leader_epoch": epoch}]}])
+    (found,) = response["topics"][0]["partitions"]
+    return found["leader_epoch"], found["end_offset"]
+
+
+def test_a_killed_leader_loses_and_doubles_nothing():
+    with KafkaCluster() as cluster, closing(cluster.consumer(auto_offset_reset="error")) as consumer:
+        topic, reports, read = cluster.topic(), [], []
+        producer = cluster.producer(enable_idempotence=True, batch_num_messages=10)
+        consumer.assign([ck.TopicPartition(topic, 0, 0)])
+        leader, expected = cluster.leaders(topic)[0], [(number, b"%d" % number) for number in range(6000)]
+
+        def has_read(count):
+            read.extend(consumer.consume(count - len(read), 0.1))
+            return len(read) == count
+
+        for number, value in expected:
+            producer.produce(topic, value, on_delivery=lambda _, message: reports.append(message))
+            if number == 100:
+                until(lambda: has_read(100))
+            if number == 5000:
+                until(lambda: has_read(110), pause=0)
+                cluster.dev.kill(leader)
+        assert producer.flush(WAIT) == 0
+        until(lambda: has_read(6000))
+        for messages in (reports, read, cluster.read(topic)):
+            assert [(message.offset(), message.value()) for message in messages] == expected
+        epochs = [message.leader_epoch() for message in read]
+        with cluster.wire(topic) as wire:
+            assert epoch_end(wire, topic, epochs[0]) == (epochs[0], epochs.count(epochs[0]))
+            assert epoch_end(wire, topic, epochs[-1] + 99) == (-1, -1)
+        for node_id in cluster.addresses.keys() - {leader}:
+            cluster.dev.kill(node_id)  # quicker than a shutdown without a majority
+
+
+def test_leaders_are_found_without_the_coordination_plane_and_recovery_shows_as_truncation(make_nodes):
+    nodes = make_nodes(3, coordination=False, kafka_auto_create_topics=False).up()
+    nodes.create_topic("orders", replicas=2)
+    leader = nodes.leader("orders")
+    follower, outsider = sorted(set(nodes.nodes) - {leader}, key=lambda node: node.replica("orders", 0) is None)
+    with Wire(outsider.kafka) as wire:
+        assert described(wire, "absent")["error_code"] == Code.UNKNOWN_TOPIC_OR_PARTITION
+        until(lambda: described(wire, "orders")["partitions"][0]["leader_id"] == leader.node_id)
+        before = described(wire, "orders")["partitions"][0]["leader_epoch"]
+        with Wire(leader.kafka) as old:
+            assert produce(old, "orders", batch_of()) == (0, 0)
+        leader.kill()
+        recover = ("cluster", "recover", "orders", 0, "--from", follower.node_id, "--accept-loss")
+        Program(nodes.bootstrap).run(*recover)
+        until(lambda: described(wire, "orders")["partitions"][0]["leader_id"] == follower.node_id)
+        after = described(wire, "orders")["partitions"][0]["leader_epoch"]
+    with Wire(follower.kafka) as wire:
+        assert produce(wire, "orders", batch_of()) == (0, 1)
+        assert fetch(wire, "orders", 5, current_leader_epoch=before)["error_code"] == Code.FENCED_LEADER_EPOCH
+        assert [epoch_end(wire, "orders", epoch) for epoch in (before, after)] == [(before, 1), (after, 2)]
+
+
+def test_tls_needs_a_client_certificate_and_follows_renewals(make_nodes, tmp_path):
+    pki, renewed = tmp_path / "pki", tmp_path / "renewed"
+    nodes = make_nodes(1, tls=pki / "node-1")
+    node, program, own = nodes.node(1), Program(nodes.bootstrap), pki / "client-app"
+    for folder in (pki, renewed):
+        program.run("cert", folder, "--node=1=127.0.0.1", "--client=app")
+    node.start()
+    until(lambda: "is uninitialized" in node.output())
+    program.run("cluster", "init", f"--node=1={node.peer_address}", "--tls", own, "--timeout", 60)
+    files = {"ca": "ca.crt", "certificate": "tls.crt", "key": "tls.key"}
+    settings = {"bootstrap.servers": node.kafka, "security.protocol": "SSL"}
+    settings |= {f"ssl.{kind}.location": str(own / name) for kind, name in files.items()}
+    producer, value = ck.Producer(settings, logger=LOG), random.Random(0).randbytes(500_000)
+    producer.produce("orders", value)
+    assert producer.flush(WAIT) == 0
+
+    def connect(authority, identity):
+        context = ssl.create_default_context(cafile=authority / "client-app/ca.crt")
+        if identity is not None:
+            context.load_cert_chain(identity / "client-app/tls.crt", identity / "client-app/tls.key")
+        return Wire(node.kafka, context)
+
+    for identity in (None, renewed):
+        with connect(pki, identity) as wire, pytest.raises((ssl.SSLError, ConnectionError)):
+            wire.call("ApiVersions", 0)
+    with Wire(node.kafka) as plain:
+        plain.send("ApiVersions", 0)
+        until(lambda: node.output().count("this port needs TLS and a client certificate") == 3)
+    shutil.copytree(renewed / "node-1", pki / "node-1", dirs_exist_ok=True)
+    until(lambda: "reloaded its TLS files" in node.output())
+    with connect(renewed, renewed) as wire:
+        assert value in fetch(wire, "orders")["records"]
+
+
+def test_the_second_listener_and_the_limits(make_nodes):
+    (port,) = free_ports(1)
+    second = {"kafka_external_address": f"127.0.0.1:{port}", "kafka_external_advertised": "outside.example:19092"}
+    node = (
+        make_nodes(1, connections_max=16, memory_bytes=512 << 20, kafka_auto_create_partitions=2, **second).up().node(1)
+    )
+    with Wire(f"127.0.0.1:{port}") as wire, ExitStack() as stack:
+        (broker,) = wire.call("Metadata", 12)["brokers"]
+        assert (broker["host"], broker["port"]) == ("outside.example", 19092)
+        assert len(until(lambda: described(wire, "large")["partitions"])) == 2
+        Program(node.client_address).run("produce", "large", "--partition", 0, stdin=("x" * 900_000 + "\n") * 9)
+        *others, excess = [stack.enter_context(Wire(node.kafka)) for _ in range(16)]
+        assert excess.is_closed()
+        greedy = fetch_fields("large", partition_max_bytes=1 << 30) | {"max_bytes": 1 << 30}
+        for never_reads in others:
+            never_reads.socket.sendall(request("Fetch", 4, **greedy) * 1000)
+        until(lambda: "in requests or unread responses" in node.output(), "the node to shed them")
+        stack.close()
+        until(lambda: fetch(wire, "large")["records"])
+        assert "(connections_max)" in node.output()
+        assert node.stop() == 0
+
+
+def extreme(rng, kind, fields=()):
+    if kind == "{}":
+        return {f.name: None if f.nullable and rng.random() < 0.2 else extreme(rng, f.type, f.fields) for f in fields}
+    if kind.startswith("[]"):
+        return [extreme(rng, kind[2:] or "{}", fields) for _ in range(rng.choice((0, 1, 1, 2)))]
+    if kind.startswith("int"):
+        limit = 1 << int(kind[3:]) - 1
+        return rng.choice((-limit, -3, -1, -1, 0, 0, 0, 1, 2, min(limit - 1, 10_000), limit - 1))
+    strings = ("", "t", "t", "t", "t", "consumer", "__groups", "\0\n", "x" * 32767)
+    choices = {"bool": (False, True), "string": strings, "bytes": (b"", batch_of()), "uuid": (bytes(16), b"u" * 16)}
+    return rng.choice(choices[kind])
+
+
+def test_extreme_values_in_any_api_cause_no_internal_error(make_nodes):
+    node, rng = make_nodes(1).up().node(1), random.Random(1)
+    for api in APIS.values():
+        for _ in range(40):
+            with Wire(node.kafka) as wire, suppress(TimeoutError):
+                described(wire, "t")
+                wire.send(api.name, rng.randint(*api.versions), **extreme(rng, "{}", parse_layout(api.request)))
+                wire.socket.settimeout(0.05)  # long polls and joins are abandoned
+                wire.is_closed()
+    assert node.stop() == 0
+    assert "internal error" not in node.output()
