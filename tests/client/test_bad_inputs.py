@@ -64,7 +64,7 @@ def test_numbers_that_do_not_fit_the_wire_are_refused_with_the_fix(cluster: Fake
     with quorumlog.connect(cluster.bootstrap) as client:
         with pytest.raises(quorumlog.InvalidRequest, match=r"partition of orders=0\.5 is of type float"):
             client.consumer(partitions={"orders": [0.5]})  # type: ignore[list-item] # what is tested
-        with pytest.raises(quorumlog.InvalidRequest, match=r"no mapping.*\{\"orders\": \[0, 1\]\}"):
+        with pytest.raises(quorumlog.InvalidRequest, match=r"not a mapping.*\{\"orders\": \[0, 1\]\}"):
             client.consumer(partitions=["orders"])  # type: ignore[arg-type] # what is tested
         with pytest.raises(quorumlog.InvalidRequest, match="max_wait=inf is too long"):
             client.consumer("orders", max_wait=float("inf"))
@@ -79,11 +79,11 @@ def test_numbers_that_do_not_fit_the_wire_are_refused_with_the_fix(cluster: Fake
 def test_an_int_is_no_position_where_it_may_mean_an_offset_or_a_time(cluster: FakeCluster) -> None:
     fill(cluster, "orders", 1, 10)
     with quorumlog.connect(cluster.bootstrap) as client:
-        with pytest.raises(quorumlog.InvalidRequest, match=r"start=5 is no time.*offsets as partitions={"):
+        with pytest.raises(quorumlog.InvalidRequest, match=r"start=5 is not a time.*offsets as partitions={"):
             client.consumer("orders", start=5)
-        with pytest.raises(quorumlog.InvalidRequest, match=r"at=5 is no time.*a datetime or a float\)"):
+        with pytest.raises(quorumlog.InvalidRequest, match=r"at=5 is not a time.*a datetime or a float\)"):
             client.offsets("orders", at=5)
-        with pytest.raises(quorumlog.InvalidRequest, match=r"to=5 is no time.*offsets as to={0: 5}"):
+        with pytest.raises(quorumlog.InvalidRequest, match=r"to=5 is not a time.*offsets as to={0: 5}"):
             client.groups.reset("g", "orders", to=5)
         with client.consumer("orders", start=1005.0, stop=7) as consumer:
             assert [record.offset for record in consumer] == [5, 6]
@@ -221,7 +221,7 @@ def test_a_search_for_leaders_that_breaks_is_told_to_who_sends(cluster: FakeClus
     with quorumlog.connect(cluster.bootstrap, on_waiting=broken) as client:
         producer = client.producer()
         future = producer.send("orders", b"v")
-        with pytest.raises(quorumlog.DeliveryFailed, match="finding out who leads ended with ZeroDivisionError"):
+        with pytest.raises(quorumlog.DeliveryFailed, match="the leader lookup ended with ZeroDivisionError"):
             future.result(10)
         with pytest.raises(quorumlog.DeliveryFailed):
             producer.close()
@@ -233,6 +233,6 @@ def test_a_search_for_leaders_that_breaks_is_told_to_who_reads(cluster: FakeClus
     with (
         quorumlog.connect(cluster.bootstrap, on_waiting=broken) as client,
         client.consumer("orders") as consumer,
-        pytest.raises(quorumlog.Fatal, match="finding out who leads ended with ZeroDivisionError"),
+        pytest.raises(quorumlog.Fatal, match="the leader lookup ended with ZeroDivisionError"),
     ):
         consumer.poll(timeout=10.0)

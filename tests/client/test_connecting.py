@@ -82,7 +82,7 @@ def test_a_node_that_is_merely_late_is_not_called_broken() -> None:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         with pytest.raises(quorumlog.TimedOut, match=f"{address} did not answer in time") as caught:
             quorumlog.connect(address, timeout=0.3)
-    assert "more time" in caught.value.hint
+    assert "raise the timeout" in caught.value.hint
 
 
 def test_finding_out_why_a_node_does_not_answer_can_be_cancelled_at_any_step(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -218,7 +218,7 @@ def test_batches_whose_taking_was_interrupted_are_not_skipped(
     start(consumer, 0)
     answer(consumer, only(consumer.fetches(0.0)), batch(0, 3))
     with monkeypatch.context() as interrupted:
-        interrupted.setattr("quorumlog.core.consumer.fetcher.Chunk", Mock(side_effect=interruption))
+        interrupted.setattr("quorumlog.core.consumer.cursor.Chunk.__init__", Mock(side_effect=interruption))
         with pytest.raises(interruption):
             consumer.take()
     chunk = consumer.take()

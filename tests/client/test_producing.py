@@ -513,7 +513,7 @@ def test_a_signal_handler_in_the_middle_of_a_send_is_refused_what_would_wait_for
         sent = producer.send("orders", b"b")
 
         def handle(*_: object) -> None:
-            with pytest.raises(quorumlog.InvalidRequest, match="let it set a flag or raise an exception"):
+            with pytest.raises(quorumlog.InvalidRequest, match="set a flag or raise an exception"):
                 use(client, producer, sent)
 
         def interrupted(*record: Any) -> int:
