@@ -132,6 +132,11 @@ def test_greenlets_wait_side_by_side_and_see_no_event_loop(app):
         reader = gevent.spawn(read)
         gevent.joinall([gevent.spawn(send) for _ in range(20)], raise_error=True)
         assert len(reader.get()) == 20
+
+        client.queues.create(queue := TOPIC + "-jobs")
+        producer.send(queue, "job")
+        with client.worker(queue) as worker:
+            next(iter(worker)).ack().result(20)
     """
     assert app.run(code, GEVENT) == ""
 

@@ -92,7 +92,7 @@ def test_files_that_a_client_cannot_use_are_refused_before_it_dials(pki: Pki) ->
 
     mixed = pki.client()
     shutil.copy(pki.node(1) / "tls.key", mixed)
-    for folder, said in ((mixed, "the key of that one"), (pki.folder, "cannot read .*ca.crt"), (True, "is not a folder")):
+    for folder, said in ((mixed, "the key of that one"), (pki.folder, "cannot read .*ca.crt"), (True, "not a folder")):
         with pytest.raises(InvalidRequest, match=said):
             asyncio.run(connect(folder))
 
