@@ -19,6 +19,7 @@ from quorumlog.util.process import PROCESS, on_exit, watch_pool_termination, wat
 EXIT_SECONDS = 5.0
 """How long the end of a program or event loop waits for each client that is still open."""
 _FAILED_BATCHES_MAX = 100
+_GRPC_SETTLE_SECONDS = 0.02
 
 _log = logging.getLogger("quorumlog")
 
@@ -37,7 +38,6 @@ class Lifetime:
         self._dropped: dict[int, Producer[Any, Any]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._shutdown_hook = self._until_loop_ends()
         weakref.finalize(cluster, self._spawn, self.close).atexit = False
 
     async def start(self) -> None:
@@ -46,14 +46,14 @@ class Lifetime:
             self._loop = asyncio.get_running_loop()
             _OPEN.add(self)
             watch_worker_exit()
-            await anext(self._shutdown_hook)
+            if self._loop not in _SHUTDOWN_HOOKS:
+                hook = _SHUTDOWN_HOOKS[self._loop] = _until_shutdown(self._loop)
+                await anext(hook)
 
     async def close(self) -> None:
-        """Close the connections and detach from the loop."""
+        """Close the connections."""
         await self._pool.close()
         _OPEN.discard(self)
-        if not getattr(self._shutdown_hook, "ag_running", False):
-            await self._shutdown_hook.aclose()
 
     # -- producers
 
@@ -102,16 +102,6 @@ class Lifetime:
 
     # -- the end of the loop or the program
 
-    async def _until_loop_ends(self) -> AsyncGenerator[None, None]:
-        """`asyncio.run` closes asynchronous generators last, after the program's own tasks have cleaned up."""
-        try:
-            yield
-        finally:
-            if self in _OPEN and asyncio._get_running_loop() is self._loop and self._process == PROCESS.generation:
-                # Otherwise the loop warns of each generator that starts from now on. It restores the hooks itself.
-                sys.set_asyncgen_hooks(firstiter=None)
-                await self._finish()
-
     async def _finish(self) -> None:
         self.closing = True
         deadline = Deadline(EXIT_SECONDS)
@@ -140,6 +130,23 @@ class Lifetime:
 
 # A forked child keeps its parent's entries: collecting their gRPC objects there could hang.
 _OPEN: set[Lifetime] = set()
+_SHUTDOWN_HOOKS: dict[asyncio.AbstractEventLoop, AsyncGenerator[None, None]] = {}
+
+
+async def _until_shutdown(loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+    """`asyncio.run` closes asynchronous generators last, after the program's own tasks have cleaned up."""
+    process = PROCESS.generation
+    try:
+        yield
+    finally:
+        if loop.is_running() and process == PROCESS.generation:
+            del _SHUTDOWN_HOOKS[loop]
+            # Otherwise the loop warns of each generator that starts from now on. It restores the hooks itself.
+            sys.set_asyncgen_hooks(firstiter=None)
+            await asyncio.gather(*(lifetime._finish() for lifetime in list(_OPEN) if lifetime._loop is loop))
+            # grpcio completes cancelled calls a moment later, and has no way to wait for that. If their loop is
+            # closed by then, it leaks their sockets and logs "Event loop is closed" in another client's loop.
+            await asyncio.sleep(_GRPC_SETTLE_SECONDS)
 
 
 @on_exit

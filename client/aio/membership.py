@@ -1,4 +1,4 @@
-"""Carries a group member's session: finds the coordinator, keeps the stream, and runs what its events ask for."""
+"""A group member's partitions: assignment, revocation, callbacks and commits."""
 
 import asyncio
 import contextlib
@@ -10,37 +10,28 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
-from grpc import aio
-
-from quorumlog.aio.channels import rpc_failed
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Cluster, Deadline
-from quorumlog.aio.coordinator import find_coordinator, who_coordinates
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.group_session import GroupSession
 from quorumlog.aio.timeouts import within
 from quorumlog.core.consumer import commits
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.fetcher import FetchCore
-from quorumlog.core.consumer.group_member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
+from quorumlog.core.consumer.group_member import Assigned, Committed, Event, Lost, Member, Positions, Revoked
 from quorumlog.errors import (
     Closed,
     Fatal,
     Fenced,
-    NotCoordinator,
     Outcome,
     QuorumlogError,
-    TimedOut,
     unexpected,
 )
-from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
 from quorumlog.waiting import timed_out
 
 COMMIT_SECONDS = 1.0
-SILENCE_SHARE = 0.6
 _COMMIT_ANSWER_SECONDS = 5.0
-# Of a session timeout: a ping is missing by then, for nodes send five in one.
-_PING_SHARE = 0.25
 # Enough for an election. Who goes without a word keeps its partitions from the others for a session timeout.
 LEAVE_SECONDS = 5.0
 # How long a commit or close waits for partitions to come back after this process was stalled.
@@ -49,7 +40,6 @@ REJOIN_SECONDS = 5.0
 _log = logging.getLogger("quorumlog")
 
 Callback = Callable[[set[TopicPartition]], Awaitable[None]]
-GroupCall = aio.StreamStreamCall[pb.GroupRequest, pb.GroupResponse]
 
 
 @dataclass(slots=True)
@@ -71,15 +61,11 @@ class _Drained:
     holding: "asyncio.Task[None] | None"
 
 
-class _TopicsChanged(Exception):
-    """The session must be opened again, with the new topics."""
-
-
 class _Closing:
     """The consumer is being closed: the last event."""
 
 
-class Membership:
+class Membership(GroupSession):
     """The loop side of a group member.
 
     Args:
@@ -108,30 +94,21 @@ class Membership:
         on_lost: Callback | None,
         on_change: Callable[[], None],
     ) -> None:
-        self._error: QuorumlogError | None = None
+        super().__init__(cluster, member, on_change)
         self._raised: QuorumlogError | None = None
-        self._cluster = cluster
-        self._member = member
         self._fetch = fetch
         self._auto_commit = auto_commit
         self._release_timeout = release_timeout
         self._on_assign = on_assign
         self._on_revoke = on_revoke
         self._on_lost = on_lost
-        self._on_change = on_change
-        self._coordinator = ""
-        self._out = asyncio.Event()
         self._handed_back = asyncio.Event()
         self._draining: dict[TopicPartition, Cursor] = {}
         self._gone: dict[TopicPartition, Cursor] = {}
         self._assigned: dict[TopicPartition, Assigned] = {}
-        self._commits: dict[int, asyncio.Future[Committed]] = {}
         self._told: set[TopicPartition] = set()
         self._events: asyncio.Queue[Event | _Drained | _Closing] = asyncio.Queue(maxsize=1024)
         self._holding: dict[TopicPartition, asyncio.Task[None]] = {}
-        self._joined = asyncio.Event()
-        self._outside_since = monotonic()
-        """Since when it has been looking for a coordinator, where it has none."""
         self._closing = False
         self._lost: dict[TopicPartition, Cursor] = {}
         """The progress in partitions that were lost with the session, kept in case they come back."""
@@ -139,9 +116,6 @@ class Membership:
         self._last_stall = -math.inf, 0.0
         """When the event loop last ran late, and by how many seconds."""
         self._rejoin = Deadline(0)
-        self._trouble: QuorumlogError | None = None
-        self._read_scope: asyncio.Timeout | None = None
-        self._joined_topics = member.topics
         works = self._run(), self._work(), self._tick()
         self._tasks = [asyncio.ensure_future(self._guarded(work)) for work in works]
 
@@ -159,125 +133,7 @@ class Membership:
         if self._error is not None:
             raise self._error.with_traceback(None)
 
-    # -- the session
-
-    def subscribe(self, topics: Collection[str]) -> None:
-        """Change the topics. The member rejoins on a new stream, and keeps its partitions meanwhile."""
-        self._member.topics = sorted(topics)
-        if self._read_scope is not None and not self._read_scope.expired():
-            self._read_scope.reschedule(-math.inf)
-
-    async def _run(self) -> None:
-        failures = 0
-        while self._member.may_be_member or not self._member.leaving:
-            try:
-                await self._session()
-                return
-            except _TopicsChanged:
-                self._hang_up()
-                continue
-            except QuorumlogError as error:
-                self._trouble = error
-                heard = self._joined.is_set()
-                self._hang_up()
-                if not error.may_pass and error.code not in ("UNKNOWN_MEMBER", "STALE_MEMBER_EPOCH"):
-                    self._error = error
-                    self._on_change()
-                    return
-                hint = error.leader
-                self._coordinator = hint if hint and hint != self._coordinator else ""
-                failures = 1 if heard else failures + 1
-                if failures == 1:
-                    self._outside_since = monotonic()
-                self._cluster.mention(error, self._outside_since)
-                wait = 0.0 if hint and failures == 1 else full_jitter(failures, self._cluster.rng)
-            await asyncio.sleep(wait)
-
-    def _hang_up(self) -> None:
-        self._member.disconnected()
-        self._joined.clear()
-        for waiting in self._commits.values():
-            waiting.cancel()
-        self._commits.clear()
-
-    async def _session(self) -> None:
-        if not self._coordinator:
-            self._coordinator = await find_coordinator(self._cluster, self._member.group, ATTEMPT_SECONDS)
-        address = self._coordinator
-        async with self._cluster.unless_succeeded(address, who_coordinates(self._member.group), self._overdue):
-            await self._talk(address)
-
-    def _overdue(self) -> bool:
-        member = self._member
-        asks = self._commits or member.leaving or not member.joined
-        return member.silent_seconds(monotonic()) > (STALLED_SECONDS if asks else member.session_timeout * _PING_SHARE)
-
-    async def _talk(self, address: str) -> None:
-        """Return once the member has left."""
-        connection = await self._cluster.pool.get(address, ATTEMPT_SECONDS)
-        call = connection.groups.GroupSession()
-        self._member.connected()
-        self._joined_topics = self._member.topics
-        self._out.set()
-        writer = asyncio.ensure_future(self._write(call))
-        try:
-            await self._read(call, address)
-        except aio.AioRpcError as error:
-            self._coordinator = ""
-            raise rpc_failed(address, error) from error
-        finally:
-            writer.cancel()
-            call.cancel()
-            await asyncio.gather(writer, return_exceptions=True)
-
-    async def _read(self, call: GroupCall, address: str) -> None:
-        while True:
-            if self._member.topics is not self._joined_topics:
-                raise _TopicsChanged
-            # A stream may outlive its coordinator. Pings come several times per session timeout; after more than half
-            # of one without any, there is still time to come back to a new coordinator before it gives up on this
-            # member.
-            try:
-                async with within(self._member.session_timeout * SILENCE_SHARE) as self._read_scope:
-                    response = await call.read()
-            except TimeoutError:
-                if self._member.topics is not self._joined_topics:
-                    continue
-                raise TimedOut(
-                    f"the coordinator {address} stopped sending heartbeats", hint="it may be paused"
-                ) from None
-            finally:
-                self._read_scope = None
-            if response is aio.EOF:
-                if self._member.leaving:
-                    return
-                raise NotCoordinator(
-                    f"the coordinator {address} ended the session", hint="the client looks for the new coordinator"
-                )
-            assert isinstance(response, pb.GroupResponse)
-            for event in self._member.received(response, monotonic()):
-                if isinstance(event, Ended):
-                    raise event.error
-                if isinstance(event, Committed):
-                    self._committed(event)
-                else:
-                    await self._enqueue(event)
-            if self._member.joined:
-                self._joined.set()
-                self._trouble = None
-            if self._member.outbox:
-                self._out.set()
-
-    async def _write(self, call: GroupCall) -> None:
-        while True:
-            await self._out.wait()
-            self._out.clear()
-            while self._member.outbox:
-                request = self._member.outbox.pop(0)
-                try:
-                    await call.write(request)
-                except (aio.AioRpcError, asyncio.InvalidStateError):
-                    return  # the reader sees the end as well, and why
+    # -- session expiry
 
     async def _tick(self) -> None:
         """Commit what is done, and notice when the session has expired on this side."""

@@ -80,7 +80,7 @@ def test_a_client_is_told_what_does_not_fit(
 def test_a_client_at_the_peer_port_is_told_so(pki: Pki, tmp_path: Path) -> None:
     async def story() -> None:
         async with running(1, tmp_path / "data", tls=pki.node(1)) as node:
-            with pytest.raises(Fatal, match="is the port at which a node talks to the other nodes"):
+            with pytest.raises(Fatal, match="is the peer port of a node"):
                 await aio.connect(node.identify().peer_address, tls=pki.client())
 
     asyncio.run(story())
