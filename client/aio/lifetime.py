@@ -96,7 +96,7 @@ class Lifetime:
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
 
-        if self._loop is not None and self._process == PROCESS.generation:
+        if self in _OPEN and self._loop is not None and self._process == PROCESS.generation:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(start)
 
@@ -117,7 +117,9 @@ class Lifetime:
         loop = self._loop
         if loop is None or self._process != PROCESS.generation:
             return
-        if not loop.is_closed() and asyncio._get_running_loop() is None:
+        # Running the loop also resumes the program's own tasks, so it is done only for the sake of records.
+        waiting = any(one._core is not None and one._core.unsettled for one in self.producers())
+        if waiting and not loop.is_closed() and asyncio._get_running_loop() is None:
             if not loop.is_running():
                 loop.run_until_complete(self._finish())
             elif not self.closing:

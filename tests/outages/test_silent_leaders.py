@@ -12,7 +12,7 @@ import pytest
 
 from quorumlog.aio import Consumer, connect
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, CERTAIN_SECONDS, METADATA_SECONDS, Cluster
-from quorumlog.aio.membership import find_coordinator
+from quorumlog.aio.coordinator import find_coordinator
 from quorumlog.chaos.outages.sites import CLIENTS
 from quorumlog.errors import InvalidRequest, Outcome, Retriable, TopicExists
 from quorumlog.proto import client_pb2 as pb
