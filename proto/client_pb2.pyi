@@ -3099,6 +3099,7 @@ class StatusResponse(_message.Message):
     CATCHING_UP_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_MAX_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
     incarnation: _builtins.bytes
@@ -3143,6 +3144,10 @@ class StatusResponse(_message.Message):
     def produced(self) -> Global___ProducedStatus:
         """unset unless the node is a member"""
 
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueStats]:
+        """of the partitions that this node leads"""
+
     def __init__(
         self,
         *,
@@ -3165,10 +3170,11 @@ class StatusResponse(_message.Message):
         catching_up: _builtins.bool = ...,
         feature_level: _builtins.int = ...,
         feature_level_max: _builtins.int = ...,
+        queues: _abc.Iterable[Global___QueueStats] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "queues", b"queues", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4241,6 +4247,86 @@ class PurgeQueueResponse(_message.Message):
 Global___PurgeQueueResponse: _TypeAlias = PurgeQueueResponse  # noqa: Y015
 
 @_typing.final
+class RedriveQueueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    TO_FIELD_NUMBER: _builtins.int
+    MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    queue: _builtins.str
+    """the queue whose messages died"""
+    partition: _builtins.int
+    """of its dead-letter queue"""
+    to: _builtins.str
+    """send copies to this topic instead"""
+    max_messages: _builtins.int
+    """0, and at most: 500"""
+    offset: _builtins.int
+    """0 at first, then next_offset of the last response"""
+    end_offset: _builtins.int
+    """0 at first, then as in the last response: what dies again meanwhile stays"""
+    def __init__(
+        self,
+        *,
+        queue: _builtins.str = ...,
+        partition: _builtins.int = ...,
+        to: _builtins.str = ...,
+        max_messages: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        end_offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "max_messages", b"max_messages", "offset", b"offset", "partition", b"partition", "queue", b"queue", "to", b"to"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedriveQueueRequest: _TypeAlias = RedriveQueueRequest  # noqa: Y015
+
+@_typing.final
+class RedriveQueueResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    MOVED_FIELD_NUMBER: _builtins.int
+    GONE_FIELD_NUMBER: _builtins.int
+    NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    moved: _builtins.int
+    gone: _builtins.int
+    """not moved, because retention has deleted the original records; use `to`"""
+    next_offset: _builtins.int
+    """call again while this is below end_offset and there is no failure"""
+    end_offset: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def failure(self) -> Global___Error:
+        """why some were not moved; they stay in the dead-letter queue"""
+
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        moved: _builtins.int = ...,
+        gone: _builtins.int = ...,
+        next_offset: _builtins.int = ...,
+        end_offset: _builtins.int = ...,
+        failure: Global___Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "error", b"error", "failure", b"failure", "gone", b"gone", "moved", b"moved", "next_offset", b"next_offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedriveQueueResponse: _TypeAlias = RedriveQueueResponse  # noqa: Y015
+
+@_typing.final
 class QueueStats(_message.Message):
     """One queue on one partition."""
 
@@ -4277,6 +4363,9 @@ class QueueStats(_message.Message):
     FLOOR_OFFSET_FIELD_NUMBER: _builtins.int
     TOTALS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    STATE_LOST_FIELD_NUMBER: _builtins.int
     ready: _builtins.int
     """including those that wait for their key"""
     leased: _builtins.int
@@ -4290,13 +4379,19 @@ class QueueStats(_message.Message):
     """the log is kept from here on"""
     problem: _builtins.str
     """why messages do not move, if something blocks them"""
+    leader_epoch: _builtins.int
+    """Only in StatusResponse:"""
+    dead_letters: _builtins.str
+    """as in QueuePolicy"""
+    state_lost: _builtins.bool
+    """within the last hour it had to start again from the first record in the log"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
     def source(self) -> Global___QueuePartition: ...
     @_builtins.property
     def totals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """since creation: acked, retried, rejected, max_attempts, expired, overflow, purged"""
+        """since creation: acked, retried, rejected, max_attempts, expired, overflow, purged, redriven"""
 
     def __init__(
         self,
@@ -4312,10 +4407,13 @@ class QueueStats(_message.Message):
         floor_offset: _builtins.int = ...,
         totals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         problem: _builtins.str = ...,
+        leader_epoch: _builtins.int = ...,
+        dead_letters: _builtins.str = ...,
+        state_lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "leased", b"leased", "oldest_age_ms", b"oldest_age_ms", "problem", b"problem", "ready", b"ready", "source", b"source", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "leader_epoch", b"leader_epoch", "leased", b"leased", "oldest_age_ms", b"oldest_age_ms", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

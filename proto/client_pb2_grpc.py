@@ -1512,6 +1512,11 @@ class QueuesStub:
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.QueuePartition.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.FromString,
                 _registered_method=True)
+        self.RedriveQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/RedriveQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.RedriveQueueRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.RedriveQueueResponse.FromString,
+                _registered_method=True)
 
 
 class QueuesServicer:
@@ -1586,6 +1591,13 @@ class QueuesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RedriveQueue(self, request, context):
+        """Moves one batch of dead letters back. Goes to the leader of a partition of the dead-letter queue.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_QueuesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1638,6 +1650,11 @@ def add_QueuesServicer_to_server(servicer, server):
                     servicer.PurgeQueue,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.QueuePartition.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.SerializeToString,
+            ),
+            'RedriveQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.RedriveQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.RedriveQueueRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.RedriveQueueResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1913,6 +1930,33 @@ class Queues:
             '/quorumlog.v1.Queues/PurgeQueue',
             quorumlog_dot_proto_dot_client__pb2.QueuePartition.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.PurgeQueueResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RedriveQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/RedriveQueue',
+            quorumlog_dot_proto_dot_client__pb2.RedriveQueueRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.RedriveQueueResponse.FromString,
             options,
             channel_credentials,
             insecure,

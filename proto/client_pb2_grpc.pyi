@@ -476,6 +476,8 @@ class QueuesStub:
     """Unsettled messages in offset order. Leases nothing."""
     PurgeQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.QueuePartition, _client_pb2.PurgeQueueResponse]
     """Drops all messages that are ready or wait for a retry."""
+    RedriveQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.RedriveQueueRequest, _client_pb2.RedriveQueueResponse]
+    """Moves one batch of dead letters back. Goes to the leader of a partition of the dead-letter queue."""
 
 @_typing.type_check_only
 class QueuesAsyncStub(QueuesStub):
@@ -501,6 +503,8 @@ class QueuesAsyncStub(QueuesStub):
     """Unsettled messages in offset order. Leases nothing."""
     PurgeQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.QueuePartition, _client_pb2.PurgeQueueResponse]  # type: ignore[assignment]
     """Drops all messages that are ready or wait for a retry."""
+    RedriveQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.RedriveQueueRequest, _client_pb2.RedriveQueueResponse]  # type: ignore[assignment]
+    """Moves one batch of dead letters back. Goes to the leader of a partition of the dead-letter queue."""
 
 class QueuesServicer(metaclass=_abc_1.ABCMeta):
     """---------------------------------------------------------------------------------------------------------------------------
@@ -583,6 +587,14 @@ class QueuesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.PurgeQueueResponse, _abc.Awaitable[_client_pb2.PurgeQueueResponse]]:
         """Drops all messages that are ready or wait for a retry."""
+
+    @_abc_1.abstractmethod
+    def RedriveQueue(
+        self,
+        request: _client_pb2.RedriveQueueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.RedriveQueueResponse, _abc.Awaitable[_client_pb2.RedriveQueueResponse]]:
+        """Moves one batch of dead letters back. Goes to the leader of a partition of the dead-letter queue."""
 
 def add_QueuesServicer_to_server(servicer: QueuesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

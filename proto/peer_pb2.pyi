@@ -506,6 +506,8 @@ class Forwarded(_message.Message):
     REQUEST_FIELD_NUMBER: _builtins.int
     LEADER_OF_FIELD_NUMBER: _builtins.int
     LEADER_TERM_FIELD_NUMBER: _builtins.int
+    SETTLE_FIELD_NUMBER: _builtins.int
+    SETTLED_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     command: _builtins.bytes
     """internal.ClusterCommand; empty: only ask for `index`"""
@@ -513,6 +515,10 @@ class Forwarded(_message.Message):
     """instead of a command: asks a replica of this Raft group if it leads; from level 2"""
     leader_term: _builtins.int
     """with leader_of, the answer: the sender leads in this term"""
+    settle: _builtins.bytes
+    """client SettleRequest, for the leader of the queue's partition"""
+    settled: _builtins.bytes
+    """client WorkResponse, its answer"""
     @_builtins.property
     def request(self) -> Global___AdminRequest:
         """instead of a command; from feature level 2"""
@@ -525,12 +531,16 @@ class Forwarded(_message.Message):
         request: Global___AdminRequest | None = ...,
         leader_of: _builtins.int = ...,
         leader_term: _builtins.int = ...,
+        settle: _builtins.bytes = ...,
+        settled: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "leader_of", b"leader_of", "leader_term", b"leader_term", "request", b"request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "leader_of", b"leader_of", "leader_term", b"leader_term", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType_redrive: _TypeAlias = _typing.Literal["settle", "settled"]  # noqa: Y015
+    _WhichOneofArgType_redrive: _TypeAlias = _typing.Literal["redrive", b"redrive"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_redrive) -> _WhichOneofReturnType_redrive | None: ...
 
 Global___Forwarded: _TypeAlias = Forwarded  # noqa: Y015
 

@@ -6,7 +6,6 @@ from typing import Self, TypeVar
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Call, Cluster, Deadline
-from quorumlog.core.queues.session import SETTLEMENTS_MAX
 from quorumlog.core.queues.settings import queue_name
 from quorumlog.proto import client_pb2 as pb
 
@@ -61,26 +60,6 @@ class RemoteQueue:
         request = pb.PeekQueueRequest(source=self.source(partition), offset=offset, max_messages=count)
         return (await self._ask(partition, lambda to, t: to.queues.PeekQueue(request, timeout=t), deadline)).deliveries
 
-    async def receive(self, partition: int, count: int, deadline: Deadline) -> list[tuple[pb.Record, pb.Lease]]:
-        """Lease messages that are ready now."""
-        request = pb.ReceiveRequest(source=self.source(partition), max_messages=count)
-        got = (await self._ask(partition, lambda to, t: to.queues.Receive(request, timeout=t), deadline)).deliveries
-        return [
-            (record, pb.Lease(offset=record.offset, leader_epoch=got.leader_epoch, serial=serial, attempt=attempt))
-            for serial, (record, attempt) in enumerate(zip(got.records, got.attempts, strict=True), got.first_serial)
-        ]
-
-    async def settle(
-        self, partition: int, action: pb.Settlement.Action.ValueType, leases: list[pb.Lease], deadline: Deadline
-    ) -> set[int]:
-        """Apply one action to many leases. Returns the offsets that were refused."""
-
-        async def some(part: list[pb.Lease]) -> pb.WorkResponse:
-            settlements = [pb.Settlement(lease=lease, action=action) for lease in part]
-            request = pb.SettleRequest(source=self.source(partition), settlements=settlements)
-            return await self._ask(partition, lambda to, t: to.queues.Settle(request, timeout=t), deadline)
-
-        refused: set[int] = set()
-        for start in range(0, len(leases), SETTLEMENTS_MAX):
-            refused.update((await some(leases[start : start + SETTLEMENTS_MAX])).refused)
-        return refused
+    async def redrive(self, request: pb.RedriveQueueRequest, deadline: Deadline) -> pb.RedriveQueueResponse:
+        """Move one batch out of this dead-letter queue."""
+        return await self._ask(request.partition, lambda to, t: to.queues.RedriveQueue(request, timeout=t), deadline)

@@ -9,7 +9,7 @@ from quorumlog.aio.admin import DEFAULT_TIMEOUT, _written
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.queue_calls import RemoteQueue, list_queues
-from quorumlog.aio.redrive import Redrive
+from quorumlog.aio.redrive import redrive
 from quorumlog.core.consumer.positions import Where, one_of, text, to_start, whole_number
 from quorumlog.core.queues.job import headers_of
 from quorumlog.core.queues.settings import (
@@ -202,9 +202,9 @@ class Queues:
 
         Raises:
             InvalidRequest: retention has deleted some original records; use `to` for those.
-            DeliveryFailed: the target refused some. They stay in the dead-letter queue.
+            QuorumlogError: the target refused some, as with code `QUEUE_FULL`. They stay in the dead-letter queue.
         """
-        if rate is not None and not rate > 0:
+        if rate is not None and not (isinstance(rate, int | float) and rate > 0):
             raise InvalidRequest(f"rate={rate!r} is not possible", hint="give messages per second, above 0")
         deadline, most = _deadline(timeout), math.inf if limit is None else positive("limit", limit)
         origin = await RemoteQueue.find(self._cluster, name, deadline)
@@ -212,8 +212,8 @@ class Queues:
             hint = "name the queue whose messages died, not its dead-letter queue"
             raise InvalidRequest(f"queue {name!r} has no dead-letter queue", hint=hint)
         dead = await RemoteQueue.find(self._cluster, origin.queue.policy.dead_letters, deadline)
-        topic = to or (origin.queue.topic if origin.queue.owns_topic else None)
-        return await Redrive(origin, dead, topic, deadline.timeout).run(most, rate or math.inf)
+        topic = "" if to is None else text("to", to, "give the name of a topic")
+        return await redrive(dead, name, topic, limit=most, rate=rate or math.inf, timeout=deadline.timeout)
 
     async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> list[QueueInfo]:
         """Return all queues, by name."""

@@ -333,3 +333,32 @@ tests:
             exp_annotations:
               summary: the certificate of node-1 expires within 2 days
               runbook: deploy/runbooks/QuorumlogCertificateEnding.md
+
+  - name: an old message is a backlog, and an old dead letter has its own alert
+    interval: 1m
+    input_series:
+      - series: quorumlog_queue_oldest_age_seconds{job="quorumlog",instance="node-1",queue="emails",role="work"}
+        values: "1000+60x15"
+      - series: quorumlog_queue_oldest_age_seconds{job="quorumlog",instance="node-2",queue="emails.dead",role="dead_letters"}
+        values: "1000+60x15"
+      - series: quorumlog_queue_messages{job="quorumlog",instance="node-2",queue="emails",state="dead"}
+        values: "3x15"
+      - series: quorumlog_queue_messages{job="quorumlog",instance="node-2",queue="emails.dead",state="ready"}
+        values: "3x15"
+    alert_rule_test:
+      - { alertname: QuorumlogQueueBacklog, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogQueueBacklog
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, queue: emails }
+            exp_annotations:
+              summary: a message has waited over 15 minutes in queue emails
+              runbook: deploy/runbooks/QuorumlogQueueBacklog.md
+      - { alertname: QuorumlogDeadLetters, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogDeadLetters
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, queue: emails }
+            exp_annotations:
+              summary: queue emails has dead letters
+              runbook: deploy/runbooks/QuorumlogDeadLetters.md

@@ -140,6 +140,22 @@ groups:
           summary: "group {{ $labels.messaging_consumer_group_name }} is over 15 minutes behind in {{ $labels.messaging_destination_name }}"
           runbook: deploy/runbooks/QuorumlogConsumerLag.md
 
+      - alert: QuorumlogQueueBacklog
+        expr: max by (job, queue) (quorumlog_queue_oldest_age_seconds{job=~"quorumlog.*",role="work"}) > 900
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "a message has waited over 15 minutes in queue {{ $labels.queue }}"
+          runbook: deploy/runbooks/QuorumlogQueueBacklog.md
+
+      - alert: QuorumlogDeadLetters
+        expr: sum by (job, queue) (quorumlog_queue_messages{job=~"quorumlog.*",state="dead"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "queue {{ $labels.queue }} has dead letters"
+          runbook: deploy/runbooks/QuorumlogDeadLetters.md
+
       - alert: QuorumlogCertificateEnding
         expr: quorumlog_tls_certificate_remaining_seconds{job=~"quorumlog.*"} < 14 * 86400 >= 2 * 86400
         for: 5m

@@ -122,6 +122,13 @@ class QueuesApi:
             if dispatcher := broker.queues.find(request, lambda error: reply(pb.PurgeQueueResponse(error=error))):
                 calls.purge(dispatcher, reply)
 
+    def redrive_queue(
+        self, context: RequestContext, request: pb.RedriveQueueRequest, reply: Reply[pb.RedriveQueueResponse]
+    ) -> None:
+        """Move one batch of dead letters back, on the leader of the dead-letter queue's partition."""
+        with self._api.serving(context, "redrive_queue") as broker:
+            broker.redrives.redrive(request, reply)
+
     def describe_queue(self, context: RequestContext, request: pb.QueuePartition, reply: Reply[pb.QueueStats]) -> None:
         """The counts of one partition."""
         with self._api.serving(context, "describe_queue") as broker:

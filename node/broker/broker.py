@@ -41,6 +41,7 @@ from quorumlog.node.broker.handlers.partition_reader import PartitionReader
 from quorumlog.node.broker.handlers.produce import ProduceHandler
 from quorumlog.node.broker.handlers.queue_admin import QueueAdminHandler
 from quorumlog.node.broker.handlers.queues import QueuesHandler
+from quorumlog.node.broker.handlers.redrive import RedriveHandler
 from quorumlog.node.broker.handlers.scheduling import SchedulingHandler
 from quorumlog.node.broker.handlers.status import StatusHandler
 from quorumlog.node.broker.handlers.subscribe import SubscribeHandler
@@ -373,6 +374,16 @@ class Broker(ReplicaHooks):
             rng=self._rng,
         )
         self.producing.queue_refusal = self.queues.refusal
+        self.redrives = RedriveHandler(
+            router=self.router,
+            queues=self.queues,
+            producer=self.internal_producer,
+            forward=self._send_forward,
+            catch_up=self.cluster.catch_up,
+            clock=self.clock,
+            timers=self.timers,
+            rng=self._rng,
+        )
 
     def _build_controller(self, opened: Opened) -> None:
         self.upgrades = ClusterUpgrade(self.node_id, self.catalogue, self.cluster, self.liveness)
@@ -442,6 +453,7 @@ class Broker(ReplicaHooks):
             gate=self.gate,
             produced=self.producing.produced,
             findings=self.findings,
+            queues=self.queues,
             snapshots=self.snapshots,
             scrubber=self.scrubber,
             entry_repair=self.entry_repair,
@@ -748,6 +760,8 @@ class Broker(ReplicaHooks):
     def _on_forwarded(self, sender: int, forwarded: peer_pb2.Forwarded) -> None:
         if forwarded.leader_of:
             self._leader_lookup.on_message(sender, forwarded)
+        elif forwarded.HasField("redrive"):
+            self.redrives.on_message(sender, forwarded)
         else:
             self.cluster.on_forwarded(sender, forwarded)
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from quorumlog.node.queues.dispatcher import OPEN_MAX, STEP_MAX, Dispatcher
+from quorumlog.node.queues.dispatcher import STEP_MAX, Dispatcher
 from quorumlog.node.queues.leases import check_settlements
 from quorumlog.node.queues.message import Status
 from quorumlog.node.queues.workers import UNWRITTEN_BYTES_MAX, Send
@@ -17,10 +17,10 @@ from quorumlog.proto.errors import make_error
 
 WAIT_MS_MAX: Final = 60_000
 
-_Response = TypeVar("_Response", pb.WorkResponse, pb.PurgeQueueResponse)
+_Response = TypeVar("_Response", pb.WorkResponse, pb.PurgeQueueResponse, pb.RedriveQueueResponse)
 
 
-class _Call(Generic[_Response]):
+class Call(Generic[_Response]):
     """A call that the dispatcher fails if it closes first."""
 
     def __init__(self, dispatcher: Dispatcher, response: _Response, reply: Callable[[_Response], None]) -> None:
@@ -29,18 +29,22 @@ class _Call(Generic[_Response]):
         self._reply: Callable[[_Response], None] = reply
 
     def repeat(self, step: Callable[[], None] | None) -> None:
+        """Run a step whenever the dispatcher runs; None only waits."""
         self._dispatcher.calls[self.fail] = step
         self._dispatcher.wake()
 
     def after_commit(self, action: Callable[[], None]) -> None:
+        """Continue once the changes so far are committed."""
         self.repeat(None)
         self._dispatcher.table.after_commit.append(action)
 
     def answer(self) -> None:
+        """Send `response`."""
         self._dispatcher.calls.pop(self.fail, None)
         self._reply(self.response)
 
     def fail(self, error: pb.Error) -> None:
+        """Send an error instead."""
         self.response = type(self.response)(error=error)
         self.answer()
 
@@ -53,7 +57,7 @@ def receive(dispatcher: Dispatcher, request: pb.ReceiveRequest, reply: Send) -> 
 
 def settle(dispatcher: Dispatcher, settlements: Sequence[pb.Settlement], reply: Send) -> None:
     """Apply settlements, and reply after their commit."""
-    call, pending = _Call(dispatcher, pb.WorkResponse(), reply), deque(settlements)
+    call, pending = Call(dispatcher, pb.WorkResponse(), reply), deque(settlements)
     reopened: list[int] = []
 
     def step() -> None:
@@ -61,8 +65,8 @@ def settle(dispatcher: Dispatcher, settlements: Sequence[pb.Settlement], reply: 
             one = pending[0]
             if one.action != pb.Settlement.REOPEN:
                 accepted = dispatcher.leases.settle(dispatcher.workers.polled, one)
-            elif len(dispatcher.table.open) >= OPEN_MAX:
-                message = f"queue {dispatcher.queue.name!r} has {OPEN_MAX} open messages"
+            elif dispatcher.table_full:
+                message = f"queue {dispatcher.queue.name!r} has {len(dispatcher.table.open)} open messages"
                 call.fail(make_error(pb.QUEUE_FULL, message, hint="let workers process them, then redrive the rest"))
                 return
             elif accepted := _reopen(dispatcher, one.lease):
@@ -99,13 +103,13 @@ def _reopen(dispatcher: Dispatcher, lease: pb.Lease) -> bool:
 
 def purge(dispatcher: Dispatcher, reply: Callable[[pb.PurgeQueueResponse], None]) -> None:
     """Drop the messages that wait."""
-    call = _Call(dispatcher, pb.PurgeQueueResponse(purged=dispatcher.table.purge()), reply)
+    call = Call(dispatcher, pb.PurgeQueueResponse(purged=dispatcher.table.purge()), reply)
     call.after_commit(call.answer)
 
 
 def peek(dispatcher: Dispatcher, request: pb.PeekQueueRequest, reply: Send) -> None:
     """Read unsettled messages in offset order."""
-    call, table, backlogs = _Call(dispatcher, pb.WorkResponse(), reply), dispatcher.table, dispatcher.backlogs
+    call, table, backlogs = Call(dispatcher, pb.WorkResponse(), reply), dispatcher.table, dispatcher.backlogs
     found, count = call.response.deliveries, min(request.max_messages or 1, STEP_MAX)
     offset, end, size_bytes = request.offset, dispatcher.log.end, 0
 

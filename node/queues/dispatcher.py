@@ -8,7 +8,7 @@ hold before it delivers anything. All changes are replicated in updates, of whic
 from __future__ import annotations
 
 import random
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -31,6 +31,11 @@ from quorumlog.proto.errors import make_error
 
 OPEN_MAX: Final = 100_000
 """Open messages; beyond it no new ones are delivered."""
+NODE_OPEN_MAX: Final = 500_000
+"""The same for all queues that a node leads."""
+OPEN_RESERVED: Final = 1000
+"""A queue may always open this many, so that failing queues do not stop healthy ones."""
+FULL_RETRY_SECONDS: Final = 1.0
 BLOCKED_MAX: Final = 10_000
 """Of those, messages that wait for their key."""
 DYING_MAX: Final = 10_000
@@ -47,6 +52,15 @@ TIMER_SECONDS_MAX: Final = 60.0
 """Due times are looked at this often, because the wall clock may jump."""
 
 
+class NodeUsage:
+    """What the dispatchers of a node add up to."""
+
+    def __init__(self) -> None:
+        self.open = 0
+        self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        """The `totals` that were counted on this node, by queue name."""
+
+
 class Dispatcher:
     """Runs on the node's timers. Call `wake` when the log has changed, and send no requests before `ready`."""
 
@@ -59,6 +73,7 @@ class Dispatcher:
         clock: ClusterClock,
         timers: Timers,
         rng: random.Random,
+        usage: NodeUsage | None = None,
     ) -> None:
         self.queue = queue
         self.log = log
@@ -71,6 +86,8 @@ class Dispatcher:
         """Unanswered calls: how to fail each, and its next step if it waits for records."""
         self._mover = DeadLetterMover(self.table, log, clock, self.wake)
         self._state = state
+        self._usage = usage or NodeUsage()
+        self._reported_open = 0
         self.clock = clock
         self._timers = timers
         self._timer: Timer | None = None
@@ -100,6 +117,7 @@ class Dispatcher:
     def close(self, error: pb.Error) -> None:
         """Stop, and give the error to everybody who waits."""
         self._closed = True
+        self._report_open()
         if self._timer is not None:
             self._timer.cancel()
         self.workers.close(error)
@@ -143,7 +161,13 @@ class Dispatcher:
                 if step is not None:
                     step()
         self._seen_end = self.log.end
+        self._report_open()
         self._commit()
+
+    def _report_open(self) -> None:
+        count = 0 if self._closed else len(self.table.open)
+        self._usage.open += count - self._reported_open
+        self._reported_open = count
 
     def _scan(self) -> None:
         self.backlogs.scan(2 * STEP_MAX)
@@ -198,7 +222,8 @@ class Dispatcher:
         table, waiting, steps = self.table, self.workers.waiting, 0
         for backlog in self.backlogs.by_priority.values():
             while waiting and (message := table.front(backlog)) is not None:
-                if message is backlog.head and self._table_full:
+                if message is backlog.head and self.table_full:
+                    self.wake(FULL_RETRY_SECONDS)  # another queue may make room
                     break
                 if (steps := steps + 1) > STEP_MAX:
                     self.wake()
@@ -227,8 +252,10 @@ class Dispatcher:
         return True
 
     @property
-    def _table_full(self) -> bool:
-        return len(self.table.open) >= OPEN_MAX or self.table.counts[Status.BLOCKED] >= BLOCKED_MAX
+    def table_full(self) -> bool:
+        """Whether no further message may be opened."""
+        share = max(OPEN_RESERVED, NODE_OPEN_MAX - self._usage.open + self._reported_open)
+        return len(self.table.open) >= min(OPEN_MAX, share) or self.table.counts[Status.BLOCKED] >= BLOCKED_MAX
 
     def _expires_ms(self, message: Message) -> float:
         return message.appended_ms + (self._ttl_ms if message.ttl_ms == NO_TTL else min(message.ttl_ms, self._ttl_ms))
@@ -262,6 +289,7 @@ class Dispatcher:
         window = min(WINDOW_MIN + 4 * demand, WINDOW_MAX) if demand else 0
         update = internal_pb2.QueueUpdate(queue_id=self.queue.queue_id, window=window)
         self.workers.write_changes(update)
+        self._usage.outcomes[self.queue.name].update(self.table.totals)
         actions = self.table.write_changes(update)
         # The next leader may find either window.
         self._committing, self._commit_at, self._window = True, inf, min(self._window, window)
@@ -297,10 +325,10 @@ class Dispatcher:
         heads = [backlog.head for backlog in self.backlogs.by_priority.values() if backlog.head is not None]
         oldest_ms = min((message.appended_ms for message in (*heads, *table.open.values())), default=inf)
         problem = self.log.problem or self._mover.problem
-        if not problem and self._table_full:
+        if not problem and self.table_full and self.backlogs.count:
             problem = (
-                f"new messages wait, because {len(table.open)} are leased, delayed or behind their key; "
-                "fix the failing jobs, or add partitions"
+                f"new messages wait, because {len(table.open)} are leased, delayed or behind their key "
+                f"({self._usage.open} in all queues on this node); fix the failing jobs, or add partitions and nodes"
             )
         return pb.QueueStats(
             source=pb.QueuePartition(queue=self.queue.name, queue_id=self.queue.queue_id),

@@ -34,6 +34,10 @@ class QueueState:
         cursors = (backlog.cursor for backlog in self.backlogs.values() if backlog.count)
         return min((self.scanned, *cursors, *self.open))
 
+    def waits_below(self, offset: int) -> bool:
+        """Whether a backlog begins before an offset. An unsafe recovery can keep a trim and lose the acks before it."""
+        return any(backlog.count and backlog.cursor < offset for backlog in self.backlogs.values())
+
     def apply(self, update: internal_pb2.QueueUpdate) -> None:
         """Take over the leader's changes."""
         self.scanned, self.window = update.scanned, update.window
@@ -69,6 +73,8 @@ class PartitionQueues:
 
     def __init__(self, stored: internal_pb2.QueuesSnapshot | None = None) -> None:
         self.by_id: dict[int, QueueState] = {}
+        self.missing: set[int] = set()
+        """Queues that had an update but no state: deleted, or lost with a snapshot. Not replicated."""
         self.catalogue_version = stored.catalogue_version if stored else 0
         for update in stored.queues if stored else ():
             self.by_id[update.queue_id] = QueueState(update.queue_id, 0)
@@ -82,6 +88,8 @@ class PartitionQueues:
             case "update":
                 if (state := self.by_id.get(command.update.queue_id)) is not None:
                     state.apply(command.update)
+                else:
+                    self.missing.add(command.update.queue_id)
             case _:
                 raise UnknownCommand("a queue command is empty; a later version may have written it")
 

@@ -91,6 +91,12 @@ class Metric(Enum):
     MEMBERS = "quorumlog.group.members", "gauge", "{member}", "Members", GROUP
     REBALANCES = "quorumlog.group.rebalances", "counter", "{rebalance}", "Consumer group rebalances", GROUP
 
+    QUEUE_MESSAGES = "quorumlog.queue.messages", "gauge", "{message}", "Messages by state", "queue", "state"
+    QUEUE_AGE = "quorumlog.queue.oldest.age", "gauge", "s", "Age of the oldest unsettled message", "queue", "role"
+    QUEUE_WORKERS = "quorumlog.queue.workers", "gauge", "{worker}", "Connected workers", "queue"
+    QUEUE_OUTCOMES = "quorumlog.queue.outcomes", "counter", "{message}", "Acks, retries and drops", "queue", "outcome"
+    DELAYED = "quorumlog.delayed.messages", "gauge", "{message}", "Delayed messages that are not appended yet", TOPIC
+
     CLUSTER_NODES = "quorumlog.cluster.nodes", "gauge", "{node}", "Members of the cluster, up or down"
     PLANE_NODES = "quorumlog.coordination.nodes", "gauge", "{node}", "Live nodes according to the coordination plane"
     PLANE_LED = "quorumlog.coordination.led", "gauge", "", "1 while the coordination plane has a leader"

@@ -15,6 +15,7 @@ from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.groups import survey_groups
 from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import survey_database, survey_plane, survey_process, survey_replicas
 from quorumlog.node.telemetry.traffic import Traffic
 
@@ -60,5 +61,6 @@ class Sampler:
                 survey_database(member.storage.pressure(), sample)
                 survey_plane(member.broker, sample)
                 await survey_replicas(member.broker, sample)
+                survey_queues(member.broker, sample)
                 await survey_groups(member.broker, member.times, sample)
             return sample

@@ -40,6 +40,8 @@ def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample
     sample.add(Metric.LEADERLESS, not (replica.leads or broker.liveness.is_alive(raft.leader_id)), topic)
     sample.add(Metric.REPAIRING, not replica.counting, topic)
     sample.add(Metric.UNDERREPLICATED, missed, topic)
+    if replica.leads and replica.partition is not None and replica.partition.timers.next_id:
+        sample.add(Metric.DELAYED, replica.partition.timers.delayed, topic)
     sample.add(Metric.UNSTABLE, _unstable_bytes(replica))
     sample.add(Metric.LOG_SIZE, max(replica.log.size_bytes, 0), topic)  # an estimate where a cut met damage
 

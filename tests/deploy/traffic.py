@@ -17,10 +17,16 @@ careless = LogStub(grpc.secure_channel(os.environ["QUORUMLOG_BOOTSTRAP"].split("
 
 with quorumlog.connect() as client:
     client.topics.create("orders", partitions=3, replicas=3)
-    with client.producer() as producer, client.consumer("orders", group="billing") as consumer:
+    client.queues.create("invoices", topic="orders")
+    with (
+        client.producer() as producer,
+        client.consumer("orders", group="billing") as consumer,
+        client.worker("invoices") as worker,
+    ):
         producer.send("orders", b"first")
         for _ in consumer:
             consumer.commit()
+            next(worker).ack()
             producer.send("orders", b"next")
             careless.ProduceOnce(pb.ProduceRequest(batches=[pb.PartitionBatch(topic="missing")]))
             careless.Fetch(pb.FetchRequest(partitions=[pb.FetchPartition(topic="missing")]))

@@ -87,6 +87,27 @@ def test_records_calls_and_errors_are_counted(watched: Watched) -> None:
     assert scrape.sum("quorumlog_raft_elections_total") >= scrape.sum("quorumlog_raft_leaders") > 0
 
 
+def test_queues_are_counted_by_state(watched):
+    def counts():
+        scrape, states = watched.scrape(), ("ready", "leased", "delayed", "dead")
+        return [scrape.sum("quorumlog_queue_messages", queue="jobs", state=state) for state in states]
+
+    with quorumlog.connect(watched.cluster.bootstrap) as client:
+        client.queues.create("jobs")
+        with client.producer() as producer:
+            producer.send_many("jobs", [b"x"] * 9)
+            producer.send("jobs", b"x", delay="1h")
+        with client.worker("jobs", prefetch=3) as worker:
+            next(worker).reject()
+            next(worker).nack(delay="1h")
+            eventually("all states are reported", lambda: counts() == [4, 3, 2, 1])
+    scrape = watched.scrape()
+    assert scrape.sum("quorumlog_queue_oldest_age_seconds", queue="jobs", role="work") > 0
+    assert scrape.values("quorumlog_queue_oldest_age_seconds", queue="jobs.dead", role="dead_letters")
+    assert scrape.sum("quorumlog_queue_outcomes_total", queue="jobs", outcome="rejected") == 1
+    assert scrape.values("quorumlog_delayed_messages", messaging_destination_name="jobs") == [1]
+
+
 def test_lag_is_told_once_and_from_the_disk_too(watched: Watched) -> None:
     watched.cluster.create_topic("lagging")
     with quorumlog.connect(watched.cluster.bootstrap) as client, client.producer() as producer:

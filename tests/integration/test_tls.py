@@ -56,6 +56,13 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
         send(b"under the first authority")
         assert "orders" in program.run("top", "--once", "--interval", 0.1).stdout
 
+        client.queues.create("jobs", topic="orders")
+        with client.worker("jobs") as worker:
+            next(worker).reject()
+            eventually("the dead letter is redriven", lambda: client.queues.redrive("jobs"))
+            assert next(worker).value == sent[0]
+        assert client.cancel(producer.send("orders", b"never", delay="1h").result().handle)
+
         program.run("cert", new)
         only_new = (new / "authority/ca.crt").read_bytes()
         (new / "authority/ca.crt").write_bytes(only_new + (used / "authority/ca.crt").read_bytes())

@@ -32,6 +32,9 @@ def test_exit_codes_settle_the_messages(run, client, tmp_path):
     dead_letters(client, "jobs", 2)
     assert "max_attempts  exit code 3" in run("queue peek jobs.dead")
     assert r"\x1b[2J" in run("queue peek jobs")
+    for command in ("doctor", "top --once --interval 0.1"):
+        assert "jobs 1 0 0 2 0 " in " ".join(run(command).split())
+    assert "topic 'nowhere' does not exist" in run("queue redrive jobs --to nowhere", code=1)
     assert "moved 2 dead letters" in run("queue redrive jobs")
     run("queue alter jobs --max-attempts none --lease 2m")
     assert "120s" in run("queue describe jobs")
@@ -52,3 +55,10 @@ def test_a_broken_command_costs_no_attempt_and_sigterm_finishes_the_job(run, cli
     assert "cannot run" in run(f"work {name} -- {tmp_path / 'script'}", code=1)
     assert run(f"work {name} -- sh -c", "kill $PPID; sleep 0.5; cat") == "first"
     assert [record.value for record in client.queues.peek(name)] == [b"second"]
+
+
+def test_the_benchmark_acks_messages_and_leaves_no_queue(run, client, cluster):
+    before = client.queues.list()
+    result = json.loads(run(f"bench queue --seconds 0.2 --prefetch 50 --output json -b {cluster.bootstrap}"))
+    assert result["records"] > 0
+    assert (result["settings"]["prefetch"], client.queues.list()) == (50, before)

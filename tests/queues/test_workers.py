@@ -175,3 +175,13 @@ def test_a_failover_doubles_no_running_job(cluster, client, name, fault, repair)
             running.ack().result()
     getattr(cluster, repair)(node)
     assert client.queues.describe(name).totals == {"acked": 2}
+
+
+@slow
+def test_a_running_worker_serves_added_partitions(cluster, client, name, monkeypatch):
+    monkeypatch.setattr("quorumlog.aio.worker.NEW_PARTITIONS_SECONDS", 1)
+    client.queues.create(name)
+    with client.worker(name) as worker, cluster.connect() as other:
+        other.topics.add_partitions(name, total=2)
+        send(other, name, b"new", partition=1)
+        assert next(worker).partition == 1

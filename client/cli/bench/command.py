@@ -6,6 +6,7 @@ import contextlib
 import random
 import secrets
 from collections.abc import Iterator
+from functools import partial
 
 from quorumlog.cli.arguments import add_bootstrap, add_output, byte_size, duration, positive, positive_32, whole
 from quorumlog.cli.bench.consume import consume
@@ -14,6 +15,7 @@ from quorumlog.cli.bench.healing import MEGABYTE, healing
 from quorumlog.cli.bench.latency import latency
 from quorumlog.cli.bench.measure import Settings
 from quorumlog.cli.bench.produce import produce
+from quorumlog.cli.bench.queue import queue
 from quorumlog.cli.bench.restart import restart
 from quorumlog.cli.bench.run import run
 from quorumlog.cli.errors import FAILED, UsageError
@@ -21,6 +23,7 @@ from quorumlog.cli.output import Cell, Progress, print_json, print_table
 from quorumlog.testing.cluster import DevCluster, end_in_order
 
 WORKLOADS = {workload.__name__: workload for workload in (produce, latency, consume)}
+QUEUE = queue.__name__
 FAILOVER = failover.__name__
 RESTART = restart.__name__
 HEALING = healing.__name__
@@ -29,10 +32,10 @@ NODES = 3
 
 def bench(parser: argparse.ArgumentParser) -> None:
     """Measure throughput and latency of the cluster at -b, or of a temporary three-node cluster."""
-    parser.add_argument("workload", choices=[*WORKLOADS, FAILOVER, RESTART, HEALING], help="what to measure")
+    parser.add_argument("workload", choices=[*WORKLOADS, QUEUE, FAILOVER, RESTART, HEALING], help="what to measure")
     add_bootstrap(parser)
     parser.add_argument("--seconds", type=duration, default=10.0, help="duration of the run (default 10s)")
-    parser.add_argument("-p", "--partitions", type=positive_32, default=12, help="partition count (default 12)")
+    parser.add_argument("-p", "--partitions", type=positive_32, help="partition count (default 12; queue: 1)")
     parser.add_argument("-r", "--replicas", type=positive_32, default=3, help="replication factor (default 3)")
     parser.add_argument("--size", type=byte_size, default=100, help="size of each record's value (default 100B)")
     parser.add_argument(
@@ -48,6 +51,7 @@ def bench(parser: argparse.ArgumentParser) -> None:
         metavar="SIZE",
         help="produce: limit on unacknowledged data; a higher one adds latency, not throughput (default 8MiB)",
     )
+    parser.add_argument("--prefetch", type=positive, default=1000, help="queue: of the worker (default 1000)")
     parser.add_argument("--kills", type=positive, default=200, help="failover: number of leader faults (default 200)")
     parser.add_argument(
         "--fault",
@@ -81,7 +85,7 @@ def run_bench(arguments: argparse.Namespace) -> int:
     settings = Settings(
         workload=arguments.workload,
         seconds=arguments.seconds,
-        partitions=arguments.partitions,
+        partitions=arguments.partitions or (1 if arguments.workload == QUEUE else 12),
         replicas=arguments.replicas,
         size_bytes=arguments.size,
         api=arguments.api if arguments.workload == "produce" else None,
@@ -94,7 +98,8 @@ def run_bench(arguments: argparse.Namespace) -> int:
         return _run_fault(arguments, settings, progress)
     with _cluster(arguments.bootstrap, seed, progress) as bootstrap:
         tls = arguments.tls if arguments.bootstrap else None
-        result = asyncio.run(run(bootstrap, tls, settings, WORKLOADS[settings.workload], progress))
+        workload = WORKLOADS.get(settings.workload) or partial(queue, prefetch=arguments.prefetch)
+        result = asyncio.run(run(bootstrap, tls, settings, workload, progress))
     progress.clear()
     _print(result.as_json(), arguments.output)
     return 0

@@ -4,18 +4,22 @@ import argparse
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import asdict, astuple
 
 from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, add_output
 from quorumlog.cli.doctor.backlogs import diagnoses_of, has_backlog, seconds_to_judge
 from quorumlog.cli.doctor.causes import Diagnosis
 from quorumlog.cli.doctor.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
+from quorumlog.cli.doctor.queues import queues_of
 from quorumlog.cli.doctor.sample import take_sample
 from quorumlog.cli.errors import FAILED
-from quorumlog.cli.output import print_json
+from quorumlog.cli.output import print_json, table
 from quorumlog.core.status import feature_level
 from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
+
+QUEUES_SHOWN = 10
 
 
 def doctor(parser: argparse.ArgumentParser) -> None:
@@ -32,6 +36,11 @@ def run_doctor(arguments: argparse.Namespace) -> int:
         print_json(report_json(found, diagnoses))
     else:
         print(report(found, diagnoses))
+        if queues := queues_of(found.answers.values()):
+            header = ("queue", "ready", "leased", "delayed", "dead", "workers", "oldest (s)")
+            print("\n" + table(header, [astuple(row) for row in queues[:QUEUES_SHOWN]]))
+        if len(queues) > QUEUES_SHOWN:
+            print(f"and {len(queues) - QUEUES_SHOWN} more: see quorumlog queue list")
     return FAILED if any(diagnosis.severity == "PROBLEM" for diagnosis in diagnoses) else 0
 
 
@@ -81,6 +90,7 @@ def report_json(found: Examination, diagnoses: Sequence[Diagnosis]) -> dict[str,
         ],
         "feature_level": feature_level(found.answers.values()),
         "unreachable": sorted(found.failures),
+        "queues": [asdict(row) for row in queues_of(found.answers.values())],
         "findings": [
             {
                 "severity": diagnosis.severity,

@@ -27,7 +27,7 @@ MEMORY_SECONDS: Final = 30.0
 
 
 def top(parser: argparse.ArgumentParser) -> None:
-    """Watch a cluster until Ctrl-C: its health, throughput, latency, lag, leaders, replicas and disks."""
+    """Watch a cluster until Ctrl-C: its health, throughput, latency, lag, queues, leaders, replicas and disks."""
     add_bootstrap(parser)
     parser.add_argument(
         "--interval",

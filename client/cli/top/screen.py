@@ -10,6 +10,7 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 from rich.text import Text
 
+from quorumlog.cli.doctor.queues import QueueRow
 from quorumlog.cli.output import size
 from quorumlog.cli.top.traffic import Traffic
 from quorumlog.cli.top.view import GroupRow, NodeRow, TopicRow, Verdict, View
@@ -57,6 +58,15 @@ _TOPICS: Final = (
     _Column("RECORDS/S", 2),
     _Column("SIZE", 5),
 )
+_QUEUES: Final = (
+    _Column("QUEUE", 0, is_name=True),
+    _Column("READY", 0),
+    _Column("LEASED", 3),
+    _Column("DELAYED", 4),
+    _Column("DEAD", 2),
+    _Column("WORKERS", 5),
+    _Column("OLDEST", 1),
+)
 _GROUPS: Final = (_Column("GROUP", 0, is_name=True), _Column("MEMBERS", 1), _Column("LAG", 0), _Column("RECORDS/S", 2))
 
 
@@ -97,6 +107,9 @@ def lines_of(view: View, width: int, height: int) -> list[Text]:
     """Return at most `height` lines of at most `width` cells."""
     lines = [*_verdict(view.verdict), *_totals(view), Text()]
     lines += _table(_NODES, [_node(row) for row in view.nodes], width)
+    room = height - len(lines) - 6
+    queue_rows = max(room // 3, room - len(view.topics) - len(view.groups))
+    lines += _section(_QUEUES, [_queue(row) for row in view.queues], width, queue_rows)
     # Each of the two has an empty line and its titles; what one does not need of its half is the other's.
     room = height - len(lines) - 4
     group_rows = min(len(view.groups), max(room // 2, room - len(view.topics)))
@@ -172,6 +185,24 @@ def _topic(row: TopicRow) -> list[Text]:
 def _group(row: GroupRow) -> list[Text]:
     lag = _count(row.lag, "" if row.members else _UNUSUAL)
     return [_name(row.group), _count(row.members), lag, _count(row.records_per_second)]
+
+
+def _queue(row: QueueRow) -> list[Text]:
+    return [
+        _name(row.queue),
+        _count(row.ready, "" if row.workers else _UNUSUAL),
+        _count(row.leased),
+        _count(row.delayed),
+        _count(row.dead, _UNUSUAL),
+        _count(row.workers),
+        _age(row.oldest_age),
+    ]
+
+
+def _age(seconds: float) -> Text:
+    units = (("d", 86_400), ("h", 3600), ("min", 60))
+    unit, length = next((unit for unit in units if seconds >= 2 * unit[1]), ("s", 1))
+    return Text(f"{seconds / length:.0f} {unit}" if seconds else "-")
 
 
 def _name(name: str) -> Text:

@@ -8,6 +8,7 @@ from typing import TypeGuard
 from quorumlog.cli.doctor.causes import Diagnosis
 from quorumlog.cli.doctor.consumers import GroupProgress
 from quorumlog.cli.doctor.partitions import Partition
+from quorumlog.cli.doctor.queues import QueueRow, queues_of
 from quorumlog.cli.doctor.sample import Sample
 from quorumlog.cli.top.traffic import Traffic, traffic_between, traffic_of_all
 from quorumlog.waiting import starts
@@ -70,6 +71,7 @@ class View:
     topics: Sequence[TopicRow]
     groups: Sequence[GroupRow]
     has_all_groups: bool
+    queues: Sequence[QueueRow] = ()
 
 
 def view_of(earlier: Sample, later: Sample, diagnoses: Sequence[Diagnosis]) -> View:
@@ -85,6 +87,7 @@ def view_of(earlier: Sample, later: Sample, diagnoses: Sequence[Diagnosis]) -> V
         topics=sorted(_topics(earlier, later), key=_urgency),
         groups=sorted(groups, key=lambda row: -row.lag),
         has_all_groups=later.found.coordinated.complete,
+        queues=queues_of(later.found.answers.values()),
     )
 
 

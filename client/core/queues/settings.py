@@ -57,7 +57,7 @@ class QueueDescription(QueueInfo):
 
     `delayed` messages are not due yet. `dead` ones are in the dead-letter queue or on their way. `oldest_age` is that
     of the oldest unsettled message. `totals` counts since creation: acked, retried, rejected, max_attempts, expired,
-    overflow and purged. `problems` says what keeps messages from moving.
+    overflow, purged and redriven. `problems` says what keeps messages from moving.
     """
 
     partitions: int

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
+from typing import Final
 
 from quorumlog.node.broker.core.cold_reads import TimedReads
 from quorumlog.node.broker.core.routing import Found, Router
@@ -16,7 +18,7 @@ from quorumlog.node.clock import ClusterClock
 from quorumlog.node.groups.freshness import CatchUp
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.dead_letters import Route, dead_letter
-from quorumlog.node.queues.dispatcher import Dispatcher, rejects_when_full
+from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage, rejects_when_full
 from quorumlog.node.queues.message import Message
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
@@ -26,6 +28,8 @@ from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
 
 log = logging.getLogger(__name__)
+
+LOSS_REPORTED_SECONDS: Final = 3600.0
 
 
 @dataclass(slots=True)
@@ -63,6 +67,8 @@ class QueuesHandler:
         self._clock = clock
         self._timers = timers
         self._rng = rng
+        self.usage = NodeUsage()
+        self._lost_at: dict[tuple[int, int], float] = {}  # by queue id and partition
         self._cache = RecordCache()
         self._led: dict[int, _LedPartition] = {}
         self._catalogue_version = 0
@@ -72,6 +78,19 @@ class QueuesHandler:
         if self._catalogue_version != self._catalogue.catalogue_version:
             self._catalogue_version = self._catalogue.catalogue_version
             self.on_progress(list(self._multi.replicas.values()))
+            for name in self.usage.outcomes.keys() - self._catalogue.queues.keys():
+                del self.usage.outcomes[name]
+
+    def stats(self) -> Iterator[tuple[Replica, pb.QueueStats]]:
+        """The counts of each queue on each led partition."""
+        for led in self._led.values():
+            for dispatcher in led.dispatchers.values() if led.log.leads else ():
+                stats, partition = dispatcher.stats(), led.log.replica.descriptor.partition
+                stats.source.partition, stats.leader_epoch = partition, led.log.term
+                stats.dead_letters = dispatcher.queue.policy.dead_letters
+                lost_at = self._lost_at.get((dispatcher.queue.queue_id, partition), -inf)
+                stats.state_lost = self._clock.now() < lost_at + LOSS_REPORTED_SECONDS
+                yield led.log.replica, stats
 
     def on_progress(self, replicas: Iterable[Replica]) -> None:
         """These replicas have new records or another role, or were removed."""
@@ -119,17 +138,18 @@ class QueuesHandler:
             gone.close(self._ended(gone.queue, replica))
         command = internal_pb2.ConfigureQueues(catalogue_version=version, removed=sorted(states.by_id.keys() - wanted))
         for queue_id, queue in wanted.items():
-            if (state := states.by_id.get(queue_id)) is None:
+            if (state := states.by_id.get(queue_id)) is None or state.waits_below(led.log.start):
                 start = queue.start_offsets[partition] if partition < len(queue.start_offsets) else 0
                 command.added[queue_id] = min(max(start, led.log.start), led.log.end)
-                if queue.owns_topic and led.log.start:
+                if state is not None or queue_id in states.missing or (queue.owns_topic and led.log.start):
+                    self._lost_at[queue_id, partition] = self._clock.now()
                     log.warning(
                         "queue %s has no state on partition %d: all its records are delivered", queue.name, partition
                     )
             elif (dispatcher := led.dispatchers.get(queue_id)) is None:
                 route = self.route_for(queue, partition)
                 led.dispatchers[queue_id] = Dispatcher(
-                    queue, route, state, led.log, self._clock, self._timers, self._rng
+                    queue, route, state, led.log, self._clock, self._timers, self._rng, self.usage
                 )
             elif dispatcher.queue is not queue:
                 dispatcher.configure(queue, self.route_for(queue, partition))

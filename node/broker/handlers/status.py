@@ -10,7 +10,9 @@ from quorumlog.node.broker.core.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.broker.handlers.admin import AdminHandler
 from quorumlog.node.broker.handlers.produce_stats import ProduceStats
+from quorumlog.node.broker.handlers.queues import QueuesHandler
 from quorumlog.node.broker.health.findings import Findings, has_forgotten
+from quorumlog.node.broker.health.queue_findings import queue_findings
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
 from quorumlog.node.broker.repair.scrubber import Scrubber
 from quorumlog.node.broker.repair.snapshot_transfer import SnapshotTransfer
@@ -38,6 +40,7 @@ class StatusHandler:
         gate: ProduceGate,
         produced: ProduceStats,
         findings: Findings,
+        queues: QueuesHandler,
         snapshots: SnapshotTransfer,
         scrubber: Scrubber,
         entry_repair: EntryRepair,
@@ -52,6 +55,7 @@ class StatusHandler:
         self._gate = gate
         self._produced = produced
         self._findings = findings
+        self._queues = queues
         self._snapshots = snapshots
         self._scrubber = scrubber
         self._entry_repair = entry_repair
@@ -72,6 +76,9 @@ class StatusHandler:
         response.nodes.extend(self._admin.node_info(node) for _, node in sorted(catalogue.nodes.items()))
         response.replicas.extend(self._replica(replica) for _, replica in sorted(self._multi.replicas.items()))
         response.findings.extend(self._findings.look(speaking))
+        for replica, stats in self._queues.stats():
+            response.queues.append(stats)
+            response.findings.extend(queue_findings(catalogue, replica, stats))
         response.cluster_voters.extend(catalogue.voters)
         response.heard_lately.extend(sorted(catalogue.nodes.keys() - self._admin.gone()))
         response.moving.extend(self._cluster_moving())

@@ -55,6 +55,10 @@ class QueuesService(ClientService, QueuesServicer):
         """Drop the messages that wait."""
         return await self.unary(request, context, self._queues.purge_queue)
 
+    async def RedriveQueue(self, request: pb.RedriveQueueRequest, context: Context) -> pb.RedriveQueueResponse:
+        """Move dead letters back."""
+        return await self.unary(request, context, self._queues.redrive_queue)
+
     # Streams are read and written through the context, for which the generated base class has no type.
     async def Work(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]
         """A worker's stream."""

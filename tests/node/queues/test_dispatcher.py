@@ -15,11 +15,11 @@ from quorumlog.proto import internal_pb2
 
 
 class Queue:
-    def __init__(self, **policy):
+    def __init__(self, usage=None, **policy):
         self.clock, self.timers, self.log, self.dead, self.leases = ManualClock(), Timers(), MemoryLog(), [], {}
         queue = pb.Queue(name="q", policy=with_defaults("q", pb.QueuePolicy(**policy)))
         self.dispatcher = dispatcher.Dispatcher(
-            queue, self.route, self.log.state, self.log, ClusterClock(self.clock), self.timers, random.Random(1)
+            queue, self.route, self.log.state, self.log, ClusterClock(self.clock), self.timers, random.Random(1), usage
         )
 
     def route(self, record, message, done):
@@ -170,6 +170,19 @@ def test_a_backlog_stores_no_rows_and_too_many_open_messages_pause_it(monkeypatc
     assert "new messages wait" in queue.dispatcher.stats().problem
     assert queue.call(calls.purge).purged == 4997
     assert len(queue.call(calls.peek, pb.PeekQueueRequest(max_messages=10)).deliveries.records) == 3
+
+
+def test_queues_share_the_open_messages_of_a_node_and_each_keeps_a_reserve(monkeypatch):
+    monkeypatch.setattr(dispatcher, "NODE_OPEN_MAX", 6)
+    monkeypatch.setattr(dispatcher, "OPEN_RESERVED", 2)
+    usage = dispatcher.NodeUsage()
+    first, second = Queue(usage), Queue(usage)
+    for queue, share in ((first, 6), (second, 2)):
+        queue.send(*[b"x"] * 10)
+        assert len(queue.receive()) == share
+    assert "8 in all queues" in second.dispatcher.stats().problem
+    first.dispatcher.close(pb.Error())
+    assert len(second.receive()) == 4
 
 
 def test_a_cluster_below_the_feature_level_refuses_queues():

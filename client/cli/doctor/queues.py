@@ -1,0 +1,44 @@
+"""The counts of all queues, from the status of their leaders."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from quorumlog.proto import client_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True)
+class QueueRow:
+    """As in `QueueDescription`, over the partitions whose leaders have answered."""
+
+    queue: str
+    ready: int
+    leased: int
+    delayed: int
+    dead: int
+    workers: int
+    oldest_age: float
+
+
+def queues_of(answers: Iterable[pb.StatusResponse]) -> list[QueueRow]:
+    """Return the queue with the oldest message first. A dead-letter queue has its own row only if it has workers."""
+    by_name: dict[str, dict[int, pb.QueueStats]] = defaultdict(dict)
+    reported = sorted((one for answer in answers for one in answer.queues), key=lambda one: one.leader_epoch)
+    for one in reported:  # a deposed leader may still report
+        by_name[one.source.queue][one.source.partition] = one
+    targets, rows = {one.dead_letters for one in reported}, []
+    for name, partitions in by_name.items():
+        stats = list(partitions.values())
+        dead = by_name.get(stats[0].dead_letters, {}).values()
+        row = QueueRow(
+            name,
+            ready=sum(one.ready for one in stats),
+            leased=sum(one.leased for one in stats),
+            delayed=sum(one.delayed for one in stats),
+            dead=sum(one.dying for one in stats) + sum(one.ready + one.leased + one.delayed for one in dead),
+            workers=max(one.workers for one in stats),
+            oldest_age=max(one.oldest_age_ms for one in stats) / 1000,
+        )
+        if name not in targets or row.workers or stats[0].dead_letters:
+            rows.append(row)
+    return sorted(rows, key=lambda row: (-(row.oldest_age // 60), row.queue))

@@ -1,0 +1,56 @@
+"""Findings about the queues that this node leads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.configs import effective
+from quorumlog.node.replica.replica import Replica
+from quorumlog.proto import client_pb2 as pb
+
+OLD_MS: Final = 15 * 60_000
+PINNED_BYTES_MIN: Final = 64 << 20
+
+
+def queue_findings(catalogue: Catalogue, replica: Replica, stats: pb.QueueStats) -> Iterator[pb.Finding]:
+    """What is wrong with one partition of a queue."""
+    name, age = stats.source.queue, f"{stats.oldest_age_ms // 60_000} minutes"
+
+    def finding(severity: pb.Severity.ValueType, message: str, fix: str) -> pb.Finding:
+        subject = f"queue {name}[{stats.source.partition}]"
+        return pb.Finding(severity=severity, subject=subject, message=message, fix=fix)
+
+    if stats.problem:
+        message, _, fix = stats.problem.partition("; ")
+        yield finding(pb.PROBLEM, message, fix or "if this persists, check the node's log and disk")
+    if stats.state_lost:
+        message = "its acks and attempt counts were lost, so every record still in the log is delivered again"
+        yield finding(pb.WARNING, message, "expect repeated jobs; this warning ends after an hour")
+    if stats.oldest_age_ms < OLD_MS or (queue := catalogue.queues.get(name)) is None:
+        return
+    if _pins_log(catalogue, queue, replica, stats):
+        yield finding(
+            pb.WARNING,
+            f"the unsettled message at offset {stats.floor_offset} keeps {replica.log.size_bytes >> 20} MiB of topic "
+            f"{queue.topic} on disk; the oldest has waited {age}",
+            f"see it with: quorumlog queue peek {name}; then ack or reject it, or restart the worker that holds it",
+        )
+    unattended = stats.ready and not (stats.workers or stats.leased)
+    if unattended and all(other.policy.dead_letters != name for other in catalogue.queues.values()):
+        message = f"no worker is connected; ready messages: {stats.ready}, the oldest has waited {age}"
+        yield finding(pb.WARNING, message, f"start a worker, or if the queue is unused: quorumlog queue delete {name}")
+
+
+def _pins_log(catalogue: Catalogue, queue: pb.Queue, replica: Replica, stats: pb.QueueStats) -> bool:
+    """Whether the queue's first unsettled message keeps much that could go otherwise."""
+    assert replica.partition is not None
+    if replica.log.size_bytes < PINNED_BYTES_MIN or stats.floor_offset > replica.log_start_offset:
+        return False
+    if any(one.owns_topic for one in catalogue.queues_of(queue.topic_id)):
+        unsettled = stats.ready + stats.leased + stats.dying + stats.delayed - replica.partition.timers.delayed
+        return replica.high_watermark - stats.floor_offset > 2 * unsettled
+    config = effective(catalogue.topics[queue.topic].configs)
+    usage = (stats.oldest_age_ms, config.retention_ms), (replica.log.size_bytes, config.retention_bytes)
+    return any(limit is not None and used > limit for used, limit in usage)

@@ -1,0 +1,107 @@
+"""One step of a redrive, on the dispatcher of a dead-letter queue. A letter is settled only once its target has it."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from quorumlog.node.queues.calls import Call
+from quorumlog.node.queues.dead_letters import IN_FLIGHT_BYTES_MAX
+from quorumlog.node.queues.dispatcher import STEP_MAX, Dispatcher
+from quorumlog.node.queues.message import Message, Status
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.queue_headers import DEAD_QUEUE
+
+BATCH_MESSAGES: Final = 500
+
+Moved = Callable[[bool | pb.Error], None]
+"""False: the original record is gone."""
+Move = Callable[[list[tuple[pb.Record, Moved]]], None]
+
+
+class RedriveStep:
+    """Chooses dead letters in offset order, passes them to `move`, and replies after the commit."""
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        request: pb.RedriveQueueRequest,
+        move: Move,
+        reply: Callable[[pb.RedriveQueueResponse], None],
+    ) -> None:
+        end = min(request.end_offset or dispatcher.log.end, dispatcher.log.end)
+        self._call = Call(dispatcher, pb.RedriveQueueResponse(next_offset=request.offset, end_offset=end), reply)
+        self._dispatcher = dispatcher
+        self._move = move
+        self._origin = pb.Header(name=DEAD_QUEUE, value=request.queue.encode())
+        self._count = min(request.max_messages or BATCH_MESSAGES, BATCH_MESSAGES)
+        self._chosen: list[tuple[pb.Record, Moved]] = []
+        self._size_bytes = self._examined = self._unanswered = 0
+
+    def start(self) -> None:
+        """Begin."""
+        self._call.repeat(self._step)
+
+    def _step(self) -> None:
+        dispatcher, response = self._dispatcher, self._call.response
+        if dispatcher.log.problem:
+            response.failure.CopyFrom(make_error(pb.STORAGE_CORRUPT, dispatcher.log.problem))
+        elif dispatcher.backlogs.scanned < response.end_offset:
+            return
+        else:
+            self._choose()
+        self._call.repeat(None)
+        self._unanswered = len(self._chosen)
+        if self._chosen:
+            self._move(self._chosen)
+        else:
+            self._call.after_commit(self._call.answer)
+
+    def _choose(self) -> None:
+        """Raises NotLoaded, and continues when it is called again."""
+        dispatcher, response = self._dispatcher, self._call.response
+        table, backlogs, start = dispatcher.table, dispatcher.backlogs, response.next_offset
+        opened = deque(table.open[offset] for offset in sorted(table.open) if offset >= start)
+        while len(self._chosen) < self._count and self._size_bytes < IN_FLIGHT_BYTES_MAX and self._examined < STEP_MAX:
+            heads = [*map(backlogs.head, backlogs.by_priority.values()), opened[0] if opened else None]
+            message = min(filter(None, heads), key=lambda one: one.offset, default=None)
+            if message is None or message.offset >= response.end_offset:
+                response.next_offset = response.end_offset
+                return
+            record, _ = dispatcher.log.read(message.offset)
+            if message.offset in table.open:
+                opened.popleft()
+            elif dispatcher.table_full:
+                if not self._chosen:
+                    text = f"{len(table.open)} other messages of queue {dispatcher.queue.name!r} are in the way"
+                    response.failure.CopyFrom(make_error(pb.QUEUE_FULL, text, hint="redrive or process those first"))
+                return
+            elif table.take(message):
+                table.enqueue(message)
+            if message.status is Status.BLOCKED and self._chosen:
+                return  # this step may release its key
+            if message.status is Status.READY and message.offset >= start and self._origin in record.headers:
+                table.move(message, Status.LEASED)
+                message.token = dispatcher.log.term, 0  # no worker's lease
+                self._chosen.append((record, partial(self._on_moved, message)))
+                self._size_bytes += record.ByteSize()
+            self._examined += 1
+            response.next_offset = max(start, message.offset + 1)
+
+    def _on_moved(self, message: Message, result: bool | pb.Error) -> None:
+        table, response = self._dispatcher.table, self._call.response
+        if isinstance(result, pb.Error):
+            response.failure.CopyFrom(result)
+        response.moved += result is True
+        response.gone += result is False
+        if message.status is Status.LEASED and result is True:
+            table.settle(message)
+            table.totals["redriven"] += 1
+        elif message.status is Status.LEASED:
+            table.enqueue(message)
+        self._unanswered -= 1
+        if not self._unanswered:
+            self._call.after_commit(self._call.answer)

@@ -1,0 +1,29 @@
+"""Work queues in a sample. Each partition is reported by its leader."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.telemetry.metrics import Metric, Names, Sample
+
+
+def survey_queues(broker: Broker, sample: Sample) -> None:
+    """Counts by queue. What a dead-letter queue holds is also `dead` for each queue that feeds it."""
+    names, sources = Names(), defaultdict(list)
+    for queue in broker.catalogue.queues.values():
+        sources[queue.policy.dead_letters].append(queue.name)
+    for _, stats in broker.queues.stats():
+        name = stats.source.queue
+        (label,) = names.labels(name)
+        counts = {"ready": stats.ready, "leased": stats.leased, "delayed": stats.delayed}
+        for state, count in (*counts.items(), ("dead", stats.dying)):
+            sample.add(Metric.QUEUE_MESSAGES, count, label, state)
+        for source in sources.get(name, ()):
+            sample.add(Metric.QUEUE_MESSAGES, sum(counts.values()), *names.labels(source), "dead")
+        role = "dead_letters" if name in sources else "work"
+        sample.raise_to(Metric.QUEUE_AGE, stats.oldest_age_ms / 1000, label, role)
+        sample.raise_to(Metric.QUEUE_WORKERS, stats.workers, label)
+    for name, outcomes in broker.queues.usage.outcomes.items():
+        for outcome, count in outcomes.items():
+            sample.add(Metric.QUEUE_OUTCOMES, count, *names.labels(name), outcome)

@@ -1,0 +1,157 @@
+"""What operators meet with queues: redrive, findings, a full disk and unsafe recovery."""
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.node.broker.health import queue_findings
+from quorumlog.node.queues import dispatcher, state
+from quorumlog.proto import client_pb2 as pb
+from tests.simulation.scenes import founded, leader, others, replica_of
+from tests.simulation.test_full_disks import find
+from tests.simulation.test_queues import Worker, call, send, small, stats, transfer, with_queue, work  # noqa: F401
+from tests.simulation.test_recovering import recovered
+from tests.simulation.test_scheduling import set_clocks
+
+
+def findings(world):
+    found = leader(world).broker.reporting.status().findings
+    return "\n".join(one.message for one in found if one.subject == "queue t[0]")
+
+
+def attached(**configs):
+    create_topic(world := founded(), "t", 1, configs)
+    return with_queue(world, "t")
+
+
+def kill(world, *values):
+    worker = Worker(world, 1, len(values))
+    for value in values:
+        work(world, worker, seconds=0.1)
+        send(world, value)
+    work(world, worker)
+    worker.session.prefetch = 0
+    for job in worker.jobs:
+        job.reject()
+    work(world, worker)
+
+
+def redrive(world, **options):
+    return call(world, leader(world, topic="t.dead"), "redrive_queue", pb.RedriveQueueRequest(queue="t", **options))
+
+
+def dead(world):
+    return call(world, leader(world, topic="t.dead"), "describe_queue", pb.QueuePartition(queue="t.dead")).ready
+
+
+def test_a_redrive_into_a_full_queue_keeps_the_rest():
+    kill(world := with_queue(founded(), max_length=2), b"a", b"b", b"c")
+    response = redrive(world)
+    assert (response.moved, response.failure.code, stats(world).ready, dead(world)) == (2, pb.QUEUE_FULL, 2, 1)
+    assert redrive(world, to="t.dead").error.code == pb.INVALID_REQUEST
+
+
+def test_a_redrive_reopens_records_on_another_node_across_its_failover():
+    kill(world := attached(), b"a", b"b", b"c")
+    if leader(world) is leader(world, topic="t.dead"):
+        transfer(world, "t.dead")
+    first = redrive(world, max_messages=1)
+    leader(world).crash()
+    replica_of(leader(world, topic="t.dead"), topic="t.dead").log.drop_tail()
+    rest = redrive(world, offset=first.next_offset, end_offset=first.end_offset)
+    assert (first.moved, rest.moved, rest.next_offset, dead(world)) == (1, 2, rest.end_offset, 0)
+    work(world, worker := Worker(world, 2, 5), seconds=3)
+    assert [(job.offset, job.attempt) for job in worker.jobs] == [(0, 1), (1, 1), (2, 1)]
+
+
+def test_dead_letters_whose_records_have_expired_can_be_copied():
+    kill(world := attached(**{"retention.ms": "1"}), b"a")
+    world.run(2)
+    assert (redrive(world).gone, dead(world)) == (1, 1)
+    assert (redrive(world, to="t").moved, dead(world), stats(world).ready) == (1, 0, 1)
+
+
+@pytest.mark.parametrize("own_topic", [True, False])
+def test_the_doctor_names_a_missing_worker_a_full_table_and_the_message_that_pins_the_log(own_topic, monkeypatch):
+    monkeypatch.setattr(queue_findings, "PINNED_BYTES_MIN", 1000)
+    monkeypatch.setattr(dispatcher, "OPEN_MAX", 8)
+    world = with_queue(founded()) if own_topic else attached(**{"retention.ms": "60000"})
+    send(world, *[b"x" * 300] * 9)
+    assert findings(world) == ""
+    set_clocks(world, 3600)
+    assert "no worker is connected; ready messages: 9" in findings(world)
+    work(world, worker := Worker(world, 1, 9))
+    assert "new messages wait, because 8 are leased" in findings(world)
+    slow = worker.jobs.pop(2)
+    while worker.jobs:
+        worker.jobs.pop(0).ack()
+        work(world, worker)
+    assert "unsettled message at offset 2 keeps" in findings(world)
+    slow.ack()
+    work(world, worker)
+    assert findings(world) == ""
+
+
+def test_the_doctor_reports_lost_state():
+    send(world := attached(), b"a")
+    replica_of(others(world, leader(world))[0]).partition.queues = state.PartitionQueues()
+    world.run(2)
+    transfer(world, "t")
+    world.run(0.5)
+    assert "were lost" in findings(world)
+
+
+def test_acks_free_a_full_disk_and_dead_letters_wait_for_space():
+    send(world := with_queue(founded()), *[b"x" * 1000] * 20)
+    for node in world.nodes.values():
+        find(world, node, full=True)
+    work(world, worker := Worker(world, 1, 20), seconds=1)
+    worker.jobs.pop().reject()
+    for job in worker.jobs:
+        job.ack()
+    work(world, worker, seconds=2)
+    assert all(replica_of(node).log.size_bytes < 6000 for node in world.nodes.values())
+    world.run(32)
+    assert "dead letters cannot be stored" in findings(world)
+    world.heal()
+    world.run(5)
+    assert (dead(world), findings(world)) == (1, "")
+
+
+def test_an_ack_from_before_an_unsafe_recovery_spares_the_new_message_at_its_offset():
+    world = with_queue(founded())
+    (survivor := others(world, leader(world))[0]).crash()
+    send(world, b"lost")
+    work(world, worker := Worker(world, 1, 2))
+    for node in others(world, survivor):
+        node.crash()
+    survivor.start()
+    world.run(3)
+    recovered(world, survivor, "t")
+    send(world, b"new")
+    work(world, worker)
+    old, new = worker.jobs
+    old.ack()
+    work(world, worker)
+    assert (old.offset, old.lost, new.value, stats(world).leased) == (new.offset, True, b"new", 1)
+
+
+def test_a_queue_goes_on_after_a_recovery_from_a_snapshot_without_the_later_acks():
+    world = with_queue(founded())
+    (survivor := others(world, leader(world))[0]).crash()
+    send(world, *[b"x" * 600] * 5)
+    world.run(2)
+    send(world, *[b"x" * 600] * 10)
+    work(world, worker := Worker(world, 1, 12), seconds=1)
+    for job in worker.jobs:
+        job.ack()
+    work(world, worker, seconds=2)
+    survivor.start()
+    world.run_until(lambda: replica_of(survivor).log.first_offset > 0, 5, "no snapshot")
+    for node in others(world, survivor):
+        node.crash()
+    world.run(3)
+    recovered(world, survivor, "t")
+    send(world, b"new")
+    work(world, late := Worker(world, 2, 20), seconds=3)
+    assert b"new" in [job.value for job in late.jobs]
+    assert "were lost" in findings(world)
