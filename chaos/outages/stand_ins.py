@@ -47,6 +47,7 @@ def standing_in(site: Site) -> Iterator[None]:
         "grpc.aio.insecure_channel": rpc.insecure_channel,
         "grpc.aio.server": rpc.server,
         "quorumlog.aio.client.random": seeded,
+        "quorumlog.aio.lifetime.Lifetime.start": _no_exit_hooks,
         "quorumlog.cli.doctor.examine.random": seeded,
         "quorumlog.util.clock.time": SimpleNamespace(
             monotonic=clock.now,
@@ -92,3 +93,7 @@ class _Story(logging.Handler):
         self._timeline.tell(record.getMessage())
         if record.exc_info is not None and record.exc_info[1] is not None:
             self._timeline.fail(record.exc_info[1])
+
+
+async def _no_exit_hooks(_lifetime: object) -> None:
+    """A simulated program has no exit of its own, and the hooks would keep every finished simulation in memory."""
