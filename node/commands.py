@@ -76,6 +76,7 @@ def dev(parser: argparse.ArgumentParser) -> None:
         help="Kafka port of the first node, 0 for free ports (default 9092, or the port saved in DATA; free ports if "
         "that is taken or --port is given)",
     )
+    parser.add_argument("--amqp-port", type=int, help="AMQP port of the first node (default 5672); like --kafka-port")
     parser.set_defaults(run=run_dev)
 
 
@@ -205,14 +206,13 @@ def run_dev(arguments: argparse.Namespace) -> int:
     if arguments.nodes is not None and not 1 <= arguments.nodes <= 9:
         print(f"quorumlog dev: --nodes {arguments.nodes} is not between 1 and 9", file=sys.stderr)
         return 2
-    if arguments.port is not None and not 0 <= arguments.port <= 65_000:
-        print(f"quorumlog dev: --port {arguments.port} is not between 0 and 65000", file=sys.stderr)
-        return 2
-    if arguments.kafka_port is not None and not 0 <= arguments.kafka_port <= 65000:
-        print(f"quorumlog dev: --kafka-port {arguments.kafka_port} is not between 0 and 65000", file=sys.stderr)
-        return 2
+    ports = arguments.kafka_port, arguments.amqp_port
+    for flag, port in zip(("--port", "--kafka-port", "--amqp-port"), (arguments.port, *ports), strict=True):
+        if port is not None and not 0 <= port <= 65_000:
+            print(f"quorumlog dev: {flag} {port} is not between 0 and 65000", file=sys.stderr)
+            return 2
     try:
-        return DevCluster(arguments.nodes, arguments.port, arguments.data, _say, _advise, arguments.kafka_port).run()
+        return DevCluster(arguments.nodes, arguments.port, arguments.data, _say, _advise, *ports).run()
     except NodeError as error:
         _advise(str(error))
         return 1

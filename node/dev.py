@@ -18,7 +18,7 @@ from typing import Final
 from quorumlog.node.clock import Clock, SystemClock
 from quorumlog.node.config.settings import USUAL_MEMORY_BYTES, split_address
 from quorumlog.node.config.sources import load_config
-from quorumlog.node.dev_ports import KAFKA_PORT, choose_ports, with_kafka_port
+from quorumlog.node.dev_ports import PROTOCOLS, choose_ports, with_ports
 from quorumlog.node.errors import NodeError
 from quorumlog.node.runtime.pidfile import serving_pid
 from quorumlog.proto.text import read_text
@@ -46,8 +46,8 @@ class _DevNode:
         self.log = folder / "node.log"
         self.client_address = f"127.0.0.1:{client_port}"
         self.peer_address = f"127.0.0.1:{peer_port}"
-        self.kafka_port = 0
-        """To be written into node.toml; 0 leaves that as it is."""
+        self.new_ports: dict[str, int] = {}
+        """To be written into node.toml, by listener."""
         self.process: subprocess.Popen[bytes] | None = None
 
     def prepare_config(self) -> None:
@@ -76,7 +76,7 @@ class _DevNode:
                 "environment = false\n"  # its variables are meant for another node, and may name that one's folder
             )
         with self.prepared.open("w", encoding="utf-8") as file:
-            file.write(with_kafka_port(text, self.kafka_port) if self.kafka_port else text)
+            file.write(with_ports(text, self.new_ports))
             file.flush()
             # A rename that reached the disk before the bytes would leave an empty node.toml after a power cut.
             os.fsync(file.fileno())
@@ -129,14 +129,15 @@ class DevCluster:
         say: Callable[[str], None],
         advise: Callable[[str], None],
         kafka_port: int | None = None,
+        amqp_port: int | None = None,
     ) -> None:
         self._say = say
         self._advise = advise
         self._clock: Clock = SystemClock()
         self._temporary = data is None
-        self._kafka_port = kafka_port
-        self._default_kafka_port = KAFKA_PORT if port is None else 0
-        self._kafka_addresses: list[str] = []
+        self._first_ports = {"kafka": kafka_port, "amqp": amqp_port}
+        self._usual_ports = port is None
+        self._addresses: dict[str, list[str]] = {}
         self._ready = False
         self._data = Path(tempfile.mkdtemp(prefix="quorumlog-dev-")) if data is None else data.resolve()
         self._nodes = _kept_nodes(self._data, nodes, port) or [
@@ -162,7 +163,9 @@ class DevCluster:
                         "started it, or use another --data"
                     )
             _check_ports(self._nodes)
-            self._choose_kafka_ports()
+            reserved = {_port_of(one) for node in self._nodes for one in (node.client_address, node.peer_address)}
+            for listener in PROTOCOLS:
+                reserved.update(self._choose_ports(listener, reserved))
             self._write_configs()
             for node in self._nodes:
                 node.start()
@@ -170,10 +173,13 @@ class DevCluster:
                 self._say(f"node {node.node_id} pid {node.process.pid} {node.client_address}")
             if members := await self._until_ready(stopping):
                 self._ready = True
-                if self._kafka_addresses:
-                    self._say(f"kafka {','.join(self._kafka_addresses)}")
-                else:
-                    self._advise(f"Kafka is off: it needs --kafka-port {KAFKA_PORT}, and `quorumlog cluster upgrade`")
+                for listener, (name, port) in PROTOCOLS.items():
+                    if addresses := self._addresses.get(listener):
+                        self._say(f"{listener} {','.join(addresses)}")
+                    else:
+                        self._advise(
+                            f"{name} is off: it needs --{listener}-port {port}, and `quorumlog cluster upgrade`"
+                        )
                 self._say(f"ready {','.join(node.client_address for node in self._nodes if node.node_id in members)}")
                 self._advise_of_changes(members)
                 if self._temporary:
@@ -185,25 +191,27 @@ class DevCluster:
             await self._stop()
         return 0
 
-    def _choose_kafka_ports(self) -> None:
-        """Unlike the other ports, these may change between runs. Raises DevFailed."""
-        saved = {node: load_config(node.config, {}).kafka_address for node in self._nodes if node.config.exists()}
-        if saved and self._kafka_port is None:
+    def _choose_ports(self, listener: str, reserved: set[int]) -> list[int]:
+        """Unlike the gRPC ports, these may change between runs. Raises DevFailed."""
+        (name, usual), asked, setting = PROTOCOLS[listener], self._first_ports[listener], f"{listener}_address"
+        saved = {node: getattr(load_config(node.config, {}), setting) for node in self._nodes if node.config.exists()}
+        if saved and asked is None:
             # Addresses set by hand stay. So does a file of release 0.1, which could not read the new settings.
             wanted = {node: _port_of(address) for node, address in saved.items() if address.startswith("localhost:")}
         else:
-            first = self._default_kafka_port if self._kafka_port is None else self._kafka_port
+            first = usual if asked is None and self._usual_ports else asked or 0
             wanted = {node: first and first + node.node_id - 1 for node in self._nodes}
-        reserved = {_port_of(address) for node in self._nodes for address in (node.client_address, node.peer_address)}
         preferred = list(wanted.values())
         ports = choose_ports(preferred, reserved)
         if ports != preferred and all(preferred):
-            taken = f"a Kafka port is in use ({', '.join(map(str, preferred))})"
-            if self._kafka_port:
-                raise DevFailed(f"{taken}: stop the program that has it, or choose another --kafka-port")
+            taken = f"a port for {name} is in use ({', '.join(map(str, preferred))})"
+            if asked:
+                raise DevFailed(f"{taken}: stop the program that has it, or choose another --{listener}-port")
             self._advise(f"{taken}: using {ports[0]} and up instead")
         for node, port in zip(wanted, ports, strict=True):
-            node.kafka_port = 0 if saved.get(node) == f"localhost:{port}" else port
+            if saved.get(node) != f"localhost:{port}":
+                node.new_ports[listener] = port
+        return ports
 
     def _advise_of_changes(self, members: set[int]) -> None:
         """Tell where the nodes here are not the members of their cluster."""
@@ -227,7 +235,7 @@ class DevCluster:
         A start that is cut short would otherwise leave some of them, which look like a cluster of fewer nodes.
         """
         # One that is there is the operator's, with what was changed in it.
-        missing = [node for node in self._nodes if node.kafka_port or not node.config.exists()]
+        missing = [node for node in self._nodes if node.new_ports or not node.config.exists()]
         for node in missing:
             node.prepare_config()
         for node in missing:
@@ -265,7 +273,10 @@ class DevCluster:
                 upgraded = [one for one in serving.values() if one.feature_level >= FeatureLevel.KAFKA]
                 known = {(n.node_id, n.endpoints.get("kafka", "")) for one in upgraded for n in one.nodes}
                 if all(address and kafka[node_id] in ("", address) for node_id, address in known if node_id in kafka):
-                    self._kafka_addresses = [address for node_id, address in sorted(known) if node_id in kafka]
+                    self._addresses["kafka"] = [address for node_id, address in sorted(known) if node_id in kafka]
+                    if all(one.feature_level >= FeatureLevel.AMQP for one in serving.values()):
+                        amqp = [one.amqp_address for one in configs if one.amqp_address and one.node_id in members]
+                        self._addresses["amqp"] = [address.replace("localhost:", "127.0.0.1:") for address in amqp]
                     return members
             if self._clock.now() >= deadline:
                 problems = (found for one in told for found in one.findings if found.severity == client_pb2.PROBLEM)

@@ -1,15 +1,16 @@
-"""Chooses the Kafka ports of `quorumlog dev`, and writes them into a node.toml."""
+"""Chooses the Kafka and AMQP ports of `quorumlog dev`, and writes them into a node.toml."""
 
 from __future__ import annotations
 
 import random
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from quorumlog.node.net.binding import bind
 
-KAFKA_PORT: Final = 9092
+PROTOCOLS: Final = {"kafka": ("Kafka", 9092), "amqp": ("AMQP", 5672)}
+"""By listener: its name for people, and its usual port."""
 SPARE_PORTS: Final = range(12_000, 32_000)
 """Below the ephemeral ports, so that a node that was killed finds its port free again."""
 
@@ -33,7 +34,11 @@ def choose_ports(preferred: Sequence[int], reserved: Collection[int]) -> list[in
     return ports
 
 
-def with_kafka_port(config: str, port: int) -> str:
-    """Return the text of a node.toml with that Kafka port."""
-    others = re.sub(r"(?m)^[ \t]*kafka_(address|advertised)\b.*\n?", "", config).rstrip("\n")
-    return f'{others}\nkafka_address = "localhost:{port}"\nkafka_advertised = "127.0.0.1:{port}"\n'
+def with_ports(config: str, ports: Mapping[str, int]) -> str:
+    """Return the text of a node.toml with these ports, by listener."""
+    for listener, port in ports.items():
+        config = re.sub(rf"(?m)^[ \t]*{listener}_(address|advertised)\b.*\n?", "", config).rstrip("\n")
+        config += f'\n{listener}_address = "localhost:{port}"\n'
+        if listener == "kafka":
+            config += f'kafka_advertised = "127.0.0.1:{port}"\n'
+    return config

@@ -4795,3 +4795,250 @@ class ReplyResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReplyResponse: _TypeAlias = ReplyResponse  # noqa: Y015
+
+@_typing.final
+class AmqpExchange(_message.Message):
+    """---------------------------------------------------------------------------------------------------------------------------
+    AMQP topology. Each `arguments` is an AMQP field table without its length prefix.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VHOST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    DURABLE_FIELD_NUMBER: _builtins.int
+    AUTO_DELETE_FIELD_NUMBER: _builtins.int
+    INTERNAL_FIELD_NUMBER: _builtins.int
+    ALTERNATE_FIELD_NUMBER: _builtins.int
+    vhost: _builtins.str
+    name: _builtins.str
+    type: _builtins.str
+    """direct, fanout, topic or headers"""
+    durable: _builtins.bool
+    auto_delete: _builtins.bool
+    internal: _builtins.bool
+    alternate: _builtins.str
+    """the exchange for messages that match no binding"""
+    def __init__(
+        self,
+        *,
+        vhost: _builtins.str = ...,
+        name: _builtins.str = ...,
+        type: _builtins.str = ...,
+        durable: _builtins.bool = ...,
+        auto_delete: _builtins.bool = ...,
+        internal: _builtins.bool = ...,
+        alternate: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_alternate", b"_alternate", "alternate", b"alternate"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_alternate", b"_alternate", "alternate", b"alternate", "auto_delete", b"auto_delete", "durable", b"durable", "internal", b"internal", "name", b"name", "type", b"type", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__alternate: _TypeAlias = _typing.Literal["alternate"]  # noqa: Y015
+    _WhichOneofArgType__alternate: _TypeAlias = _typing.Literal["_alternate", b"_alternate"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__alternate) -> _WhichOneofReturnType__alternate | None: ...
+
+Global___AmqpExchange: _TypeAlias = AmqpExchange  # noqa: Y015
+
+@_typing.final
+class AmqpQueue(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VHOST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    DURABLE_FIELD_NUMBER: _builtins.int
+    AUTO_DELETE_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    STORED_AS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    CONNECTION_ID_FIELD_NUMBER: _builtins.int
+    HAD_CONSUMER_FIELD_NUMBER: _builtins.int
+    vhost: _builtins.str
+    name: _builtins.str
+    durable: _builtins.bool
+    auto_delete: _builtins.bool
+    arguments: _builtins.bytes
+    queue_id: _builtins.int
+    stored_as: _builtins.str
+    """the Queue that holds its messages; empty for a transient queue"""
+    node_id: _builtins.int
+    """a transient queue is in the memory of this node"""
+    process_id: _builtins.int
+    """and ends with this process"""
+    connection_id: _builtins.int
+    """the owner of an exclusive queue"""
+    had_consumer: _builtins.bool
+    """recorded for replicated auto-delete queues"""
+    def __init__(
+        self,
+        *,
+        vhost: _builtins.str = ...,
+        name: _builtins.str = ...,
+        durable: _builtins.bool = ...,
+        auto_delete: _builtins.bool = ...,
+        arguments: _builtins.bytes = ...,
+        queue_id: _builtins.int = ...,
+        stored_as: _builtins.str = ...,
+        node_id: _builtins.int = ...,
+        process_id: _builtins.int = ...,
+        connection_id: _builtins.int = ...,
+        had_consumer: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "auto_delete", b"auto_delete", "connection_id", b"connection_id", "durable", b"durable", "had_consumer", b"had_consumer", "name", b"name", "node_id", b"node_id", "process_id", b"process_id", "queue_id", b"queue_id", "stored_as", b"stored_as", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AmqpQueue: _TypeAlias = AmqpQueue  # noqa: Y015
+
+@_typing.final
+class AmqpBinding(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VHOST_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TO_EXCHANGE_FIELD_NUMBER: _builtins.int
+    ROUTING_KEY_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    vhost: _builtins.str
+    source: _builtins.str
+    destination: _builtins.str
+    to_exchange: _builtins.bool
+    routing_key: _builtins.bytes
+    arguments: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        vhost: _builtins.str = ...,
+        source: _builtins.str = ...,
+        destination: _builtins.str = ...,
+        to_exchange: _builtins.bool = ...,
+        routing_key: _builtins.bytes = ...,
+        arguments: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "destination", b"destination", "routing_key", b"routing_key", "source", b"source", "to_exchange", b"to_exchange", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AmqpBinding: _TypeAlias = AmqpBinding  # noqa: Y015
+
+@_typing.final
+class AmqpTopology(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VHOSTS_FIELD_NUMBER: _builtins.int
+    EXCHANGES_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
+    BINDINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def vhosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def exchanges(self) -> _containers.RepeatedCompositeFieldContainer[Global___AmqpExchange]: ...
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___AmqpQueue]: ...
+    @_builtins.property
+    def bindings(self) -> _containers.RepeatedCompositeFieldContainer[Global___AmqpBinding]: ...
+    def __init__(
+        self,
+        *,
+        vhosts: _abc.Iterable[_builtins.str] | None = ...,
+        exchanges: _abc.Iterable[Global___AmqpExchange] | None = ...,
+        queues: _abc.Iterable[Global___AmqpQueue] | None = ...,
+        bindings: _abc.Iterable[Global___AmqpBinding] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bindings", b"bindings", "exchanges", b"exchanges", "queues", b"queues", "vhosts", b"vhosts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AmqpTopology: _TypeAlias = AmqpTopology  # noqa: Y015
+
+@_typing.final
+class DescribeAmqpRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeAmqpRequest: _TypeAlias = DescribeAmqpRequest  # noqa: Y015
+
+@_typing.final
+class DescribeAmqpResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    TOPOLOGY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def topology(self) -> Global___AmqpTopology: ...
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        topology: Global___AmqpTopology | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "topology", b"topology"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "topology", b"topology"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeAmqpResponse: _TypeAlias = DescribeAmqpResponse  # noqa: Y015
+
+@_typing.final
+class ChangeVirtualHostRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    delete: _builtins.bool
+    """with its exchanges; refused while it has queues"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        delete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeVirtualHostRequest: _TypeAlias = ChangeVirtualHostRequest  # noqa: Y015
+
+@_typing.final
+class ChangeVirtualHostResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeVirtualHostResponse: _TypeAlias = ChangeVirtualHostResponse  # noqa: Y015

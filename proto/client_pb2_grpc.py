@@ -1482,6 +1482,16 @@ class QueuesStub:
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.ListQueuesRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.ListQueuesResponse.FromString,
                 _registered_method=True)
+        self.DescribeAmqp = channel.unary_unary(
+                '/quorumlog.v1.Queues/DescribeAmqp',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeAmqpRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.DescribeAmqpResponse.FromString,
+                _registered_method=True)
+        self.ChangeVirtualHost = channel.unary_unary(
+                '/quorumlog.v1.Queues/ChangeVirtualHost',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ChangeVirtualHostRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.ChangeVirtualHostResponse.FromString,
+                _registered_method=True)
         self.Work = channel.stream_stream(
                 '/quorumlog.v1.Queues/Work',
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.WorkRequest.SerializeToString,
@@ -1545,6 +1555,20 @@ class QueuesServicer:
 
     def ListQueues(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeAmqp(self, request, context):
+        """What AMQP clients have declared.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ChangeVirtualHost(self, request, context):
+        """Creates or deletes an AMQP virtual host. Safe to repeat.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -1620,6 +1644,16 @@ def add_QueuesServicer_to_server(servicer, server):
                     servicer.ListQueues,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.ListQueuesRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.ListQueuesResponse.SerializeToString,
+            ),
+            'DescribeAmqp': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeAmqp,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.DescribeAmqpRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeAmqpResponse.SerializeToString,
+            ),
+            'ChangeVirtualHost': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeVirtualHost,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ChangeVirtualHostRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.ChangeVirtualHostResponse.SerializeToString,
             ),
             'Work': grpc.stream_stream_rpc_method_handler(
                     servicer.Work,
@@ -1768,6 +1802,60 @@ class Queues:
             '/quorumlog.v1.Queues/ListQueues',
             quorumlog_dot_proto_dot_client__pb2.ListQueuesRequest.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.ListQueuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeAmqp(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/DescribeAmqp',
+            quorumlog_dot_proto_dot_client__pb2.DescribeAmqpRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.DescribeAmqpResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangeVirtualHost(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Queues/ChangeVirtualHost',
+            quorumlog_dot_proto_dot_client__pb2.ChangeVirtualHostRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.ChangeVirtualHostResponse.FromString,
             options,
             channel_credentials,
             insecure,

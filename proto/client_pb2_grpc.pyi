@@ -463,6 +463,10 @@ class QueuesStub:
     AlterQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.AlterQueueRequest, _client_pb2.QueueResponse]
     DeleteQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteQueueRequest, _client_pb2.QueueResponse]
     ListQueues: _grpc.UnaryUnaryMultiCallable[_client_pb2.ListQueuesRequest, _client_pb2.ListQueuesResponse]
+    DescribeAmqp: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeAmqpRequest, _client_pb2.DescribeAmqpResponse]
+    """What AMQP clients have declared."""
+    ChangeVirtualHost: _grpc.UnaryUnaryMultiCallable[_client_pb2.ChangeVirtualHostRequest, _client_pb2.ChangeVirtualHostResponse]
+    """Creates or deletes an AMQP virtual host. Safe to repeat."""
     Work: _grpc.StreamStreamMultiCallable[_client_pb2.WorkRequest, _client_pb2.WorkResponse]
     """The calls below go to the leader of a partition of the queue's topic.
     A worker's stream. When it ends, each message that it still holds counts as a failed attempt.
@@ -490,6 +494,10 @@ class QueuesAsyncStub(QueuesStub):
     AlterQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.AlterQueueRequest, _client_pb2.QueueResponse]  # type: ignore[assignment]
     DeleteQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteQueueRequest, _client_pb2.QueueResponse]  # type: ignore[assignment]
     ListQueues: _aio.UnaryUnaryMultiCallable[_client_pb2.ListQueuesRequest, _client_pb2.ListQueuesResponse]  # type: ignore[assignment]
+    DescribeAmqp: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeAmqpRequest, _client_pb2.DescribeAmqpResponse]  # type: ignore[assignment]
+    """What AMQP clients have declared."""
+    ChangeVirtualHost: _aio.UnaryUnaryMultiCallable[_client_pb2.ChangeVirtualHostRequest, _client_pb2.ChangeVirtualHostResponse]  # type: ignore[assignment]
+    """Creates or deletes an AMQP virtual host. Safe to repeat."""
     Work: _aio.StreamStreamMultiCallable[_client_pb2.WorkRequest, _client_pb2.WorkResponse]  # type: ignore[assignment]
     """The calls below go to the leader of a partition of the queue's topic.
     A worker's stream. When it ends, each message that it still holds counts as a failed attempt.
@@ -538,6 +546,22 @@ class QueuesServicer(metaclass=_abc_1.ABCMeta):
         request: _client_pb2.ListQueuesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.ListQueuesResponse, _abc.Awaitable[_client_pb2.ListQueuesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def DescribeAmqp(
+        self,
+        request: _client_pb2.DescribeAmqpRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.DescribeAmqpResponse, _abc.Awaitable[_client_pb2.DescribeAmqpResponse]]:
+        """What AMQP clients have declared."""
+
+    @_abc_1.abstractmethod
+    def ChangeVirtualHost(
+        self,
+        request: _client_pb2.ChangeVirtualHostRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.ChangeVirtualHostResponse, _abc.Awaitable[_client_pb2.ChangeVirtualHostResponse]]:
+        """Creates or deletes an AMQP virtual host. Safe to repeat."""
 
     @_abc_1.abstractmethod
     def Work(

@@ -294,6 +294,7 @@ class ClusterCommand(_message.Message):
     RAISE_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ADD_PARTITIONS_FIELD_NUMBER: _builtins.int
     CHANGE_QUEUES_FIELD_NUMBER: _builtins.int
+    CHANGE_AMQP_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def found_cluster(self) -> Global___FoundCluster: ...
     @_builtins.property
@@ -328,6 +329,8 @@ class ClusterCommand(_message.Message):
     def add_partitions(self) -> Global___AddPartitions: ...
     @_builtins.property
     def change_queues(self) -> Global___ChangeQueues: ...
+    @_builtins.property
+    def change_amqp(self) -> Global___ChangeAmqp: ...
     def __init__(
         self,
         *,
@@ -348,12 +351,13 @@ class ClusterCommand(_message.Message):
         raise_feature_level: Global___RaiseFeatureLevel | None = ...,
         add_partitions: Global___AddPartitions | None = ...,
         change_queues: Global___ChangeQueues | None = ...,
+        change_amqp: Global___ChangeAmqp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "change_queues"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "change_queues", "change_amqp"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -936,6 +940,7 @@ class ClusterSnapshot(_message.Message):
     DRAINING_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
+    AMQP_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     next_group_id: _builtins.int
     next_producer_id: _builtins.int
@@ -957,6 +962,10 @@ class ClusterSnapshot(_message.Message):
     def draining(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def queues(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.Queue]: ...
+    @_builtins.property
+    def amqp(self) -> Global___ChangeAmqp:
+        """its version, and everything in `put`; not set before the first change"""
+
     def __init__(
         self,
         *,
@@ -972,10 +981,11 @@ class ClusterSnapshot(_message.Message):
         draining: _abc.Iterable[_builtins.int] | None = ...,
         feature_level: _builtins.int = ...,
         queues: _abc.Iterable[_client_pb2.Queue] | None = ...,
+        amqp: Global___ChangeAmqp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "founding", b"founding"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2773,3 +2783,129 @@ class TimersSnapshot(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TimersSnapshot: _TypeAlias = TimersSnapshot  # noqa: Y015
+
+@_typing.final
+class ChangeAmqp(_message.Message):
+    """---------------------------------------------------------------------------------------------------------------------------
+    AMQP
+
+    A command of __cluster. Bindings go with their queue or exchange, and an auto-delete exchange with its last binding.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """of the topology that it was decided on; another one is refused"""
+    @_builtins.property
+    def put(self) -> _client_pb2.AmqpTopology: ...
+    @_builtins.property
+    def remove(self) -> _client_pb2.AmqpTopology: ...
+    @_builtins.property
+    def queues(self) -> Global___ChangeQueues: ...
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        put: _client_pb2.AmqpTopology | None = ...,
+        remove: _client_pb2.AmqpTopology | None = ...,
+        queues: Global___ChangeQueues | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put", "queues", b"queues", "remove", b"remove"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["put", b"put", "queues", b"queues", "remove", b"remove", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeAmqp: _TypeAlias = ChangeAmqp  # noqa: Y015
+
+@_typing.final
+class AmqpRequest(_message.Message):
+    """Asks the leader of __cluster for a ChangeAmqp. Safe to repeat."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATE_VHOST_FIELD_NUMBER: _builtins.int
+    DELETE_VHOST_FIELD_NUMBER: _builtins.int
+    DECLARE_EXCHANGE_FIELD_NUMBER: _builtins.int
+    DELETE_EXCHANGE_FIELD_NUMBER: _builtins.int
+    DECLARE_QUEUE_FIELD_NUMBER: _builtins.int
+    DELETE_QUEUES_FIELD_NUMBER: _builtins.int
+    MARK_CONSUMED_FIELD_NUMBER: _builtins.int
+    BIND_FIELD_NUMBER: _builtins.int
+    UNBIND_FIELD_NUMBER: _builtins.int
+    IF_UNUSED_FIELD_NUMBER: _builtins.int
+    create_vhost: _builtins.str
+    delete_vhost: _builtins.str
+    if_unused: _builtins.bool
+    """delete_exchange"""
+    @_builtins.property
+    def declare_exchange(self) -> _client_pb2.AmqpExchange: ...
+    @_builtins.property
+    def delete_exchange(self) -> _client_pb2.AmqpExchange: ...
+    @_builtins.property
+    def declare_queue(self) -> _client_pb2.AmqpQueue: ...
+    @_builtins.property
+    def delete_queues(self) -> _client_pb2.AmqpTopology:
+        """only those whose queue_id still matches"""
+
+    @_builtins.property
+    def mark_consumed(self) -> _client_pb2.AmqpQueue: ...
+    @_builtins.property
+    def bind(self) -> _client_pb2.AmqpBinding: ...
+    @_builtins.property
+    def unbind(self) -> _client_pb2.AmqpBinding: ...
+    def __init__(
+        self,
+        *,
+        create_vhost: _builtins.str = ...,
+        delete_vhost: _builtins.str = ...,
+        declare_exchange: _client_pb2.AmqpExchange | None = ...,
+        delete_exchange: _client_pb2.AmqpExchange | None = ...,
+        declare_queue: _client_pb2.AmqpQueue | None = ...,
+        delete_queues: _client_pb2.AmqpTopology | None = ...,
+        mark_consumed: _client_pb2.AmqpQueue | None = ...,
+        bind: _client_pb2.AmqpBinding | None = ...,
+        unbind: _client_pb2.AmqpBinding | None = ...,
+        if_unused: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "create_vhost", b"create_vhost", "declare_exchange", b"declare_exchange", "declare_queue", b"declare_queue", "delete_exchange", b"delete_exchange", "delete_queues", b"delete_queues", "delete_vhost", b"delete_vhost", "mark_consumed", b"mark_consumed", "operation", b"operation", "unbind", b"unbind"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind", b"bind", "create_vhost", b"create_vhost", "declare_exchange", b"declare_exchange", "declare_queue", b"declare_queue", "delete_exchange", b"delete_exchange", "delete_queues", b"delete_queues", "delete_vhost", b"delete_vhost", "if_unused", b"if_unused", "mark_consumed", b"mark_consumed", "operation", b"operation", "unbind", b"unbind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["create_vhost", "delete_vhost", "declare_exchange", "delete_exchange", "declare_queue", "delete_queues", "mark_consumed", "bind", "unbind"]  # noqa: Y015
+    _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
+
+Global___AmqpRequest: _TypeAlias = AmqpRequest  # noqa: Y015
+
+@_typing.final
+class AmqpResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    REPLY_CODE_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    reply_code: _builtins.int
+    """of AMQP, if the request was refused"""
+    index: _builtins.int
+    """of __cluster, from which the change is visible"""
+    @_builtins.property
+    def error(self) -> _client_pb2.Error: ...
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+        reply_code: _builtins.int = ...,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "index", b"index", "reply_code", b"reply_code"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AmqpResponse: _TypeAlias = AmqpResponse  # noqa: Y015

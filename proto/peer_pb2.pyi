@@ -242,6 +242,7 @@ class Frame(_message.Message):
     LAG_MS_FIELD_NUMBER: _builtins.int
     PRODUCE_REQUESTS_FIELD_NUMBER: _builtins.int
     PRODUCE_RESULTS_FIELD_NUMBER: _builtins.int
+    RELAY_FIELD_NUMBER: _builtins.int
     incarnation: _builtins.bytes
     """of the sender: in every other frame"""
     ping: _builtins.bool
@@ -298,6 +299,10 @@ class Frame(_message.Message):
     def produce_results(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """client ProduceResult"""
 
+    @_builtins.property
+    def relay(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """relay.Segment"""
+
     def __init__(
         self,
         *,
@@ -324,10 +329,11 @@ class Frame(_message.Message):
         lag_ms: _builtins.int = ...,
         produce_requests: _abc.Iterable[_builtins.bytes] | None = ...,
         produce_results: _abc.Iterable[_builtins.bytes] | None = ...,
+        relay: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "lag_ms", b"lag_ms", "out_of_touch", b"out_of_touch", "ping", b"ping", "produce_requests", b"produce_requests", "produce_results", b"produce_results", "promised", b"promised", "raft", b"raft", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awake_groups", b"awake_groups", "catalogue_version", b"catalogue_version", "coordination", b"coordination", "disk_full", b"disk_full", "entries_answers", b"entries_answers", "entries_requests", b"entries_requests", "forwarded", b"forwarded", "forwarded_results", b"forwarded_results", "hello", b"hello", "incarnation", b"incarnation", "lag_ms", b"lag_ms", "out_of_touch", b"out_of_touch", "ping", b"ping", "produce_requests", b"produce_requests", "produce_results", b"produce_results", "promised", b"promised", "raft", b"raft", "relay", b"relay", "sequence", b"sequence", "snapshot_answers", b"snapshot_answers", "snapshot_chunks", b"snapshot_chunks", "stopping", b"stopping", "unheard", b"unheard", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -564,6 +570,8 @@ class AdminRequest(_message.Message):
         CREATE_QUEUE: AdminRequest._Kind.ValueType  # 5
         ALTER_QUEUE: AdminRequest._Kind.ValueType  # 6
         DELETE_QUEUE: AdminRequest._Kind.ValueType  # 7
+        AMQP: AdminRequest._Kind.ValueType  # 8
+        """internal.AmqpRequest"""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     UNSPECIFIED: AdminRequest.Kind.ValueType  # 0
@@ -574,6 +582,8 @@ class AdminRequest(_message.Message):
     CREATE_QUEUE: AdminRequest.Kind.ValueType  # 5
     ALTER_QUEUE: AdminRequest.Kind.ValueType  # 6
     DELETE_QUEUE: AdminRequest.Kind.ValueType  # 7
+    AMQP: AdminRequest.Kind.ValueType  # 8
+    """internal.AmqpRequest"""
 
     KIND_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int

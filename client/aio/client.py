@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Any, Literal, Self, SupportsIndex, cast
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT, Topics
+from quorumlog.aio.amqp import Amqp
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.aio.consumer import Consumer
@@ -82,6 +83,7 @@ class Client:
         """What producers could not deliver, until a close has told it: one that is cancelled tells nothing."""
         self.topics = Topics(self._cluster)
         self.groups = Groups(self._cluster)
+        self.amqp = Amqp(self._cluster)
         self.queues = Queues(self._cluster)
         self.schedules = Schedules(self._cluster)
         self.cluster = ClusterAdmin(self._cluster)

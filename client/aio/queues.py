@@ -26,6 +26,7 @@ from quorumlog.core.queues.settings import (
 )
 from quorumlog.errors import InvalidRequest, Outcome, QueueExists, Retriable, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_headers import plain_headers
 from quorumlog.proto.queue_headers import PRIORITY_MAX
 from quorumlog.records import Record
 from quorumlog.util import durations
@@ -226,4 +227,13 @@ def _deadline(timeout: Timeout) -> Deadline:
 
 def _record(topic: str, partition: int, row: pb.Record) -> Record:
     key, value = row.key if row.HasField("key") else None, row.value if row.HasField("value") else None
-    return Record(topic, partition, row.offset, row.timestamp_ms / 1000, key, value, headers_of(row), row.leader_epoch)
+    return Record(
+        topic,
+        partition,
+        row.offset,
+        row.timestamp_ms / 1000,
+        key,
+        value,
+        plain_headers(headers_of(row)),
+        row.leader_epoch,
+    )

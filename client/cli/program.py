@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from importlib.metadata import EntryPoint, PackageNotFoundError, entry_points, version
 from typing import Any, NoReturn
 
+from quorumlog.cli.amqp import amqp
 from quorumlog.cli.arguments import utf8
 from quorumlog.cli.bench.command import bench
 from quorumlog.cli.cluster import cluster
@@ -27,7 +28,21 @@ GROUP = "quorumlog.commands"
 
 VERBS = {
     verb.__name__: verb
-    for verb in (topic, produce, consume, group, queue, work, schedule, cancel, cluster, bench, doctor, completion)
+    for verb in (
+        topic,
+        produce,
+        consume,
+        group,
+        queue,
+        work,
+        schedule,
+        cancel,
+        amqp,
+        cluster,
+        bench,
+        doctor,
+        completion,
+    )
 }
 
 EXTRAS = {

@@ -25,6 +25,7 @@ from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.errors import leaving
 from quorumlog.records import K, Record, Reply, SentK, SentV, TopicPartition, V
 from quorumlog.sync.admin import ClusterFace, GroupsFace, TopicsFace
+from quorumlog.sync.amqp import Amqp
 from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.producer import Producer
@@ -51,6 +52,7 @@ class Client:
     ) -> None:
         self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls), timeout)
         self.topics = TopicsFace(self._session)
+        self.amqp = Amqp(self._session)
         self.queues = Queues(self._session)
         self.schedules = Schedules(self._session)
         self.groups = GroupsFace(self._session)

@@ -51,6 +51,7 @@ class DevCluster:
         self.keep_folder = False
         self.nodes: dict[int, DevNode] = {}
         self.bootstrap = self.kafka_bootstrap = ""
+        self.amqp_addresses: list[str] = []
         self._count = nodes
         self._port = free_ports(nodes, rng)
         self._errors = self.folder / "dev.err"
@@ -110,6 +111,8 @@ class DevCluster:
             self._ready.set()
         elif words[:1] == ["kafka"]:
             self.kafka_bootstrap = words[1]
+        elif words[:1] == ["amqp"]:
+            self.amqp_addresses = words[1].split(",")
         elif words[:1] == ["node"] and words[2:3] == ["pid"]:
             node_id = int(words[1])
             config = self.data / f"node-{node_id}" / "node.toml"

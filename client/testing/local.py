@@ -58,6 +58,11 @@ class LocalCluster:
         """The `bootstrap.servers` for Kafka clients."""
         return self._dev.kafka_bootstrap
 
+    @property
+    def amqp_urls(self) -> list[str]:
+        """The URL of each node for AMQP clients, such as pika and Celery."""
+        return [f"amqp://guest:guest@{address}/" for address in self._dev.amqp_addresses]
+
     def connect(self) -> Client:
         """Return a new blocking client. The caller closes it."""
         return connect(self.bootstrap)

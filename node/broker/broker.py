@@ -12,6 +12,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from quorumlog.node.amqp.routing import Routes
+from quorumlog.node.broker.amqp.admin import TopologyAdmin
+from quorumlog.node.broker.amqp.cluster import Cluster
+from quorumlog.node.broker.amqp.relay import Relay
+from quorumlog.node.broker.amqp.service import AmqpService
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
 from quorumlog.node.broker.controller.reassignment import Reassigner
@@ -179,6 +184,7 @@ class Broker(ReplicaHooks):
         self._build_repair(opened, cold_reader, quarantine)
         self._build_handlers(opened, cold_reader, group_settings)
         self._build_queues()
+        self._build_amqp(session_id)
         self._build_controller(opened)
         self._build_cleanup()
         self._build_health(opened)
@@ -385,6 +391,23 @@ class Broker(ReplicaHooks):
             rng=self._rng,
         )
 
+    def _build_amqp(self, session_id: int) -> None:
+        cluster = Cluster(
+            node_id=self.node_id,
+            process_id=session_id,
+            catalogue=self.catalogue,
+            routes=Routes(self.catalogue),
+            router=self.router,
+            metadata=self.cluster,
+            liveness=self.liveness,
+            relay=Relay(self.node_id, self.outbox, self.liveness, self.clock, self.timers, self._rng),
+            clock=self.clock,
+            timers=self.timers,
+            rng=self._rng,
+        )
+        self.amqp = AmqpService(cluster, self.queues, self.internal_producer, budgets_of(self.config).memory_bytes)
+        self.forwarder.serve_amqp = TopologyAdmin(self.catalogue, self.cluster, self.admin.place_topic).on_forwarded
+
     def _build_controller(self, opened: Opened) -> None:
         self.upgrades = ClusterUpgrade(self.node_id, self.catalogue, self.cluster, self.liveness)
         self.node_admission = NodeAdmission(
@@ -510,6 +533,8 @@ class Broker(ReplicaHooks):
             self.entry_repair.on_answer(sender, entries)
         if packet.produce_requests or packet.produce_results:
             self.internal_producer.on_packet(sender, packet)
+        for segment in packet.relay:
+            self.amqp.cluster.relay.on_segment(sender, segment)
         for payload in packet.coordination:
             self._on_coordination(sender, session_id, payload)
 
@@ -535,6 +560,7 @@ class Broker(ReplicaHooks):
         self.queues.check_catalogue()
         self.transfers.check()
         self.producing.redirects.check()
+        self.amqp.flush()
         self.outbox.flush()
         if self.multi.stalled and not self._retrying_write:
             self._retrying_write = True
@@ -610,6 +636,7 @@ class Broker(ReplicaHooks):
         self._found_catalogue()
         self._register(now)
         self.groups.tick()
+        self.amqp.tick(now)
         for node_id in others:
             self.outbox.control(node_id)
 

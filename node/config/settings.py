@@ -26,7 +26,7 @@ MEMORY_BYTES_MAX: Final = 1 << 44
 USUAL_MEMORY_BYTES: Final = 2 << 30
 """Caches and queues gain nothing beyond it. A node inside another program has it, unless it is told otherwise."""
 
-TCP_LISTENERS: Final = ("kafka", "kafka_external")
+TCP_LISTENERS: Final = ("kafka", "kafka_external", "amqp")
 """The optional listeners. Each has the settings <name>_address and <name>_advertised."""
 
 
@@ -330,6 +330,17 @@ class NodeConfig:
         unit="partitions",
         between=(1, 1000),
     )
+    amqp_address: str = _setting(
+        "The host:port to listen on for AMQP 0-9-1 (RabbitMQ) clients; off if empty. Any node serves any queue. TLS "
+        "and memory limits apply as on client_address.",
+        "",
+        example='"127.0.0.1:5672"',
+    )
+    amqp_remote_guest: bool = _setting(
+        "Accept the AMQP login guest/guest from other machines, even without a client certificate. Anyone who can "
+        "reach amqp_address can then use all queues and write to all topics.",
+        False,
+    )
 
     def __post_init__(self) -> None:
         for name, one in FIELDS.items():
@@ -351,12 +362,13 @@ class NodeConfig:
         """The optional listeners that are turned on."""
         return [name for name in TCP_LISTENERS if getattr(self, f"{name}_address")]
 
-    def _listeners(self, suffix: str = "") -> list[str]:
-        return [name + suffix for name in ("client", "peer", *self.tcp_listeners)]
+    def _listeners(self, suffix: str) -> list[str]:
+        """The settings with this suffix. AMQP has no discovery, and so no advertised address."""
+        return [name + suffix for name in ("client", "peer", *self.tcp_listeners) if name + suffix in FIELDS]
 
     def _check_addresses(self) -> None:
         for name in TCP_LISTENERS:
-            if getattr(self, f"{name}_advertised") and name not in self.tcp_listeners:
+            if getattr(self, f"{name}_advertised", "") and name not in self.tcp_listeners:
                 raise ConfigError(f"{name}_advertised is set, but the listener is off: set {name}_address too")
         for name in self._listeners("_address"):
             split_address(getattr(self, name), name)
@@ -367,7 +379,7 @@ class NodeConfig:
         for name in self._listeners("_advertised"):
             if getattr(self, name) and split_address(getattr(self, name), name)[1] == 0:
                 raise ConfigError(f"{name} = {getattr(self, name)!r} needs a port other than 0")
-        for whom in self._listeners():
+            whom = name.removesuffix("_advertised")
             # A cluster founded with it could not be put right: each node would look for all others in itself.
             setting = f"{whom}_advertised" if getattr(self, f"{whom}_advertised") else f"{whom}_address"
             if _is_everywhere(split_address(getattr(self, setting), setting)[0]):

@@ -13,8 +13,9 @@ import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
+from quorumlog.node.amqp.topology import Topology
 from quorumlog.node.metadata import membership
-from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent
+from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
 from quorumlog.node.metadata.features import NEWEST, loaded_level, stored_level
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.stored import loaded_topic, sorted_configs, stored_topic
@@ -64,6 +65,7 @@ class Catalogue(CatalogueState):
             "add_partitions": lambda index, command: self._add_partitions(index, command.add_partitions),
             "raise_feature_level": lambda _, command: self._raise_feature_level(command.raise_feature_level),
             "change_queues": lambda index, command: self._change_queues(index, command.change_queues),
+            "change_amqp": lambda index, command: self._change_amqp(index, command.change_amqp),
             "skip_ids": lambda _, command: self._skip_ids(command.skip_ids),
         }
 
@@ -202,6 +204,14 @@ class Catalogue(CatalogueState):
             removed=tuple(group for change in changes for group in change.removed),
         )
 
+    def _change_amqp(self, index: int, command: internal_pb2.ChangeAmqp) -> Result:
+        if command.version != self.amqp.version:
+            return moved_on("the AMQP topology changed while a request was decided")
+        result = self._change_queues(index, command.queues) if command.HasField("queues") else CatalogueChange()
+        if isinstance(result, CatalogueChange):
+            self.amqp.apply(command)
+        return result
+
     def _skip_ids(self, command: internal_pb2.SkipIds) -> Result:
         if command.count > PRODUCER_IDS_MAX - self.next_producer_id:
             return inconsistent(f"{command.count} ids cannot be skipped from producer id {self.next_producer_id} on")
@@ -267,6 +277,7 @@ class Catalogue(CatalogueState):
             voters_version=self.voters_version,
             draining=sorted(self.draining),
             queues=[self.queues[name] for name in sorted(self.queues)],
+            amqp=self.amqp.stored(),
             feature_level=stored_level(self.feature_level),
         )
         return state.SerializeToString(deterministic=True)
@@ -290,6 +301,7 @@ class Catalogue(CatalogueState):
         self._partitions_by_group = {}
         for topic in state.topics:
             self.set_topic(loaded_topic(topic))
+        self.amqp = Topology(state.amqp)
         self.queues, self._queues_by_topic = {}, {}
         for queue in state.queues:
             self.set_queue(queue)

@@ -23,6 +23,8 @@ class FeatureLevel(IntEnum):
     """The Kafka protocol, adding partitions and deleting records."""
     QUEUES = 3
     """Work queues and delayed messages."""
+    AMQP = 4
+    """The AMQP protocol."""
 
 
 NEWEST: Final = max(FeatureLevel)

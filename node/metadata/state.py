@@ -7,6 +7,7 @@ import difflib
 from dataclasses import replace
 from itertools import islice
 
+from quorumlog.node.amqp.topology import Topology
 from quorumlog.node.metadata.changes import moved_on
 from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.metadata.topics import (
@@ -51,6 +52,7 @@ class CatalogueState:
         self.draining: set[int] = set()
         """Nodes on which nothing is placed any more."""
         self.queues: dict[str, pb.Queue] = {}
+        self.amqp = Topology()
         self._queues_by_topic: dict[bytes, tuple[pb.Queue, ...]] = {}
         self._names_by_id: dict[bytes, str] = {}
         self._partitions_by_group: dict[int, tuple[str, int]] = {}
@@ -189,12 +191,17 @@ class CatalogueState:
 
     def set_queue(self, queue: pb.Queue) -> None:
         """Add a queue, or replace the one of its name."""
-        self.remove_queue(queue.name)
+        self._unlist_queue(queue.name)
         self.queues[queue.name] = queue
         self._queues_by_topic[queue.topic_id] = (*self.queues_of(queue.topic_id), queue)
 
     def remove_queue(self, name: str) -> None:
-        """Remove a queue, if it exists."""
+        """Remove a queue, if it exists, with its AMQP bindings."""
+        if name in self.queues:
+            self._unlist_queue(name)
+            self.amqp.on_queue_deleted(name)
+
+    def _unlist_queue(self, name: str) -> None:
         queue = self.queues.pop(name, None)
         if queue and (rest := tuple(one for one in self._queues_by_topic.pop(queue.topic_id) if one is not queue)):
             self._queues_by_topic[queue.topic_id] = rest

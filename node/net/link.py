@@ -54,6 +54,9 @@ class StreamHandler(Protocol):
     def on_writable(self) -> None:
         """`Link.writable` has become true."""
 
+    def on_stopping(self) -> None:
+        """The node stops, and is about to close the connection."""
+
     def on_closed(self) -> None:
         """The connection has ended, from either side. Called once."""
 
@@ -62,6 +65,8 @@ def other_protocol(first_bytes: bytes) -> str | None:
     """Recognize a misdirected client by its first four bytes, and name the fix."""
     if first_bytes.startswith(b"\x16\x03"):
         return "the client speaks TLS, but this port is plain text: turn TLS off in the client, or set tls on the node"
+    if first_bytes == b"AMQP":
+        return "the client speaks AMQP: connect it to amqp_address, with protocol version 0-9-1"
     if first_bytes == b"PRI ":
         return "the client speaks gRPC or HTTP/2: connect it to client_address"
     if first_bytes in (b"GET ", b"POST", b"PUT ", b"HEAD", b"OPTI", b"DELE", b"CONN", b"PATC"):

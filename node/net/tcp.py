@@ -62,8 +62,8 @@ class TcpListeners:
                 f"cannot listen on {setting} {address}: {cause}; choose another address, or stop the process using it"
             ) from error
         port = sockets[0].getsockname()[1]
-        advertised = getattr(self.config, f"{listener}_advertised")
-        self.endpoints[listener] = advertised or f"{address.rpartition(':')[0]}:{port}"
+        if (advertised := getattr(self.config, f"{listener}_advertised", None)) is not None:
+            self.endpoints[listener] = advertised or f"{address.rpartition(':')[0]}:{port}"
         self.memory.start(port, self.api.pool)
         accept = partial(_TcpLink, self, listener, connect)
         for bound in sockets:
@@ -73,6 +73,8 @@ class TcpListeners:
         """Close all ports and connections."""
         for server in self._servers:
             server.close()
+        for link in list(self.links):
+            link.on_stopping()
         while self.links:
             await asyncio.sleep(0.01)  # responses that are ready go out first
             for link in list(self.links):
@@ -159,6 +161,10 @@ class _TcpLink(asyncio.Protocol):
         handler, self._handler = self._handler, None
         if handler is not None:
             handler.on_closed()
+
+    def on_stopping(self) -> None:
+        if self._handler is not None:
+            self._handler.on_stopping()
 
     def pause_writing(self) -> None:
         self.writable = False

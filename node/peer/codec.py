@@ -36,6 +36,8 @@ def frame_of(packets: Iterable[Packet], incarnation: bytes) -> peer_pb2.Frame:
         if packet.produce_requests or packet.produce_results:
             frame.produce_requests.extend(packet.produce_requests)
             frame.produce_results.extend(packet.produce_results)
+        if packet.relay:
+            frame.relay.extend(packet.relay)
     return frame
 
 
@@ -55,6 +57,7 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
         entries_answers=list(frame.entries_answers),
         produce_requests=frame.produce_requests[:],
         produce_results=frame.produce_results[:],
+        relay=frame.relay[:],
         sequence=frame.sequence,
         promised=frame.promised,
         wall_ms=frame.wall_ms,

@@ -91,7 +91,7 @@ class Dispatcher:
         self.clock = clock
         self._timers = timers
         self._timer: Timer | None = None
-        self._closed = self._committing = False
+        self.closed = self._committing = False
         self._window = state.window
         self._committed_taken = 0
         self._inherited_end = self._seen_end = log.end
@@ -116,7 +116,7 @@ class Dispatcher:
 
     def close(self, error: pb.Error) -> None:
         """Stop, and give the error to everybody who waits."""
-        self._closed = True
+        self.closed = True
         self._report_open()
         if self._timer is not None:
             self._timer.cancel()
@@ -126,7 +126,7 @@ class Dispatcher:
 
     def wake(self, seconds: float = 0) -> None:
         """Run within that time."""
-        if self._closed or seconds == inf:
+        if self.closed or seconds == inf:
             return
         due = self.clock.now() + (min(max(seconds, 0.001), TIMER_SECONDS_MAX) if seconds else 0)
         if self._timer is None or due < self._timer.due:
@@ -165,7 +165,7 @@ class Dispatcher:
         self._commit()
 
     def _report_open(self) -> None:
-        count = 0 if self._closed else len(self.table.open)
+        count = 0 if self.closed else len(self.table.open)
         self._usage.open += count - self._reported_open
         self._reported_open = count
 
@@ -277,7 +277,7 @@ class Dispatcher:
                 table.kill(message, "overflow" if left_ms > 0 else "expired")
 
     def _commit(self) -> None:
-        if self._committing or self._closed:
+        if self._committing or self.closed:
             return
         now = self.clock.now()
         if self.backlogs.scanned != self._state.scanned or self.backlogs.taken != self._committed_taken:
@@ -298,7 +298,7 @@ class Dispatcher:
     def _on_committed(self, window: int, taken: int, actions: list[Callable[[], None]]) -> None:
         self._committing, self._window, self._committed_taken = False, window, taken
         for action in actions:
-            if not self._closed:
+            if not self.closed:
                 action()
         self.wake()
 

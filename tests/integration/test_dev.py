@@ -56,6 +56,8 @@ class Dev:
             self.nodes[number] = (int(found[2]), found[3])
         word, self.kafka = self.line().split()
         assert word == "kafka"
+        word, self.amqp = self.line().split()
+        assert word == "amqp"
         ready = self.line()
         assert ready == "ready " + ",".join(address for _, address in self.nodes.values())
         return ready.removeprefix("ready ")
@@ -182,6 +184,7 @@ def test_dev_starts_again_without_a_node_that_was_removed_or_deleted(make_dev: M
     second = make_dev("--data", tmp_path)
     assert [second.line().partition(" pid ")[0] for _ in range(3)] == ["node 1", "node 2", "node 4"]
     assert second.line().startswith("kafka ")
+    assert second.line().startswith("amqp ")
     assert second.line() == f"ready {first.nodes[2][1]},{first.nodes[4][1]}"
     assert second.interrupt() == 0
     _, advice = second.process.communicate()
@@ -342,7 +345,7 @@ def test_kafka_ports_move_when_they_are_taken_unless_they_were_asked_for(make_de
     assert first.interrupt() == 0
     with socket.create_server(("127.0.0.1", port)):
         refused = make_dev("--kafka-port", port, "--data", tmp_path).process
-        assert f"a Kafka port is in use ({port})" in refused.communicate()[1]
+        assert f"a port for Kafka is in use ({port})" in refused.communicate()[1]
         second = make_dev("--data", tmp_path)
         second.until_ready(1)
     with Wire(second.kafka) as wire:

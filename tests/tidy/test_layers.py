@@ -9,12 +9,12 @@ from tests.tidy.test_code import SOURCES, Source
 
 # A unit imports only from its own layer and those to its left. `*` stands for all units that are not named.
 LAYERS = {
-    "node": "errors clock timers state_machine < config < tls < storage < metadata groups queues scheduling < replica"
-    " < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
+    "node": "errors clock timers state_machine < config < tls < storage < amqp metadata groups queues scheduling"
+    " < replica < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
     " < server"
     " < dev dev_ports commands __main__",
     "node/storage": "kv < log < datadir < startup",
-    "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < broker",
+    "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < amqp < broker",
     "client": "errors records descriptions < util < waiting futures codecs < core < aio < sync < testing < cli"
     " < demo __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"

@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_headers import with_plain_headers
 from quorumlog.proto.batch import CONTROL, BatchInvalid, BatchLimits, RecordColumns, open_batch
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import kind_of
@@ -303,7 +304,7 @@ class Chunk:
         if batch.flags & CONTROL:
             return RecordColumns([], [], [], []), 0, 0
         try:
-            columns = open_batch(batch, LIMITS)
+            columns = with_plain_headers(open_batch(batch, LIMITS))
         except BatchInvalid as error:
             self._give_up()
             cls = BatchCorrupt if kind_of(error.code).retriable else Fatal

@@ -11,6 +11,7 @@ from quorumlog.core.replies import ReplyFuture, reply_to
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.futures import Completion
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_headers import plain_headers
 from quorumlog.util.durations import Duration, Timeout, seconds
 
 if TYPE_CHECKING:
@@ -118,7 +119,7 @@ class Job:
     @property
     def headers(self) -> tuple[tuple[str, bytes | None], ...]:
         """Name and value of each header, in order."""
-        return headers_of(self._record)
+        return plain_headers(headers_of(self._record))
 
     @property
     def timestamp(self) -> float:

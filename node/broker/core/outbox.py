@@ -40,6 +40,7 @@ class Packet:
     entries_answers: list[peer_pb2.EntriesAnswer] = field(default_factory=list)
     produce_requests: list[bytes] = field(default_factory=list)
     produce_results: list[bytes] = field(default_factory=list)
+    relay: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
     entries: int = 0
     sequence: int = 0
@@ -102,6 +103,12 @@ class Outbox:
         packet = self._bulk[peer]
         packet.produce_requests.append(request)
         self._filled(peer, packet, len(request))
+
+    def relay(self, peer: int, segment: bytes) -> None:
+        """Add a segment of a relay session, on the bulk lane."""
+        packet = self._bulk[peer]
+        packet.relay.append(segment)
+        self._filled(peer, packet, len(segment))
 
     def _filled(self, peer: int, packet: Packet, size_bytes: int) -> None:
         packet.size_bytes += size_bytes

@@ -53,6 +53,7 @@ class TopicForwarder:
         self._admin = admin
         self._queues = queues
         self._rng = rng
+        self.serve_amqp: Callable[[bytes, Callable[[bytes | None], None]], None]
         cluster.serve_request = self._serve
 
     def create_topic(self, request: pb.CreateTopicRequest, reply: Callable[[pb.CreateTopicResponse], None]) -> None:
@@ -114,7 +115,10 @@ class TopicForwarder:
 
     def _serve(self, request: AdminRequest, done: Callable[[bytes | None], None]) -> None:
         try:
-            self._handle(request, lambda one: done(None if one.error.retriable else one.SerializeToString()))
+            if request.kind == AdminRequest.AMQP:
+                self.serve_amqp(request.request, done)
+            else:
+                self._handle(request, lambda one: done(None if one.error.retriable else one.SerializeToString()))
         except DecodeError:
             done(None)
 

@@ -18,6 +18,7 @@ from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header, payload_of, why_unknown
 from quorumlog.node.storage.log.reads import SLICE_BYTES, ReadPlan, read_records
 from quorumlog.proto import client_pb2, internal_pb2
+from quorumlog.proto.amqp_headers import set_plain_headers
 from quorumlog.proto.batch import to_wire
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
@@ -410,6 +411,8 @@ def _add_rows(answer: client_pb2.FetchedPartition, entries: Sequence[Entry], off
         rows: list[client_pb2.Record] = []
         try:
             rows = [row for row in batch_to_rows(entry_to_wire(entry), OPEN_LIMITS) if row.offset >= offset]
+            for row in rows:
+                set_plain_headers(row)
         except BatchInvalid as invalid:
             error = make_error(invalid.code, where + f"cannot be unpacked: {invalid.message}", hint=invalid.hint)
         except CodecUnavailable as unavailable:

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from quorumlog.node.api.amqp import AmqpAdminApi
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.queues import QueuesApi, WorkStream
 from quorumlog.node.listeners.grpc.service import STREAM_QUEUE_MAX, ClientService, Outgoing, api_call, read_and_write
@@ -18,6 +19,7 @@ class QueuesService(ClientService, QueuesServicer):
     def __init__(self, api: ClientApi) -> None:
         super().__init__(api)
         self._queues = QueuesApi(api)
+        self._amqp = AmqpAdminApi(api)
 
     async def CreateQueue(self, request: pb.CreateQueueRequest, context: Context) -> pb.QueueResponse:
         """Create a queue."""
@@ -34,6 +36,16 @@ class QueuesService(ClientService, QueuesServicer):
     async def ListQueues(self, request: pb.ListQueuesRequest, context: Context) -> pb.ListQueuesResponse:
         """All queues, or one."""
         return await self.unary(request, context, self._queues.list_queues)
+
+    async def DescribeAmqp(self, request: pb.DescribeAmqpRequest, context: Context) -> pb.DescribeAmqpResponse:
+        """The AMQP topology."""
+        return await self.unary(request, context, self._amqp.describe)
+
+    async def ChangeVirtualHost(
+        self, request: pb.ChangeVirtualHostRequest, context: Context
+    ) -> pb.ChangeVirtualHostResponse:
+        """Create or delete a virtual host."""
+        return await self.unary(request, context, self._amqp.change_virtual_host)
 
     async def Receive(self, request: pb.ReceiveRequest, context: Context) -> pb.WorkResponse:
         """Lease messages."""

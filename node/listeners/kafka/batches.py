@@ -9,6 +9,7 @@ from typing import Final
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_headers import with_plain_headers
 from quorumlog.proto.batch import APPEND_TIME, BatchHeader, BatchLimits, check_size, header_for, header_of, open_batch
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.proto.invalid import BatchInvalid
@@ -66,7 +67,7 @@ def to_kafka(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[tu
     if batch.format == pb.KAFKA:
         yield _with_header(batch, batch.base_offset, header_of(batch), batch.payload)
         return
-    records = open_batch(batch, OPEN_LIMITS)
+    records = with_plain_headers(open_batch(batch, OPEN_LIMITS))
     start = max(0, offset - batch.base_offset)
     while start < batch.count:
         encoded = encode_records(records, start, size_bytes)

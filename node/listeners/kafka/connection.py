@@ -71,6 +71,9 @@ class Connection:
         """See StreamHandler."""
         self.wake()
 
+    def on_stopping(self) -> None:
+        """The Kafka protocol has no way to announce it."""
+
     def on_closed(self) -> None:
         """Pipelined requests that were read in full still run: a producer with acks=0 does not wait for them."""
         if self._partial:

@@ -1,0 +1,57 @@
+"""Turns a message into a dead letter with RabbitMQ's `x-death` history."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.proto.amqp_fields import Encoded, Table, decode_value, split_array, split_table, to_bytes, to_text
+
+_REASONS: Final = {"max_attempts": "delivery_limit", "overflow": "maxlen"}
+_COUNT_MAX: Final = 2**62
+
+
+def make_dead_letter(message: Message, queue: Queue, reason: str, now_ms: int) -> list[object]:
+    """Address the message to the queue's dead-letter exchange, and record why.
+
+    Returns the names of the queues where it must not go: a cycle without a rejection in it would never end.
+    """
+    reason, exchange = _REASONS.get(reason, reason), to_text(message.exchange)
+    fields = split_table(message.properties.get("headers", b""))
+    stored = fields.get("x-death", b"")
+    history = [
+        split_table(one[5:]) for one in split_array(stored[5:] if stored[:1] == b"A" else b"") if one[:1] == b"F"
+    ]
+    death: Table = {
+        "count": 1,
+        "reason": reason,
+        "queue": queue.name,
+        "time": Encoded(b"T" + (now_ms // 1000).to_bytes(8)),
+        "exchange": exchange,
+        "routing-keys": [to_text(key) for key in message.routing_keys()],
+    }
+    if "expiration" in message.properties:
+        death["original-expiration"] = to_text(message.properties["expiration"])
+        message.set_property("expiration", None)
+    rejected = reason == "rejected"
+    visited: list[object] = [] if rejected else [queue.name]
+    others = []
+    for entry in history:  # the latest comes first
+        where, why, count = (decode_value(entry.get(name, b"V")) for name in ("queue", "reason", "count"))
+        if (where, why) == (queue.name, reason):
+            death = {**entry, "count": min(count, _COUNT_MAX) + 1 if isinstance(count, int) else 1}
+        else:
+            others.append(entry)
+        if not (rejected := rejected or why == "rejected"):
+            visited.append(where)
+    added: Table = {"x-death": [death, *others]}
+    for name, value in (("reason", reason), ("queue", queue.name), ("exchange", exchange)):
+        added[f"x-first-death-{name}"] = fields.get(f"x-first-death-{name}", value)
+        added[f"x-last-death-{name}"] = value
+    routing_key = queue.arguments.get("x-dead-letter-routing-key")
+    message.change_headers(added, removed=None if routing_key is None else "CC")
+    message.exchange = to_bytes(queue.arguments["x-dead-letter-exchange"])
+    if routing_key is not None:
+        message.routing_key = to_bytes(routing_key)
+    return visited

@@ -1,0 +1,51 @@
+"""AMQP reply codes."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from quorumlog.proto import client_pb2 as pb
+
+
+class Code(IntEnum):
+    """Codes 403 to 406 close a channel; the others close the connection."""
+
+    CONNECTION_FORCED = 320
+    ACCESS_REFUSED = 403
+    NOT_FOUND = 404
+    RESOURCE_LOCKED = 405
+    PRECONDITION_FAILED = 406
+    FRAME_ERROR = 501
+    SYNTAX_ERROR = 502
+    COMMAND_INVALID = 503
+    CHANNEL_ERROR = 504
+    UNEXPECTED_FRAME = 505
+    RESOURCE_ERROR = 506
+    NOT_ALLOWED = 530
+    NOT_IMPLEMENTED = 540
+    INTERNAL_ERROR = 541
+
+
+class AmqpError(Exception):
+    """A refusal that the client is told in channel.close or connection.close."""
+
+    def __init__(self, code: Code, message: str) -> None:
+        super().__init__(f"{code.name} - {message}")
+        self.code = code
+        self.message = message
+
+    @property
+    def closes_connection(self) -> bool:
+        """False if it closes only the channel."""
+        return not Code.ACCESS_REFUSED <= self.code <= Code.PRECONDITION_FAILED
+
+
+def not_found(kind: str, vhost: str, name: str) -> AmqpError:
+    """For a missing queue or exchange, in RabbitMQ's words, which some clients match."""
+    return AmqpError(Code.NOT_FOUND, f"no {kind} {name!r} in vhost {vhost!r}")
+
+
+def from_error(error: pb.Error, code: Code = Code.INTERNAL_ERROR) -> AmqpError:
+    """Pass on an error of the node."""
+    text = f"{error.message}; {error.hint}" if error.hint else error.message
+    return AmqpError(Code.ACCESS_REFUSED if error.code == pb.NOT_AUTHORIZED else code, text)

@@ -1,0 +1,126 @@
+"""The bindings of one exchange, indexed for its type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_fields import Table, decode_table
+
+EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
+HEADER_MATCHES: Final = ("all", "any", "all-with-x", "any-with-x")
+
+
+class Binding(NamedTuple):
+    """An `AmqpBinding` that can be hashed."""
+
+    vhost: str
+    source: str
+    destination: str
+    to_exchange: bool
+    routing_key: bytes
+    arguments: bytes
+
+    @classmethod
+    def of(cls, stored: pb.AmqpBinding) -> Binding:
+        """Convert the stored form."""
+        return cls(*(getattr(stored, name) for name in cls._fields))
+
+
+class _Node:
+    __slots__ = ("bindings", "children")
+
+    def __init__(self) -> None:
+        self.children: dict[bytes, _Node] = {}
+        self.bindings: dict[Binding, None] = {}
+
+
+class BindingIndex:
+    """A trie of binding keys. Only a topic exchange splits its keys into words."""
+
+    def __init__(self, kind: str) -> None:
+        self.all: dict[Binding, Table] = {}
+        """With their arguments, in a headers exchange."""
+        self._kind = kind
+        self._root = _Node()
+
+    def _words(self, key: bytes) -> list[bytes]:
+        if self._kind != "topic":
+            return [key]
+        return key.split(b".") if key else []
+
+    def add(self, binding: Binding) -> None:
+        """Add a binding."""
+        self.all[binding] = decode_table(binding.arguments) if self._kind == "headers" else {}
+        node = self._root
+        for word in self._words(binding.routing_key):
+            node = node.children.setdefault(word, _Node())
+        node.bindings[binding] = None
+
+    def remove(self, binding: Binding) -> None:
+        """Remove a binding that is there."""
+        del self.all[binding]
+        words, path = self._words(binding.routing_key), [self._root]
+        for word in words:
+            path.append(path[-1].children[word])
+        del path[-1].bindings[binding]
+        while words and not (path[-1].bindings or path[-1].children):
+            path.pop()
+            del path[-1].children[words.pop()]
+
+    def match(self, keys: Iterable[bytes], headers: Table) -> Iterable[Binding]:
+        """The bindings that select a message."""
+        if self._kind == "fanout":
+            return self.all
+        if self._kind == "headers":
+            return [binding for binding, wanted in self.all.items() if _headers_match(wanted, headers)]
+        if self._kind == "topic":
+            return self._match_patterns(keys)
+        children = self._root.children
+        return [binding for key in keys if key in children for binding in children[key].bindings]
+
+    def _match_patterns(self, keys: Iterable[bytes]) -> Iterator[Binding]:
+        """Visit each node at most once, so that no pattern can cause backtracking.
+
+        A set of positions between the words of the keys is an integer. Each key has one bit for each of its words, one
+        for its end, and a guard bit that stops the borrow of a subtraction.
+        """
+        before: dict[bytes, int] = {}
+        starts = ends = 0
+        bit = 1
+        for key in keys:
+            starts |= bit
+            for word in self._words(key):
+                before[word] = before.get(word, 0) | bit
+                bit <<= 1
+            ends |= bit
+            bit <<= 2
+        guards = ends << 1
+        before[b"*"] = ends - starts
+        before.pop(b"#", None)
+        stack = [(self._root, starts)]
+        while stack:
+            node, reached = stack.pop()
+            if reached & ends:
+                yield from node.bindings
+            children = node.children
+            if b"#" in children:  # in each key, all positions from the first one reached
+                stack.append((children[b"#"], ((guards - reached) | reached) & ~guards))
+            for word in children if len(children) < len(before) else before:
+                if word in children and (matched := reached & before.get(word, 0)):
+                    stack.append((children[word], matched << 1))  # noqa: PERF401 # a generator costs more here
+
+
+def _headers_match(wanted: Table, headers: Table) -> bool:
+    mode = str(wanted.get("x-match", "all"))
+    results = (
+        name in headers and (value is None or _same(value, headers[name]))
+        for name, value in wanted.items()
+        if name != "x-match" and (mode.endswith("-x") or not name.startswith("x-"))
+    )
+    return all(results) if mode.startswith("all") else any(results)
+
+
+def _same(left: object, right: object) -> bool:
+    return left == right and isinstance(left, bool) == isinstance(right, bool)

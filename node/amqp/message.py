@@ -1,0 +1,122 @@
+"""An AMQP message, and its form as a record."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_fields import (
+    Malformed,
+    Table,
+    decode_properties,
+    decode_value,
+    encode_properties,
+    encode_table,
+    short_string,
+    split_table,
+    to_bytes,
+)
+from quorumlog.proto.amqp_headers import ENVELOPE, KEY, split_envelope
+from quorumlog.proto.queue_headers import DEAD_PREFIX, PRIORITY, TAG, TTL
+
+KEYS_BYTES_MAX: Final = 16 << 10
+"""Of all routing keys of one message."""
+_TEXT_PROPERTIES: Final = ("content-type", "content-encoding", "message-id", "correlation-id", "reply-to")
+
+
+@dataclass(slots=True)
+class Message:
+    """`encoded` holds the properties as they are on the wire, and `properties` the same by name."""
+
+    exchange: bytes
+    routing_key: bytes
+    encoded: bytes
+    properties: dict[str, bytes]
+    body: bytes
+
+    def header(self, name: str) -> object:
+        """One entry of the header table, or None."""
+        table = self.properties.get("headers", b"")
+        return decode_value(split_table(table).get(name, b"V")) if name.encode() in table else None
+
+    def set_property(self, name: str, value: bytes | None) -> None:
+        """Set or remove a property."""
+        self.properties.pop(name, None)
+        if value is not None:
+            self.properties[name] = value
+        self.encoded = encode_properties(self.properties)
+
+    def change_headers(self, added: Table, removed: str | None = None) -> None:
+        """Edit the header table. The other entries keep their types."""
+        table = {**split_table(self.properties.get("headers", b"")), **added}
+        self.set_property("headers", encode_table({name: value for name, value in table.items() if name != removed}))
+
+    def routing_keys(self) -> list[bytes]:
+        """The routing key, and those in the headers CC and BCC."""
+        keys = [self.routing_key]
+        if b"CCA" in self.properties.get("headers", b""):  # the name, and the type code of an array
+            for more in (self.header("CC"), self.header("BCC")):
+                if isinstance(more, list):
+                    keys += [to_bytes(key) for key in more if isinstance(key, str)]
+        return keys
+
+    def to_record(self) -> pb.Record:
+        """The record that stores it."""
+        record, properties = pb.Record(value=self.body), self.properties
+        add = record.headers.add
+        add(name=ENVELOPE, value=short_string(self.exchange) + short_string(self.routing_key) + self.encoded)
+        if priority := properties.get("priority", b"\0")[0]:
+            add(name=PRIORITY, value=b"%d" % priority)
+        if "expiration" in properties:
+            add(name=TTL, value=properties["expiration"].lstrip(b"0") or b"0")
+        if b"ql-" in self.encoded:
+            if isinstance(key := self.header(KEY), str | bytes):
+                record.key = to_bytes(key) if isinstance(key, str) else key
+            if isinstance(tag := self.header(TAG), str):
+                add(name=TAG, value=to_bytes(tag))
+        return record
+
+
+def from_record(record: pb.Record, queue_name: bytes) -> Message:
+    """The stored message. A record of another protocol appears as sent through the default exchange."""
+    headers = record.headers
+    if headers and (first := headers[0]).name == ENVELOPE:
+        try:
+            exchange, routing_key, encoded = split_envelope(first.value)
+            message = Message(exchange, routing_key, encoded, decode_properties(encoded), record.value)
+        except Malformed:
+            return _from_plain_record(record, queue_name)
+        if len(headers) > 1 and headers[-1].name.startswith(DEAD_PREFIX):
+            message.change_headers(_table_of(headers[1:]))
+        return message
+    return _from_plain_record(record, queue_name)
+
+
+def _from_plain_record(record: pb.Record, queue_name: bytes) -> Message:
+    properties, others = {"delivery-mode": b"\2"}, []
+    for header in record.headers:
+        name, value = header.name, header.value
+        if name in _TEXT_PROPERTIES and len(value) <= 255 and isinstance(_field(value), str):
+            properties[name] = value
+        elif name == PRIORITY and len(value) <= 3 and value.isdigit():
+            properties["priority"] = min(int(value), 255).to_bytes()
+        else:
+            others.append(header)
+    if record.HasField("key"):
+        others.append(pb.Header(name=KEY, value=record.key))
+    if others:
+        properties["headers"] = encode_table(_table_of(others))
+    return Message(b"", queue_name, encode_properties(properties), properties, record.value)
+
+
+def _table_of(headers: list[pb.Header]) -> Table:
+    fitting = (header for header in headers if len(header.name.encode()) <= 255)
+    return {header.name: _field(header.value) if header.HasField("value") else None for header in fitting}
+
+
+def _field(value: bytes) -> str | bytes:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value

@@ -1,0 +1,152 @@
+"""The AMQP part of the catalogue: virtual hosts, exchanges, queue definitions and bindings.
+
+It has a version of its own, so that short-lived queues and bindings do not disturb decisions about topics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from quorumlog.node.amqp.matching import Binding, BindingIndex
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import ChangeAmqp
+
+DEFAULT_VHOST: Final = "/"
+TOPICS_EXCHANGE: Final = "ql.topics"
+"""Publishes to the topic that the routing key names."""
+PREDECLARED: Final = {
+    "": "direct",
+    "amq.direct": "direct",
+    "amq.fanout": "fanout",
+    "amq.topic": "topic",
+    "amq.headers": "headers",
+    "amq.match": "headers",
+}
+_ENTRY_BYTES: Final = 1024
+
+
+class Exchange(NamedTuple):
+    """An exchange, and the bindings of which it is the source."""
+
+    definition: pb.AmqpExchange
+    bindings: BindingIndex
+
+
+class Topology:
+    """Exchanges and queues are found by virtual host and name."""
+
+    def __init__(self, stored: ChangeAmqp | None = None) -> None:
+        self.version = 0
+        self.vhosts: set[str] = set()
+        self.exchanges: dict[tuple[str, str], Exchange] = {}
+        self.queues: dict[tuple[str, str], pb.AmqpQueue] = {}
+        self.replicated: dict[str, pb.AmqpQueue] = {}
+        """By `stored_as`."""
+        self.transient: dict[int, pb.AmqpQueue] = {}
+        """By id."""
+        self._bound_to: dict[tuple[str, str, bool], dict[Binding, None]] = {}
+        self._bindings_bytes = 0
+        topics = pb.AmqpExchange(vhost=DEFAULT_VHOST, name=TOPICS_EXCHANGE, type="direct", durable=True)
+        self._put(pb.AmqpTopology(vhosts=[DEFAULT_VHOST], exchanges=[topics]))
+        if stored is not None:
+            self._put(stored.put)
+            self.version = stored.version
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of its memory."""
+        return self._bindings_bytes + 2 * _ENTRY_BYTES * (len(self.exchanges) + len(self.queues))
+
+    def has(self, binding: Binding) -> bool:
+        """Whether the binding exists."""
+        return binding in self._bound_to.get(_destination(binding), ())
+
+    def apply(self, change: ChangeAmqp) -> None:
+        """Apply a change that was decided on this version."""
+        self.version += 1
+        self._put(change.put)
+        self._unbind(map(Binding.of, change.remove.bindings))
+        for queue in change.remove.queues:
+            self._remove_queue(queue.vhost, queue.name)
+        for one in change.remove.exchanges:
+            self._unbind(self._remove_exchange(one.vhost, one.name))
+        self.vhosts.difference_update(change.remove.vhosts)
+
+    def on_queue_deleted(self, stored_as: str) -> None:
+        """A replicated queue has left the catalogue, through whichever protocol."""
+        if (queue := self.replicated.get(stored_as)) is not None:
+            self._remove_queue(queue.vhost, queue.name)
+        elif (DEFAULT_VHOST, stored_as) not in self.queues:
+            self._remove_queue(DEFAULT_VHOST, stored_as)
+        if self.version:  # below feature level AMQP nothing may be stored
+            self.version += 1
+
+    def _put(self, added: pb.AmqpTopology) -> None:
+        self.vhosts.update(added.vhosts)
+        predeclared = [
+            pb.AmqpExchange(vhost=vhost, name=name, type=kind, durable=True)
+            for vhost in added.vhosts
+            for name, kind in PREDECLARED.items()
+        ]
+        for one in (*predeclared, *added.exchanges):
+            self.exchanges.setdefault((one.vhost, one.name), Exchange(one, BindingIndex(one.type)))
+        for queue in added.queues:
+            self.queues[queue.vhost, queue.name] = queue
+            if queue.stored_as:
+                self.replicated[queue.stored_as] = queue
+            else:
+                self.transient[queue.queue_id] = queue
+        for binding in map(Binding.of, added.bindings):
+            if not self.has(binding) and (source := self.exchanges.get((binding.vhost, binding.source))):
+                source.bindings.add(binding)
+                self._bound_to.setdefault(_destination(binding), {})[binding] = None
+                self._bindings_bytes += _size_of(binding)
+
+    def _remove_queue(self, vhost: str, name: str) -> None:
+        if (queue := self.queues.pop((vhost, name), None)) is not None:
+            self.replicated.pop(queue.stored_as, None)
+            self.transient.pop(queue.queue_id, None)
+        self._unbind(self._bound_to.get((vhost, name, False), ()))
+
+    def _remove_exchange(self, vhost: str, name: str) -> list[Binding]:
+        """Returns the bindings that must go with it."""
+        exchange = self.exchanges.pop((vhost, name), None)
+        return [*exchange.bindings.all, *self._bound_to.get((vhost, name, True), ())] if exchange else []
+
+    def _unbind(self, bindings: Iterable[Binding]) -> None:
+        pending = list(bindings)
+        while pending:
+            if not self.has(binding := pending.pop()):
+                continue
+            destination = _destination(binding)
+            del self._bound_to[destination][binding]
+            if not self._bound_to[destination]:
+                del self._bound_to[destination]
+            self._bindings_bytes -= _size_of(binding)
+            if source := self.exchanges.get((binding.vhost, binding.source)):
+                source.bindings.remove(binding)
+                if source.definition.auto_delete and not source.bindings.all:
+                    pending += self._remove_exchange(binding.vhost, binding.source)
+
+    def describe(self) -> pb.AmqpTopology:
+        """Everything, sorted."""
+        bindings = sorted(binding for some in self._bound_to.values() for binding in some)
+        return pb.AmqpTopology(
+            vhosts=sorted(self.vhosts),
+            exchanges=[self.exchanges[key].definition for key in sorted(self.exchanges)],
+            queues=[self.queues[key] for key in sorted(self.queues)],
+            bindings=[pb.AmqpBinding(**binding._asdict()) for binding in bindings],
+        )
+
+    def stored(self) -> ChangeAmqp | None:
+        """For a snapshot; None before the first change."""
+        return ChangeAmqp(version=self.version, put=self.describe()) if self.version else None
+
+
+def _destination(binding: Binding) -> tuple[str, str, bool]:
+    return binding.vhost, binding.destination, binding.to_exchange
+
+
+def _size_of(binding: Binding) -> int:
+    return _ENTRY_BYTES + 384 * binding.routing_key.count(b".") + 32 * len(binding.arguments)

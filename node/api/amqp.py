@@ -1,0 +1,292 @@
+"""The AMQP operations of the API. They work on any node. Their coroutines run on `node.amqp.tasks`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from quorumlog.node.amqp.decisions import check_same_queue
+from quorumlog.node.amqp.errors import AmqpError, Code, from_error, not_found
+from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.routing import REPLY_TO, Queue, Target
+from quorumlog.node.amqp.topology import TOPICS_EXCHANGE
+from quorumlog.node.api.client_api import ClientApi, Reply
+from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
+from quorumlog.node.broker.amqp.subscription import Action, Delivery, Subscription
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_fields import to_text
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import AmqpRequest
+from quorumlog.proto.relay_pb2 import Request
+
+__all__ = ["Action", "AmqpAdminApi", "AmqpSession", "Delivery", "Subscription"]
+
+OWNER_WAIT_SECONDS: Final = 3.0
+"""How long a declaration waits for the silent node of a transient queue, before it replaces the queue."""
+
+
+class AmqpSession:
+    """One authenticated connection to a virtual host. Use it within `ClientApi.working`. Methods raise AmqpError."""
+
+    def __init__(self, api: ClientApi, context: RequestContext, vhost: str) -> None:
+        try:
+            api.require_level(context, "amqp_connect", FeatureLevel.AMQP, "the AMQP protocol")
+        except RequestRejected as rejected:
+            raise from_error(rejected.error) from None
+        self.vhost = vhost
+        self._api = api
+        self._context = context
+        self._broker = api.admit(context, "amqp_connect")
+        self._service = self._broker.amqp
+        self._cluster = self._service.cluster
+        self._catalogue = self._broker.catalogue
+        self.connection_id = self._cluster.new_id()
+        self._owns_queues = False
+        self._service.server.connections.add(self.connection_id)
+
+    def _authorize(self, operation: str, resource: str) -> None:
+        """Every operation passes here, with the exchange or queue that it concerns."""
+        try:
+            self._api.admit(self._context, operation)
+        except RequestRejected as rejected:
+            error = from_error(rejected.error)
+            raise AmqpError(error.code, f"cannot use {resource!r} in vhost {self.vhost!r}: {error.message}") from None
+
+    @property
+    def disk_full(self) -> bool:
+        """Whether publishers must wait."""
+        return self._broker.gate.disk_full is not None
+
+    def new_name(self, prefix: str) -> str:
+        """A unique name for a queue or a consumer."""
+        return f"{prefix}{self._cluster.rng.getrandbits(96):024x}"
+
+    async def open(self) -> None:
+        """Check the virtual host. A node that has just restarted first catches up with the bindings."""
+        await self._cluster.try_sync(self._cluster.clock.now() - PROPAGATION_SECONDS)
+        if self.vhost not in self._catalogue.amqp.vhosts:
+            await self._cluster.sync()
+        if self.vhost not in self._catalogue.amqp.vhosts:
+            hint = "create it: quorumlog amqp create-vhost NAME"
+            raise AmqpError(Code.NOT_ALLOWED, f"vhost {self.vhost!r} not found; {hint}")
+
+    async def close(self) -> None:
+        """Delete the connection's exclusive queues."""
+        transient = self._catalogue.amqp.transient.values() if self._owns_queues else ()
+        if owned := [queue for queue in transient if queue.connection_id == self.connection_id]:
+            await self._cluster.discard(owned)
+        self._service.server.connections.discard(self.connection_id)
+
+    async def declare_exchange(self, exchange: pb.AmqpExchange, *, passive: bool) -> None:
+        """Create an exchange, or check that it exists."""
+        self._authorize("amqp_describe_exchange" if passive else "amqp_declare_exchange", exchange.name)
+        exchange.vhost = self.vhost
+        if not passive:
+            await self._cluster.change(AmqpRequest(declare_exchange=exchange))
+        elif (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
+            await self._cluster.sync()
+            if (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
+                raise not_found("exchange", self.vhost, exchange.name)
+
+    async def delete_exchange(self, name: str, *, if_unused: bool) -> None:
+        """Delete an exchange, if it exists."""
+        self._authorize("amqp_delete_exchange", name)
+        exchange = pb.AmqpExchange(vhost=self.vhost, name=name)
+        await self._cluster.change(AmqpRequest(delete_exchange=exchange, if_unused=if_unused))
+
+    async def change_binding(self, binding: pb.AmqpBinding, *, bound: bool) -> None:
+        """Bind or unbind a queue or an exchange."""
+        self._authorize("amqp_bind_source", binding.source)
+        self._authorize("amqp_bind_destination", binding.destination)
+        binding.vhost = self.vhost
+        if not binding.to_exchange:
+            await self._find_queue(binding.destination)
+        await self._cluster.change(AmqpRequest(bind=binding) if bound else AmqpRequest(unbind=binding))
+
+    async def _find_queue(self, name: str) -> Queue | None:
+        queue = self._cluster.routes.queue(self.vhost, name)
+        if queue is None or queue.definition.connection_id not in (0, self.connection_id):
+            await self._cluster.sync()
+            queue = self._cluster.routes.queue(self.vhost, name)
+        if queue is not None and queue.definition.connection_id not in (0, self.connection_id):
+            raise self._locked(name)
+        return queue
+
+    def _locked(self, name: str) -> AmqpError:
+        message = f"cannot obtain exclusive access to locked queue {name!r} in vhost {self.vhost!r}"
+        return AmqpError(Code.RESOURCE_LOCKED, f"{message}: another connection owns it, or the exclusive flag differs")
+
+    async def declare_queue(self, wanted: pb.AmqpQueue, *, exclusive: bool) -> tuple[int, int]:
+        """Create a queue, or check the existing one. Returns the numbers of its ready messages and consumers."""
+        self._authorize("amqp_declare_queue", wanted.name)
+        cluster, name = self._cluster, wanted.name
+        wanted.vhost = self.vhost
+        if exclusive:
+            wanted.connection_id, wanted.durable, self._owns_queues = self.connection_id, False, True
+        if exclusive or (wanted.auto_delete and not wanted.durable):
+            wanted.node_id, wanted.process_id = cluster.node_id, cluster.process_id
+        await self._replace_if_orphaned(name)
+        while True:
+            if created := cluster.routes.queue(self.vhost, name) is None:
+                wanted.queue_id = cluster.new_id()
+                await cluster.change(AmqpRequest(declare_queue=wanted))
+            if (queue := await self._find_queue(name)) is not None:
+                if queue.definition.connection_id != wanted.connection_id:
+                    raise self._locked(name)
+                if (self.vhost, name) in self._catalogue.amqp.queues:  # a queue made through gRPC keeps its policy
+                    check_same_queue(wanted, queue.definition)
+                if counts := await cluster.call(queue, Request(describe=True)):
+                    return counts.messages, counts.consumers
+            if created:  # and deleted at once, as by a very short x-expires
+                return 0, 0
+
+    async def _replace_if_orphaned(self, name: str) -> None:
+        """A client whose node has died reconnects elsewhere, and declares its transient queues again."""
+        cluster = self._cluster
+        deadline = cluster.clock.now() + OWNER_WAIT_SECONDS
+        while (queue := cluster.routes.queue(self.vhost, name)) and not cluster.is_alive(
+            queue.node_id or cluster.node_id
+        ):
+            if cluster.clock.now() >= deadline:
+                await cluster.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=[queue.definition])))
+                return
+            await cluster.sleep(0.1)
+
+    async def describe_queue(self, name: str) -> tuple[int, int]:
+        """The numbers of ready messages and consumers."""
+        self._authorize("amqp_describe_queue", name)
+        return await self._call(name, Request(describe=True))
+
+    async def purge_queue(self, name: str) -> int:
+        """Drop the ready messages, and return their number."""
+        self._authorize("amqp_purge_queue", name)
+        return (await self._call(name, Request(purge=True)))[0]
+
+    async def _call(self, name: str, request: Request) -> tuple[int, int]:
+        if (queue := await self._find_queue(name)) and (counts := await self._cluster.call(queue, request)):
+            return counts.messages, counts.consumers
+        raise not_found("queue", self.vhost, name)
+
+    async def delete_queue(self, name: str, *, if_unused: bool, if_empty: bool) -> int:
+        """Delete a queue, if it exists. Returns the number of its ready messages."""
+        self._authorize("amqp_delete_queue", name)
+        queue = await self._find_queue(name)
+        if queue is None or (counts := await self._cluster.call(queue, Request(describe=True))) is None:
+            return 0
+        if (if_unused and counts.consumers) or (if_empty and counts.messages):
+            why = "in use" if if_unused and counts.consumers else "not empty"
+            raise AmqpError(Code.PRECONDITION_FAILED, f"queue {name!r} in vhost {self.vhost!r} {why}")
+        await self._cluster.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=[queue.definition])))
+        return counts.messages
+
+    def route(self, message: Message, keys: list[bytes], received_at: float) -> list[Target] | None:
+        """A message's targets. None if it has none, but that may be out of date: `sync`, then ask again."""
+        name = to_text(message.exchange)
+        self._authorize("amqp_publish", name)
+        exchange = self._catalogue.amqp.exchanges.get((self.vhost, name))
+        if exchange is not None and exchange.definition.internal:
+            raise AmqpError(
+                Code.ACCESS_REFUSED, f"cannot publish to internal exchange {name!r} in vhost {self.vhost!r}"
+            )
+        if targets := self._cluster.routes.route(self.vhost, name, message, keys):
+            return targets
+        # A new binding waits for this node. A queue or topic that was made through another protocol does not.
+        by_bindings = exchange is not None and name not in ("", TOPICS_EXCHANGE)
+        if self._cluster.synced_at < received_at - (PROPAGATION_SECONDS if by_bindings else 0):
+            return None
+        if exchange is None:
+            raise not_found("exchange", self.vhost, name)
+        return []
+
+    async def sync(self) -> None:
+        """Catch up with the topology."""
+        await self._cluster.sync()
+
+    def publish(self, targets: list[Target], record: pb.Record, channel: int, done: Reply[pb.Error | None]) -> None:
+        """Store a record in the targets that `route` gave. `done` is called later, after the commits."""
+        self._service.publisher.publish(targets, record, self.connection_id + channel, done)
+
+    async def readable_queue(self, name: str) -> Queue:
+        """The queue for basic.consume or basic.get."""
+        self._authorize("amqp_consume", name)
+        if (queue := await self._find_queue(name)) is None:
+            raise not_found("queue", self.vhost, name)
+        return queue
+
+    def partitions_of(self, queue: Queue) -> int:
+        """The present number of partitions; 0 if the queue was deleted."""
+        current = self._cluster.routes.current(queue.definition)
+        return 0 if current is None else current.partitions
+
+    def subscribe(
+        self, queue: Queue, partition: int, notify: Callable[[], None], *, consuming: bool, exclusive: bool
+    ) -> Subscription:
+        """Begin to read a queue that `readable_queue` gave."""
+        memory = self._context.reservation
+        added = Subscription(self._cluster, queue, partition, memory, notify, consuming=consuming, exclusive=exclusive)
+        self._service.subscriptions.append(added)
+        return added
+
+    async def on_consuming(self, queue: Queue) -> None:
+        """A consumer has started. A later leader needs to know that, to apply auto-delete."""
+        if queue.topic_id and queue.definition.auto_delete and not queue.definition.had_consumer:
+            await self._cluster.change(AmqpRequest(mark_consumed=queue.definition))
+
+    async def on_cancelled(self, queue: Queue) -> None:
+        """A consumer has stopped. Waits for auto-delete, which the queue's node applies before it describes it."""
+        if queue.definition.auto_delete:
+            await self._cluster.call(queue, Request(describe=True))
+
+    def open_reply_address(self, deliver: Reply[pb.Record]) -> str:
+        """Receive direct replies at a new address."""
+        self._authorize("amqp_consume", REPLY_TO)
+        address = self.new_name(f"{REPLY_TO}.{self._cluster.node_id}.")
+        self._service.server.reply_consumers[address] = deliver
+        return address
+
+    def close_reply_address(self, address: str) -> None:
+        """Drop further replies."""
+        self._service.server.reply_consumers.pop(address, None)
+
+
+class AmqpAdminApi:
+    """What operators do through gRPC. It follows the rules of `ClientApi`."""
+
+    def __init__(self, api: ClientApi) -> None:
+        self._api = api
+
+    def describe(
+        self, context: RequestContext, request: pb.DescribeAmqpRequest, reply: Reply[pb.DescribeAmqpResponse]
+    ) -> None:
+        """All virtual hosts, exchanges, queues and bindings."""
+
+        def answer(up_to_date: bool) -> None:
+            if up_to_date:
+                reply(pb.DescribeAmqpResponse(topology=broker.catalogue.amqp.describe()))
+            else:
+                reply(pb.DescribeAmqpResponse(error=make_error(pb.NO_LEADER, "the leader of __cluster did not answer")))
+
+        with self._api.serving(context, "describe_amqp") as broker:
+            broker.cluster.catch_up(answer)
+
+    def change_virtual_host(
+        self, context: RequestContext, request: pb.ChangeVirtualHostRequest, reply: Reply[pb.ChangeVirtualHostResponse]
+    ) -> None:
+        """Create or delete a virtual host."""
+
+        async def change(cluster: Cluster) -> None:
+            name, error = request.name, cluster.catalogue.require(FeatureLevel.AMQP, "a virtual host")
+            try:
+                if error is None:
+                    await cluster.change(
+                        AmqpRequest(delete_vhost=name) if request.delete else AmqpRequest(create_vhost=name)
+                    )
+            except AmqpError as refused:
+                code = pb.NO_LEADER if refused.closes_connection else pb.INVALID_REQUEST
+                error = make_error(code, refused.message, hint="see quorumlog amqp vhosts, and quorumlog amqp queues")
+            reply(pb.ChangeVirtualHostResponse(error=error))
+
+        with self._api.serving(context, "change_virtual_host") as broker:
+            broker.amqp.cluster.spawn(change(broker.amqp.cluster))

@@ -1,0 +1,1 @@
+"""Lets any node serve any AMQP queue: topology changes, publishing and consuming across the cluster."""

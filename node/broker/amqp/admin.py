@@ -1,0 +1,56 @@
+"""Decides topology requests on the leader of `__cluster`, one at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from quorumlog.node.amqp.decisions import decide
+from quorumlog.node.amqp.errors import AmqpError
+from quorumlog.node.broker.core.metadata_group import MetadataGroup, Outcome
+from quorumlog.node.broker.handlers.serial_queue import SerialQueue
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.queues import PlaceTopic
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import AmqpRequest, AmqpResponse, ClusterCommand
+
+Done = Callable[[bytes | None], None]
+"""Gets an encoded AmqpResponse, or None to have the request sent again."""
+
+
+class TopologyAdmin:
+    """The receiving end of `Cluster.change`."""
+
+    def __init__(self, catalogue: Catalogue, metadata: MetadataGroup, place: PlaceTopic) -> None:
+        self._catalogue = catalogue
+        self._metadata = metadata
+        self._place = place
+        self._turns = SerialQueue(lambda: metadata.takes_requests)
+
+    def on_forwarded(self, request: bytes, done: Done) -> None:
+        """Handle a request of any node. Raises DecodeError."""
+        self._turns.take(self._decide, AmqpRequest.FromString(request), done)
+
+    def _decide(self, request: AmqpRequest, done: Done) -> None:
+        if not self._metadata.takes_requests:
+            done(None)
+            return
+        response, change = AmqpResponse(), None
+        try:
+            change = decide(self._catalogue, request, self._place)
+        except AmqpError as error:
+            response.reply_code, response.error.message = error.code, error.message
+
+        def answer(valid: bool) -> None:
+            response.index = self._metadata.applied
+            done(response.SerializeToString() if valid else None)
+
+        def on_outcome(outcome: Outcome) -> None:
+            if isinstance(outcome, pb.Error) and outcome.code == pb.NOT_YET_AVAILABLE:
+                self._decide(request, done)  # the catalogue has changed meanwhile
+            else:
+                answer(not isinstance(outcome, pb.Error))
+
+        if change is None:  # a deposed leader must not answer from its old catalogue
+            self._metadata.refuse(response.error, lambda error: answer(not error.retriable))
+        else:
+            self._metadata.propose(ClusterCommand(change_amqp=change), on_outcome)

@@ -1,0 +1,181 @@
+"""What the AMQP code needs of the cluster: time, current metadata, topology changes, and calls to a queue's node."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from math import inf
+from typing import Final
+
+from quorumlog.node.amqp import tasks
+from quorumlog.node.amqp.decisions import is_declared
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.routing import Queue, Routes
+from quorumlog.node.amqp.tasks import Callback, Task
+from quorumlog.node.broker.amqp.relay import Relay
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.metadata_group import MetadataGroup
+from quorumlog.node.broker.core.routing import Router
+from quorumlog.node.clock import ClusterClock
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.timers import Timer, Timers
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import AmqpRequest, AmqpResponse
+from quorumlog.proto.peer_pb2 import AdminRequest
+from quorumlog.proto.relay_pb2 import Request, Response
+
+TIMEOUT_SECONDS: Final = 30.0
+"""How long an operation waits for a leader."""
+PROPAGATION_SECONDS: Final = 1.0
+"""How long a topology change waits for each live node to apply it."""
+
+
+def retry_seconds(attempt: int) -> float:
+    """The pause after so many failed attempts."""
+    return min(0.01 * attempt, 0.25)
+
+
+def unavailable(what: str) -> AmqpError:
+    """The error after TIMEOUT_SECONDS. It closes the connection, so that the client can try another node."""
+    return AmqpError(Code.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")
+
+
+@dataclass(kw_only=True)
+class Cluster:
+    """The cluster as this node sees it."""
+
+    node_id: int
+    process_id: int
+    catalogue: Catalogue
+    routes: Routes
+    router: Router
+    metadata: MetadataGroup
+    liveness: Liveness
+    relay: Relay
+    clock: ClusterClock
+    timers: Timers
+    rng: random.Random
+    synced_at: float = -inf
+    """The catalogue has every change that was committed before this time."""
+    _syncing: list[Callable[[bool], None]] = field(default_factory=list)
+
+    def later(self, seconds: float, action: Callable[[], None]) -> Timer:
+        """Set a timer."""
+        return self.timers.at(self.clock.now() + seconds, action)
+
+    def spawn(self, task: Task) -> None:
+        """Run a task on the node's timers."""
+        tasks.run(task, partial(self.later, 0))
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait."""
+        await Callback[None](lambda done: self.later(seconds, partial(done, None)))
+
+    def new_id(self) -> int:
+        """A random id that is not 0."""
+        return self.rng.getrandbits(63) + 1
+
+    def is_alive(self, node_id: int) -> bool:
+        """Whether a node was heard lately."""
+        return node_id == self.node_id or self.liveness.is_alive(node_id)
+
+    async def try_sync(self, since: float) -> bool:
+        """Catch up with the changes committed before `since`. All who wait share one request."""
+        while self.synced_at < since:
+            if not await Callback(self._join_sync):
+                return False
+        return True
+
+    async def sync(self) -> None:
+        """Catch up, as is needed before saying that something does not exist. Raises AmqpError."""
+        began = self.clock.now()
+        while not await self.try_sync(began):
+            if self.clock.now() > began + TIMEOUT_SECONDS:
+                raise unavailable("the cluster metadata")
+            await self.sleep(0.1)
+
+    def _join_sync(self, done: Callable[[bool], None]) -> None:
+        self._syncing.append(done)
+        if len(self._syncing) == 1:
+            self.metadata.catch_up(partial(self._on_synced, self.clock.now()))
+
+    def _on_synced(self, began: float, up_to_date: bool) -> None:
+        if up_to_date:
+            self.synced_at = began
+        waiting, self._syncing = self._syncing, []
+        for done in waiting:
+            done(up_to_date)
+
+    async def change(self, request: AmqpRequest) -> None:
+        """Change the topology, and wait until the live nodes route by it. Raises AmqpError."""
+        if is_declared(self.catalogue.amqp, request):
+            await self.try_sync(self.clock.now() - PROPAGATION_SECONDS)
+            if is_declared(self.catalogue.amqp, request):
+                return
+        forwarded = AdminRequest(kind=AdminRequest.AMQP, request=request.SerializeToString())
+        payload = await Callback[bytes | None](partial(self.metadata.request, forwarded, TIMEOUT_SECONDS))
+        if payload is None:
+            raise unavailable("the cluster metadata")
+        response = AmqpResponse.FromString(payload)
+        if response.reply_code:
+            raise AmqpError(Code(response.reply_code), response.error.message)
+        if self.metadata.applied < response.index:
+            await self.sync()
+        await Callback[None](partial(self._await_peers, response.index))
+
+    def _await_peers(self, index: int, done: Callable[[None], None]) -> None:
+        def on_response(node_id: int, _: Response) -> None:
+            peers.remove(node_id)
+            if not peers:
+                timer.cancel()
+                done(None)
+
+        peers = [node_id for node_id in self.catalogue.nodes if node_id != self.node_id and self.is_alive(node_id)]
+        timer = self.later(PROPAGATION_SECONDS if peers else 0, partial(done, None))
+        for node_id in peers:
+            self.relay.call(node_id, Request(await_index=index), partial(on_response, node_id))
+
+    async def discard(self, queues: list[pb.AmqpQueue]) -> None:
+        """Delete queues that are due to go. Periodic checks repeat this if it fails."""
+        with suppress(AmqpError):
+            await self.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=queues)))
+
+    def leader_of(self, queue: Queue, partition: int) -> int:
+        """The node that serves a queue; 0 if none is known."""
+        if (topic := self.catalogue.topic_by_id(queue.topic_id)) is None or partition >= len(topic.partitions):
+            return queue.node_id
+        leader = self.router.leader_of(topic.partitions[partition].group_id)
+        return leader.node_id if leader is not None and self.is_alive(leader.node_id) else 0
+
+    def choose_node(self, queue: Queue, partition: int, attempt: int) -> int:
+        """Where to send a request. A leader hint may be wrong for good, so the replicas are tried too."""
+        if queue.node_id:
+            return queue.node_id
+        leader, found = self.leader_of(queue, partition), self.router.find(queue.topic_id, "", partition)
+        if isinstance(found, pb.Error) or (leader and (found.replica is not None or attempt % 2 == 0)):
+            return leader or self.node_id
+        alive = [node_id for node_id in found.partition.replicas if self.is_alive(node_id)] or [self.node_id]
+        return alive[attempt // 2 % len(alive)]
+
+    async def call(self, queue: Queue, request: Request) -> Response | None:
+        """Ask each partition, and add up the counts. None if the queue was deleted. Raises AmqpError."""
+        total, deadline = Response(), self.clock.now() + TIMEOUT_SECONDS
+        for partition in range(queue.partitions):
+            request.source.CopyFrom(queue.source(partition))
+            for attempt in count():
+                if self.routes.current(queue.definition) is None:
+                    return None
+                if self.clock.now() > deadline:
+                    raise unavailable(f"queue {queue.name!r}")
+                node_id = self.choose_node(queue, partition, attempt)
+                response = await Callback[Response](partial(self.relay.call, node_id, request))
+                if not response.work.HasField("error"):
+                    break
+                await self.sleep(retry_seconds(attempt))
+            total.messages += response.messages
+            total.consumers = max(total.consumers, response.consumers)
+        return total

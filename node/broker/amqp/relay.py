@@ -1,0 +1,195 @@
+"""Ordered, reliable sessions between nodes, on top of the peer links, which may drop packets.
+
+A session delivers each message once and in order, or it breaks and both ends find out. A node calls itself through
+the same interface, without encoding anything.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count, islice
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.outbox import Outbox
+from quorumlog.node.clock import Clock
+from quorumlog.node.timers import Timers
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.relay_pb2 import Request, Response, Segment
+
+TICK_SECONDS: Final = 0.1
+# Silence is counted in ticks, so that a pause of this node is not held against its peers.
+KEEPALIVE_TICKS: Final = 10
+RESEND_TICKS: Final = 4
+RESEND_TICKS_MAX: Final = 40
+DEAD_PEER_TICKS: Final = 30
+SILENT_TICKS: Final = 200
+"""For a peer that is otherwise alive: its link may be busy with a large message."""
+SEGMENT_BYTES: Final = 1 << 20
+
+OnResponse = Callable[[Response], None]
+
+
+class Session:
+    """One end of a session."""
+
+    def __init__(self, peer: int, session_id: int, *, caller: bool) -> None:
+        self.peer = peer
+        self.session_id = session_id
+        self.caller = caller
+        self.broken = False
+        self.handlers: dict[int, OnResponse] = {}
+        """Of the caller's open requests and streams, by id."""
+        self.unacknowledged: deque[bytes] = deque()
+        self.acknowledged = self.sent = self.received = self.reported = 0
+        self.silent_ticks = self.quiet_ticks = self.stuck_ticks = 0
+        self.resend_ticks = RESEND_TICKS
+
+
+def failure(error: pb.Error) -> Response:
+    """The response that carries an error."""
+    return Response(work=pb.WorkResponse(error=error))
+
+
+class Relay:
+    """All sessions of a node. `serve` gets the requests, and `on_broken` the sessions whose caller is gone."""
+
+    def __init__(
+        self, node_id: int, outbox: Outbox, liveness: Liveness, clock: Clock, timers: Timers, rng: random.Random
+    ) -> None:
+        self.serve: Callable[[Session, Request], None]
+        self.on_broken: Callable[[Session], None]
+        self._outbox = outbox
+        self._liveness = liveness
+        self._clock = clock
+        self._timers = timers
+        self._rng = rng
+        self._local = Session(node_id, 0, caller=True)
+        self._opened = {node_id: self._local}
+        self._remote: dict[tuple[int, int], Session] = {}
+        self._ended: deque[tuple[int, int]] = deque(maxlen=1024)
+        """So that a late copy of its first segment cannot start a session again."""
+        self._unsent: dict[Session, None] = {}
+        self._ids = count(1)
+
+    def open(self, node_id: int, on_response: OnResponse) -> tuple[Session, int]:
+        """Begin a stream, and return its id. If the session breaks, `on_response` gets a retriable error."""
+        if (session := self._opened.get(node_id)) is None:
+            session = Session(node_id, self._rng.getrandbits(64), caller=True)
+            self._opened[node_id] = self._remote[node_id, session.session_id] = session
+        stream_id = next(self._ids)
+        session.handlers[stream_id] = on_response
+        return session, stream_id
+
+    def call(self, node_id: int, request: Request, done: OnResponse) -> None:
+        """Send a request that has one response."""
+
+        def on_response(response: Response) -> None:
+            del session.handlers[call_id]
+            done(response)
+
+        session, call_id = self.open(node_id, on_response)
+        request.id = call_id
+        self.send(session, request)
+
+    def send(self, session: Session, message: Request | Response) -> None:
+        """Send a message, which must not be changed afterwards."""
+        if session is self._local:
+            self._timers.at(self._clock.now(), partial(self._deliver, session, message))
+        elif not session.broken:
+            session.unacknowledged.append(message.SerializeToString())
+            self._unsent[session] = None
+
+    def _deliver(self, session: Session, message: Request | Response) -> None:
+        if isinstance(message, Request):
+            self.serve(session, message)
+        elif (handler := session.handlers.get(message.id)) is not None:
+            handler(message)
+
+    def flush(self) -> None:
+        """Put what this event-loop iteration has gathered into the outbox."""
+        while self._unsent:
+            session, _ = self._unsent.popitem()
+            messages: list[bytes] = []
+            size_bytes = 0
+            for message in islice(session.unacknowledged, session.sent - session.acknowledged, None):
+                if messages and size_bytes + len(message) > SEGMENT_BYTES:
+                    self._transmit(session, messages)
+                    messages, size_bytes = [], 0
+                messages.append(message)
+                size_bytes += len(message)
+            self._transmit(session, messages)
+
+    def _transmit(self, session: Session, messages: list[bytes]) -> None:
+        segment = Segment(
+            session_id=session.session_id,
+            opening=session.caller and not (session.acknowledged or session.received),
+            sequence=session.sent,
+            messages=messages,
+            received=session.received,
+        )
+        session.sent += len(messages)
+        session.reported, session.quiet_ticks = session.received, 0
+        self._outbox.relay(session.peer, segment.SerializeToString())
+
+    def on_segment(self, peer: int, data: bytes) -> None:
+        """Take a segment of a peer."""
+        with suppress(DecodeError):
+            segment = Segment.FromString(data)
+            key = peer, segment.session_id
+            if key not in self._remote and segment.opening and key not in self._ended:
+                self._remote[key] = Session(peer, segment.session_id, caller=False)
+            if (session := self._remote.get(key)) is None:
+                if not segment.reset:
+                    self._outbox.relay(peer, Segment(session_id=segment.session_id, reset=True).SerializeToString())
+            elif segment.reset:
+                self._break(session)
+            else:
+                self._receive(session, segment)
+
+    def _receive(self, session: Session, segment: Segment) -> None:
+        session.silent_ticks = 0
+        while session.acknowledged < segment.received and session.unacknowledged:
+            session.unacknowledged.popleft()
+            session.acknowledged += 1
+            session.stuck_ticks, session.resend_ticks = 0, RESEND_TICKS
+        session.sent = max(session.sent, session.acknowledged)
+        if segment.sequence <= session.received:
+            for data in segment.messages[session.received - segment.sequence :]:
+                session.received += 1
+                self._deliver(session, Response.FromString(data) if session.caller else Request.FromString(data))
+
+    def tick(self) -> None:
+        """Resend, acknowledge, and give up silent peers. Call it every TICK_SECONDS."""
+        for session in list(self._remote.values()):
+            session.silent_ticks += 1
+            session.quiet_ticks += 1
+            session.stuck_ticks += bool(session.unacknowledged)
+            if session.silent_ticks > (SILENT_TICKS if self._liveness.is_alive(session.peer) else DEAD_PEER_TICKS):
+                self._break(session)
+            elif session.stuck_ticks >= session.resend_ticks:
+                session.sent, session.stuck_ticks = session.acknowledged, 0
+                session.resend_ticks = min(2 * session.resend_ticks, RESEND_TICKS_MAX)
+                self._unsent[session] = None
+            elif session.reported < session.received or session.quiet_ticks >= KEEPALIVE_TICKS:
+                self._unsent[session] = None
+
+    def _break(self, session: Session) -> None:
+        session.broken = True
+        del self._remote[session.peer, session.session_id]
+        self._ended.append((session.peer, session.session_id))
+        self._unsent.pop(session, None)
+        if not session.caller:
+            self.on_broken(session)
+            return
+        del self._opened[session.peer]
+        lost = failure(make_error(pb.NOT_YET_AVAILABLE, f"node {session.peer} does not answer"))
+        for handler in list(session.handlers.values()):
+            handler(lost)

@@ -1,0 +1,143 @@
+"""What AMQP adds to a dispatcher: exclusive and single active consumers, basic.get, auto-delete and expiry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.clock import Clock
+from quorumlog.node.queues.dispatcher import Dispatcher
+from quorumlog.node.queues.message import Status
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.relay_pb2 import Consume, Response
+
+RETURN_SECONDS: Final = 10.0
+"""After a change of leader or a broken session, consumers get this long to return before their queue is unused."""
+
+
+class ServedQueue:
+    """One partition of a queue, for as long as this node runs its dispatcher."""
+
+    def __init__(self, queue: Queue, dispatcher: Dispatcher, clock: Clock) -> None:
+        self.queue = queue
+        self.dispatcher = dispatcher
+        self.streams: dict[Stream, None] = {}
+        self.consumers: list[Stream] = []
+        """In the order in which they become the single active consumer."""
+        self.had_consumer = queue.definition.had_consumer
+        self.deleting = False
+        self._clock = clock
+        self._used_at = self._kept_until = clock.now()
+        if self.had_consumer or dispatcher.log.term > 1:
+            self.await_consumers()
+
+    @property
+    def ready(self) -> int:
+        """The messages that can be delivered now."""
+        table, unscanned = self.dispatcher.table, self.dispatcher.log.end - self.dispatcher.backlogs.scanned
+        return table.length - table.counts[Status.DELAYED] + unscanned
+
+    @property
+    def consumer_count(self) -> int:
+        """AMQP consumers and gRPC workers."""
+        return len(self.consumers) + max(0, len(self.dispatcher.workers.streams) - len(self.streams))
+
+    def touch(self) -> None:
+        """Restart the time of `x-expires`."""
+        self._used_at = self._clock.now()
+
+    def await_consumers(self) -> None:
+        """Consumers may be cut off, but alive."""
+        self._kept_until = self._clock.now() + RETURN_SECONDS
+
+    def is_due_for_deletion(self) -> bool:
+        """Whether auto-delete or `x-expires` applies now."""
+        now = self._clock.now()
+        if self.consumer_count:
+            self.touch()
+            return False
+        expired: bool = now >= self._used_at + self.queue.arguments.get("x-expires", inf) / 1000
+        return now >= self._kept_until and (expired or (self.had_consumer and self.queue.definition.auto_delete))
+
+    def admits(self, request: Consume) -> bool:
+        """Whether a new stream is compatible with exclusive consumers."""
+        if not request.consuming or request.work.open.worker_id in self.dispatcher.workers.streams:
+            return True
+        return not (self.consumer_count if request.exclusive else self.consumers and self.consumers[0].exclusive)
+
+
+class Stream:
+    """A consumer, or the holder of a channel's basic.get messages."""
+
+    def __init__(self, served: ServedQueue, request: Consume, send: Callable[[Response], None]) -> None:
+        self.served = served
+        self.exclusive = request.exclusive
+        self._send = send
+        self._workers = served.dispatcher.workers
+        self._single = served.queue.arguments.get("x-single-active-consumer", False)
+        self._consuming = request.consuming
+        self._limit = self._delivered = 0
+        self._cancel_get: Callable[[], None] | None = None
+        self._worker = self._workers.attach(request.work.open, self._on_work)
+        served.streams[self] = None
+        if request.consuming:
+            served.had_consumer = True
+            if self._single and request.was_active and served.consumers and not served.consumers[0]._delivered:
+                served.consumers.insert(0, self)
+                served.consumers[1]._apply(pb.WorkRequest())
+            else:
+                served.consumers.append(self)
+
+    def on_request(self, request: Consume) -> None:
+        """Handle a request, also the first."""
+        self._limit = request.limit
+        for _ in range(min(request.written, len(self._worker.unwritten))):
+            self._workers.on_written(self._worker)
+        if not request.consuming:
+            self._cancel()
+        self._apply(request.work)
+        if request.get:
+            self.served.touch()
+            poll = self._workers.poll(1, 0, self._on_got)
+            poll.holder = self._worker.holder
+            self._cancel_get = lambda: self._workers.detach(poll)
+
+    def _apply(self, work: pb.WorkRequest) -> None:
+        active = self._consuming and (not self._single or self.served.consumers[0] is self)
+        work.credit = (max(0, self._limit - self._delivered) if active else 0) - self._worker.credit
+        self._worker.holder.renewed_at = inf  # the channel enforces the consumer timeout
+        self._workers.on_request(self._worker, work)
+
+    def _on_work(self, work: pb.WorkResponse) -> None:
+        self._delivered += len(work.deliveries.records)
+        if work.HasField("error"):
+            self.served.await_consumers()
+            self._leave()
+        elif work.lease_ms and self in self.served.streams:  # an altered policy has restarted the leases
+            self._worker.holder.renewed_at = inf
+        self._send(Response(work=work))
+
+    def _on_got(self, work: pb.WorkResponse) -> None:
+        self._cancel_get = None
+        self._send(Response(work=work, got=True, messages=self.served.ready))
+
+    def _cancel(self) -> None:
+        if self._consuming:
+            self._consuming = False
+            self.served.consumers.remove(self)
+            self.served.touch()
+            if self._single and self.served.consumers:
+                self.served.consumers[0]._apply(pb.WorkRequest())
+
+    def _leave(self) -> None:
+        self._cancel()
+        self.served.streams.pop(self, None)
+        if self._cancel_get is not None:
+            self._cancel_get()
+
+    def close(self) -> None:
+        """Requeue what it holds."""
+        self._leave()
+        self._workers.detach(self._worker)

@@ -1,0 +1,170 @@
+"""Answers relay requests for the queues that this node serves, and deletes those that are no longer used."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.amqp.topology import DEFAULT_VHOST
+from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
+from quorumlog.node.broker.amqp.relay import OnResponse, Session, failure
+from quorumlog.node.broker.amqp.served_queue import ServedQueue, Stream
+from quorumlog.node.broker.amqp.transient import TransientQueues
+from quorumlog.node.broker.handlers.queues import QueuesHandler
+from quorumlog.node.queues import calls
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.relay_pb2 import Request, Response
+
+DELETIONS_MAX: Final = 256
+"""Queues in one request."""
+
+
+class QueueServer:
+    """The receiving end of the relay."""
+
+    def __init__(self, cluster: Cluster, replicated: QueuesHandler, transient: TransientQueues) -> None:
+        self.reply_consumers: dict[str, Callable[[pb.Record], None]] = {}
+        """By direct reply-to address."""
+        self.connections: set[int] = set()
+        """The open AMQP connections of this node."""
+        self._cluster = cluster
+        self._replicated = replicated
+        self._transient = transient
+        self._served: dict[tuple[int, int], ServedQueue] = {}
+        self._streams: dict[tuple[Session, int], Stream] = {}
+        self._index_waiters: list[tuple[int, float, OnResponse]] = []
+        self._sweeping = False
+        cluster.relay.serve, cluster.relay.on_broken = self._serve, self._on_broken
+
+    def _serve(self, session: Session, request: Request) -> None:
+        key, operation = (session, request.id), request.WhichOneof("operation")
+        reply = partial(self._reply, *key)
+        if operation == "consume" and not request.consume.work.HasField("open"):
+            if key in self._streams:
+                self._streams[key].on_request(request.consume)
+        elif operation == "close":
+            if key in self._streams:
+                self._streams.pop(key).close()
+        elif operation == "await_index":
+            self._index_waiters.append((request.await_index, self._cluster.clock.now() + PROPAGATION_SECONDS, reply))
+        elif request.reply_to:
+            if request.reply_to in self.reply_consumers:
+                self.reply_consumers[request.reply_to](request.publish)
+            reply(Response())
+        elif (served := self._find(request.source)) is None or served.deleting:
+            reply(self._not_here())
+        elif operation == "publish":
+            error = self._transient.append(request.source.queue_id, request.publish)
+            reply(Response() if error is None else failure(error))
+        elif operation == "describe":
+            self._cluster.spawn(self._describe(served, reply))
+        elif operation == "purge":
+            calls.purge(served.dispatcher, partial(_on_purged, reply))
+        elif served.admits(request.consume):
+            self._streams[key] = Stream(served, request.consume, reply)
+            self._streams[key].on_request(request.consume)
+        else:
+            reply(failure(make_error(pb.NOT_AUTHORIZED, f"queue {served.queue.name!r} in exclusive use")))
+
+    def _reply(self, session: Session, request_id: int, response: Response) -> None:
+        response.id = request_id
+        if response.work.HasField("error"):
+            self._streams.pop((session, request_id), None)
+        self._cluster.relay.send(session, response)
+
+    def _not_here(self) -> Response:
+        return failure(make_error(pb.NOT_YET_AVAILABLE, f"node {self._cluster.node_id} does not serve the queue now"))
+
+    def _on_broken(self, session: Session) -> None:
+        for key in [key for key in self._streams if key[0] is session]:
+            stream = self._streams.pop(key)
+            stream.served.await_consumers()
+            stream.close()
+
+    def _find(self, source: pb.QueuePartition) -> ServedQueue | None:
+        topology, routes = self._cluster.catalogue.amqp, self._cluster.routes
+        declared = topology.replicated.get(source.queue) or topology.transient.get(source.queue_id)
+        queue = routes.queue(DEFAULT_VHOST, source.queue) if declared is None else routes.current(declared)
+        if queue is None or queue.definition.queue_id != source.queue_id:
+            return None
+        return self._served_here(queue, source.partition)
+
+    def _served_here(self, queue: Queue, partition: int) -> ServedQueue | None:
+        if self._cluster.leader_of(queue, partition) != self._cluster.node_id:
+            return None
+        if queue.node_id:
+            dispatcher = self._transient.dispatcher(queue)
+        else:
+            dispatcher = self._replicated.find(queue.source(partition), lambda _: None)
+        if dispatcher is None:
+            return None
+        key = queue.definition.queue_id, partition
+        if key not in self._served or self._served[key].dispatcher is not dispatcher:
+            self._served[key] = ServedQueue(queue, dispatcher, self._cluster.clock)
+        return self._served[key]
+
+    async def _describe(self, served: ServedQueue, reply: OnResponse) -> None:
+        served.dispatcher.wake()
+        await self._cluster.sleep(0)  # the dispatcher first drops what has expired or overflowed
+        if served.deleting or served.is_due_for_deletion():
+            await self._delete(served)
+            reply(self._not_here())
+        else:
+            served.touch()
+            reply(Response(messages=served.ready, consumers=served.consumer_count))
+
+    async def _delete(self, served: ServedQueue) -> None:
+        if served.deleting:
+            return
+        served.deleting = True
+        # A leader that is cut off sees no consumers. It must not delete the queue when it is back.
+        in_touch = await self._cluster.try_sync(self._cluster.clock.now())
+        if not in_touch:
+            served.await_consumers()
+        elif self._find(served.queue.source()) is served:
+            await self._cluster.discard([served.queue.definition])
+        served.deleting = False
+
+    def answer_index_waiters(self) -> None:
+        """Tell the nodes that wait for this one to apply a topology change."""
+        if self._index_waiters:
+            waiters, self._index_waiters = self._index_waiters, []
+            for index, deadline, reply in waiters:
+                if index <= self._cluster.metadata.applied or deadline <= self._cluster.clock.now():
+                    reply(Response())
+                else:
+                    self._index_waiters.append((index, deadline, reply))
+
+    def sweep(self) -> None:
+        """Delete the queues that have expired, or have lost their last consumer, their connection or their node."""
+        cluster, topology = self._cluster, self._cluster.catalogue.amqp
+        self._served = {key: one for key, one in self._served.items() if not one.dispatcher.closed}
+        for definition in topology.replicated.values():
+            if (definition.had_consumer or b"x-expires" in definition.arguments) and (
+                queue := cluster.routes.current(definition)
+            ):
+                self._served_here(queue, 0)  # after a change of leader, no client may ever ask for it
+        for (_, partition), served in list(self._served.items()):
+            if partition == 0 and served.is_due_for_deletion():
+                cluster.spawn(self._delete(served))
+        if not self._sweeping and (orphans := list(filter(self._is_orphan, topology.transient.values()))):
+            cluster.spawn(self._delete_orphans(orphans[:DELETIONS_MAX]))
+
+    def _is_orphan(self, queue: pb.AmqpQueue) -> bool:
+        cluster = self._cluster
+        if queue.node_id != cluster.node_id:
+            return cluster.metadata.decides and cluster.liveness.is_gone(queue.node_id, cluster.clock.now())
+        disconnected = queue.connection_id != 0 and queue.connection_id not in self.connections
+        return disconnected or queue.process_id != cluster.process_id
+
+    async def _delete_orphans(self, orphans: list[pb.AmqpQueue]) -> None:
+        self._sweeping = True
+        await self._cluster.discard(orphans)
+        self._sweeping = False
+
+
+def _on_purged(reply: OnResponse, response: pb.PurgeQueueResponse) -> None:
+    reply(failure(response.error) if response.HasField("error") else Response(messages=response.purged))

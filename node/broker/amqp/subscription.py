@@ -1,0 +1,257 @@
+"""Consumes one partition of a queue from any node.
+
+After a change of leader it attaches again, claims what the client still holds, and repeats uncommitted settlements.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeAlias
+
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.routing import Queue
+from quorumlog.node.amqp.tasks import Callback
+from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, retry_seconds, unavailable
+from quorumlog.node.broker.amqp.relay import Session
+from quorumlog.node.broker.core.request_memory import Reservation
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.relay_pb2 import Request, Response
+
+Action: TypeAlias = pb.Settlement.Action.ValueType
+
+
+@dataclass(slots=True, eq=False)
+class Delivery:
+    """A leased message."""
+
+    stream_id: int
+    offset: int
+    leader_epoch: int
+    serial: int
+    attempt: int
+    redelivered: bool
+
+    def lease(self) -> pb.Lease:
+        """How a request names it."""
+        return pb.Lease(offset=self.offset, leader_epoch=self.leader_epoch, serial=self.serial, attempt=self.attempt)
+
+
+class Subscription:
+    """A consumer, or without `consuming` the source of basic.get.
+
+    Args:
+        notify: called when the inbox has grown, or the subscription has ended. It must not call back.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        queue: Queue,
+        partition: int,
+        memory: Reservation,
+        notify: Callable[[], None],
+        *,
+        consuming: bool,
+        exclusive: bool,
+    ) -> None:
+        self.queue = queue
+        self.inbox: deque[tuple[Delivery, pb.Record]] = deque()
+        self.ended = False
+        """It is closed or was refused, or its queue was deleted."""
+        self.messages_left = 0
+        """As of the last `get`."""
+        self._cluster = cluster
+        self._partition = partition
+        self._memory = memory
+        self._notify = notify
+        self._consuming = consuming
+        self._exclusive = exclusive
+        self._worker_id = cluster.new_id()
+        self._refusal = ""
+        self._session: Session | None = None
+        self._stream_id = self._attempt = 0
+        self._held: dict[Delivery, None] = {}
+        self._unsent: list[tuple[Delivery, Action]] = []
+        self._uncommitted: deque[tuple[int, list[tuple[Delivery, Action]]]] = deque()
+        self._sequence = self._committed = 0
+        self._wanted = self._limit = self._received = self._unwritten = self._inbox_bytes = 0
+        self._needs_commit = True
+        self._scheduled = self._cancelled = self._getting = self._get_sent = self._was_active = False
+        self._waiters: list[tuple[Callable[[], bool], Callable[[bool], None]]] = []
+        self._send_soon()
+
+    @property
+    def is_flushed(self) -> bool:
+        """Whether all that it was told is committed."""
+        return self.ended or not (self._needs_commit or self._unsent or self._uncommitted)
+
+    def want(self, count: int) -> None:
+        """Say how many messages the client can take now, counting those in the inbox."""
+        self._wanted = count
+        if self._next_limit() != self._limit or (self._unwritten and not self.inbox):
+            self._send_soon()
+
+    def _next_limit(self) -> int:
+        return self._received + max(0, self._wanted - len(self.inbox))
+
+    def settle(self, delivery: Delivery, action: Action) -> None:
+        """Acknowledge, requeue or reject a message."""
+        if not self.ended:
+            del self._held[delivery]
+            self._unsent.append((delivery, action))
+            self._send_soon()
+
+    def cancel(self) -> None:
+        """Take no more messages. It ends once the client has settled those that it has."""
+        if not self._cancelled:
+            self._consuming, self._cancelled, self._needs_commit = False, True, True
+            self._release_inbox()
+            self._send_soon()
+
+    def _release_inbox(self) -> None:
+        while self.inbox:
+            self.settle(self.inbox.popleft()[0], pb.Settlement.RELEASE)
+
+    async def flush(self) -> None:
+        """Wait until all that it was told so far is committed. Raises AmqpError."""
+        sequence = self._sequence + bool(self._needs_commit or self._unsent)
+        await self._until(lambda: self._committed >= sequence)
+        if self._refusal:
+            raise AmqpError(Code.ACCESS_REFUSED, self._refusal)
+
+    async def get(self) -> tuple[Delivery, pb.Record] | None:
+        """Lease the next message, if one is ready. Raises AmqpError."""
+        self._getting, self._get_sent = True, False
+        self._send_soon()
+        await self._until(lambda: not self._getting)
+        return self.inbox.popleft() if self.inbox else None
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        if self.ended or condition():
+            return
+        timer = self._cluster.later(TIMEOUT_SECONDS, partial(self.end, orderly=False))
+        in_time = await Callback[bool](lambda done: self._waiters.append((condition, done)))
+        timer.cancel()
+        if not in_time:
+            raise unavailable(f"queue {self.queue.name!r}")
+
+    def _send_soon(self, seconds: float = 0) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            self._cluster.later(seconds, self._send)
+
+    def _send(self) -> None:
+        self._scheduled = False
+        if self._session is None and self._cluster.routes.current(self.queue.definition) is None:
+            self.end()
+        if self.ended:
+            return
+        request = Request()
+        session = self._session or self._attach(request)
+        request.id, consume = self._stream_id, request.consume
+        consume.consuming = self._consuming
+        consume.limit = self._limit = self._next_limit()
+        consume.get, self._get_sent = self._getting and not self._get_sent, True
+        if not self.inbox:
+            self._memory.release(self._inbox_bytes)
+            consume.written, self._unwritten, self._inbox_bytes = self._unwritten, 0, 0
+        if self._unsent or self._needs_commit:
+            self._write_settlements(consume.work)
+        self._cluster.relay.send(session, request)
+
+    def _write_settlements(self, work: pb.WorkRequest) -> None:
+        acks, ack = [], pb.Settlement.ACK
+        for delivery, action in self._unsent:
+            if action == ack and delivery.stream_id == self._stream_id:
+                acks.append(delivery.offset)
+            else:
+                work.settlements.add(lease=delivery.lease(), action=action, delay_ms=0)
+        work.acks.extend(acks)
+        work.sequence = self._sequence = self._sequence + 1
+        self._uncommitted.append((self._sequence, self._unsent))
+        self._unsent, self._needs_commit = [], False
+
+    def _attach(self, request: Request) -> Session:
+        node_id = self._cluster.choose_node(self.queue, self._partition, self._attempt)
+        self._session, self._stream_id = self._cluster.relay.open(node_id, self._on_response)
+        self._unsent[:0] = [one for _, some in self._uncommitted for one in some]
+        self._uncommitted.clear()
+        self._received, self._unwritten, self._needs_commit, self._get_sent = 0, 0, True, False
+        request.source.CopyFrom(self.queue.source(self._partition))
+        request.consume.exclusive, request.consume.was_active = self._exclusive, self._was_active
+        opening = request.consume.work.open
+        opening.worker_id = self._worker_id
+        opening.held.extend(delivery.lease() for delivery in (*self._held, *(one for one, _ in self._unsent)))
+        return self._session
+
+    def _detach(self) -> None:
+        if (session := self._session) is not None:
+            self._session = None
+            del session.handlers[self._stream_id]
+            self._cluster.relay.send(session, Request(id=self._stream_id, close=True))
+
+    def _on_response(self, response: Response) -> None:
+        work = response.work
+        if work.HasField("error"):
+            self._on_error(work.error)
+            return
+        self._attempt = 0
+        if work.HasField("deliveries"):
+            self._on_deliveries(work.deliveries)
+        if response.got:
+            self._getting, self.messages_left = False, response.messages
+        while self._uncommitted and self._uncommitted[0][0] <= work.committed:
+            self._committed, _ = self._uncommitted.popleft()
+        for waiter in [waiter for waiter in self._waiters if waiter[0]()]:
+            self._waiters.remove(waiter)
+            waiter[1](True)
+        if self._cancelled and self.is_flushed and not self._held:
+            self.end()
+
+    def _on_error(self, error: pb.Error) -> None:
+        self._detach()
+        if error.code == pb.NOT_AUTHORIZED:
+            self._refusal = error.message
+            self.end()
+        else:
+            self._attempt += 1
+            self._send_soon(retry_seconds(self._attempt))
+
+    def _on_deliveries(self, deliveries: pb.Deliveries) -> None:
+        rows = zip(deliveries.records, deliveries.attempts, deliveries.redelivered, strict=True)
+        epoch, size_bytes = deliveries.leader_epoch, deliveries.ByteSize()
+        for serial, (record, attempt, redelivered) in enumerate(rows, deliveries.first_serial):
+            delivery = Delivery(self._stream_id, record.offset, epoch, serial, attempt, redelivered)
+            self._held[delivery] = None
+            self.inbox.append((delivery, record))
+        self._received += len(deliveries.records)
+        self._unwritten += 1
+        self._inbox_bytes += size_bytes
+        self._memory.hold(size_bytes)
+        self._was_active = True
+        if self._cancelled:
+            self._release_inbox()
+        self._notify()
+
+    def check_leader(self) -> None:
+        """A node that has died or is cut off cannot say that it no longer leads."""
+        if self._session is not None and not self._cluster.is_alive(node_id := self._session.peer):
+            leader = self._cluster.leader_of(self.queue, self._partition)
+            if leader not in (0, node_id):
+                self._detach()
+                self._send_soon()
+
+    def end(self, *, orderly: bool = True) -> None:
+        """Stop at once. The leader requeues what is still held."""
+        if self.ended:
+            return
+        self.ended = True
+        self._detach()
+        self.inbox.clear()
+        self._memory.release(self._inbox_bytes)
+        while self._waiters:
+            self._waiters.pop()[1](orderly)
+        self._notify()

@@ -1,0 +1,237 @@
+"""One AMQP channel. Its commands run in order; while one waits for the cluster, other channels go on."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from quorumlog.node.amqp import tasks
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.tasks import Task
+from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.codec import METHOD, Method, close_frame, decode_method
+from quorumlog.node.listeners.amqp.consuming import Consuming
+from quorumlog.node.listeners.amqp.content import Content
+from quorumlog.node.listeners.amqp.declarations import Declarations
+from quorumlog.node.listeners.amqp.publishing import Publishing
+
+log = logging.getLogger(__name__)
+
+CHANNEL_BYTES: Final = 8 << 10
+COMMAND_BYTES: Final = 512
+_PUBLISH: Final = Method.BASIC_PUBLISH
+
+Handler = Callable[..., Task | None]
+
+
+def as_amqp_error(error: Exception) -> AmqpError:
+    """A bug closes one connection, not the node."""
+    if isinstance(error, AmqpError):
+        return error
+    log.error("internal error on an AMQP connection", exc_info=error)
+    return AmqpError(Code.INTERNAL_ERROR, "see the node's log")
+
+
+class Channel:
+    """`on_ended` is called when its number is free again."""
+
+    def __init__(self, client: Client, number: int, on_ended: Callable[[Channel], None]) -> None:
+        client.keep(CHANNEL_BYTES)
+        self.number = number
+        self._client = client
+        self._on_ended = on_ended
+        declarations = Declarations(client, number, self._flush)
+        self.consuming = Consuming(client, number, declarations.queue_name, self._flush)
+        self._publishing = Publishing(client, number, lambda: self.consuming.reply_address)
+        self._handlers: dict[Method, Handler] = {
+            **declarations.handlers,
+            **self.consuming.handlers,
+            Method.CHANNEL_FLOW: self._flow,
+            Method.CONFIRM_SELECT: self._select_confirms,
+            Method.TX_SELECT: self._select_transactions,
+            Method.TX_COMMIT: self._commit,
+            Method.TX_ROLLBACK: self._rollback,
+        }
+        self._content: Content | None = None
+        self._backlog: deque[tuple[Method | None, Handler, Sequence[Any], int]] = deque()
+        self._busy = False
+        self._closing = False
+        """It takes no more commands."""
+        self._close_received = self._close_sent = self._ending = self._ended = False
+
+    def on_frame(self, kind: int, payload: bytes) -> None:
+        """Take a method, header or body frame. Raises AmqpError for the connection."""
+        if self._closing:
+            if kind == METHOD:
+                self._on_method_while_closing(payload[:4])
+        elif (content := self._content) is not None:
+            try:
+                complete = content.add(kind, payload)
+            except AmqpError as error:
+                self._refuse(error, _PUBLISH)
+                return
+            if complete:
+                self._content, size_bytes = None, content.size_bytes + 2 * len(content.message.encoded)
+                published = content.message, content.mandatory, self._client.received_at
+                self._submit(_PUBLISH, self._publishing.publish, published, size_bytes)
+        elif kind != METHOD:
+            raise AmqpError(Code.UNEXPECTED_FRAME, f"expected a method frame, got a frame of type {kind}")
+        else:
+            self._on_method(*decode_method(payload), len(payload))
+
+    def _on_method(self, method: Method, arguments: list[Any], size_bytes: int) -> None:
+        if method is _PUBLISH:
+            self._content = Content(self._client, *arguments)
+        elif (handler := self._handlers.get(method)) is not None:
+            self._submit(method, handler, arguments, size_bytes)
+        elif method is Method.CHANNEL_CLOSE:
+            self._close_received = self._closing = True
+            self._submit(method, self._close, (None, None))
+        elif method is Method.CHANNEL_OPEN:
+            raise AmqpError(Code.CHANNEL_ERROR, "second 'channel.open' seen")
+        elif method is not Method.BASIC_CANCEL_OK:  # some clients answer our basic.cancel
+            raise AmqpError(Code.COMMAND_INVALID, f"{method} is not valid on channel {self.number}")
+
+    def _on_method_while_closing(self, prefix: bytes) -> None:
+        if prefix == Method.CHANNEL_CLOSE.prefix:
+            self._close_received = True
+        elif prefix == Method.CHANNEL_OPEN.prefix:
+            raise AmqpError(Code.CHANNEL_ERROR, f"channel {self.number} is not closed yet")
+        if self._close_sent and (self._close_received or prefix == Method.CHANNEL_CLOSE_OK.prefix):
+            self._end()
+
+    def _submit(self, method: Method | None, handler: Handler, arguments: Sequence[Any], size_bytes: int = 0) -> None:
+        if self._busy:
+            self._backlog.append((method, handler, arguments, size_bytes + COMMAND_BYTES))
+            self._client.add_pending(size_bytes + COMMAND_BYTES)
+        elif (task := self._start(method, handler, arguments)) is not None:
+            self._busy = True
+            tasks.run(self._await(method, task), self._client.defer)
+
+    def _start(self, method: Method | None, handler: Handler, arguments: Sequence[Any]) -> Task | None:
+        try:
+            return handler(*arguments)
+        except Exception as error:  # noqa: BLE001
+            return self._close(as_amqp_error(error), method)
+
+    async def _await(self, method: Method | None, task: Task) -> None:
+        try:
+            await task
+        except Exception as error:  # noqa: BLE001
+            await self._close(as_amqp_error(error), method)
+        self._continue()
+
+    def _continue(self) -> None:
+        if self._backlog:
+            self._client.defer(self._start_next)
+        else:
+            self._busy = False
+
+    def _start_next(self) -> None:
+        client = self._client
+        if self._backlog[0][0] is Method.BASIC_GET and not (client.link.writable or client.leaving):
+            client.link.call_later(0.05, self._continue)  # unread answers must not pile up
+            return
+        method, handler, arguments, size_bytes = self._backlog.popleft()
+        client.add_pending(-size_bytes)
+        if (task := self._start(method, handler, arguments)) is None:
+            self._continue()
+        else:
+            tasks.run(self._await(method, task), client.defer)
+
+    def _refuse(self, error: AmqpError, cause: Method | None) -> None:
+        """Close with an error, after the commands that came before it."""
+        self._closing = True
+        self._submit(cause, self._close, (error, cause))
+
+    def tick(self, now: float) -> None:
+        """Do the periodic work."""
+        try:
+            if not self._closing:
+                self.consuming.tick(now)
+        except AmqpError as error:
+            self._refuse(error, None)
+
+    def finish(self) -> None:
+        """The connection ends. The commands that have arrived still run."""
+        self._ending = True
+        if self._close_sent:
+            self._end()
+        elif not self._closing:
+            self._closing = True
+            self._submit(None, self._close, (None, None))
+
+    async def _close(self, error: AmqpError | None, cause: Method | None) -> None:
+        """The client hears of the close only when its earlier publishes and acknowledgements are committed."""
+        client, self._closing = self._client, True
+        while self._backlog:
+            client.add_pending(-self._backlog.pop()[3])
+        if self._content is not None:
+            self._content.release()
+            self._content = None
+        if error is not None and error.closes_connection:
+            client.fail(error, cause)
+        self._publishing.rollback()
+        try:
+            await self.consuming.close()
+        except Exception as failed:  # noqa: BLE001
+            client.fail(as_amqp_error(failed), cause)
+        self.consuming.abort()
+        await self._publishing.flush()
+        if error is not None and not error.closes_connection:
+            client.output.append(close_frame(self.number, error, cause))
+            self._close_sent = True
+        if self._close_received or self._ending:
+            self._end()
+
+    def _end(self) -> None:
+        if not self._ended:
+            self._ended = True
+            if self._close_received:
+                self._client.send(self.number, Method.CHANNEL_CLOSE_OK)
+            self._client.keep(-CHANNEL_BYTES)
+            self._on_ended(self)
+
+    async def _flush(self) -> None:
+        await self._publishing.flush()
+        await self.consuming.flush()
+
+    def _flow(self, active: bool) -> None:
+        if not active:
+            raise AmqpError(Code.NOT_IMPLEMENTED, "active=false")
+        self._client.send(self.number, Method.CHANNEL_FLOW_OK, True)
+
+    def _select_confirms(self, no_wait: bool) -> None:
+        if self._publishing.transaction is not None:
+            raise AmqpError(Code.PRECONDITION_FAILED, "cannot switch from tx to confirm mode")
+        self._publishing.confirming = True
+        if not no_wait:
+            self._client.send(self.number, Method.CONFIRM_SELECT_OK)
+
+    async def _select_transactions(self) -> None:
+        if self._publishing.confirming:
+            raise AmqpError(Code.PRECONDITION_FAILED, "cannot switch from confirm to tx mode")
+        if self._publishing.transaction is None:
+            await self._publishing.flush()
+            self._publishing.transaction, self.consuming.transaction = deque(), []
+        self._client.send(self.number, Method.TX_SELECT_OK)
+
+    async def _commit(self) -> None:
+        """Publishes come first, so a failure in between repeats work and loses none."""
+        self._check_transactional()
+        await self._publishing.commit()
+        self.consuming.commit()
+        await self.consuming.flush()
+        self._client.send(self.number, Method.TX_COMMIT_OK)
+
+    def _rollback(self) -> None:
+        self._check_transactional()
+        self._publishing.rollback()
+        self.consuming.rollback()
+        self._client.send(self.number, Method.TX_ROLLBACK_OK)
+
+    def _check_transactional(self) -> None:
+        if self._publishing.transaction is None:
+            raise AmqpError(Code.PRECONDITION_FAILED, "channel is not transactional")

@@ -1,0 +1,65 @@
+"""The state that a connection shares with its channels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.api.amqp import AmqpSession
+from quorumlog.node.api.context import Reservation
+from quorumlog.node.clock import Clock
+from quorumlog.node.listeners.amqp.codec import Method, method_frame
+from quorumlog.node.net.link import Link
+from quorumlog.proto.amqp_fields import Table
+
+FRAME_MAX: Final = 131_072
+CHANNEL_MAX: Final = 2047
+
+
+@dataclass(slots=True)
+class Client:
+    """One connected client."""
+
+    link: Link
+    clock: Clock
+    memory: Reservation
+    defer: Callable[[Callable[[], None]], None]
+    """Runs an action in the connection's next time slice. Callbacks of the broker do their work through it."""
+    fail: Callable[[AmqpError, Method | None], None]
+    """Closes the connection."""
+    body_bytes_max: int
+    kept_bytes_max: int
+    session: AmqpSession = field(init=False)
+    principal: str = ""
+    product: str = ""
+    capabilities: Table = field(default_factory=dict)
+    frame_max: int = FRAME_MAX
+    channel_max: int = CHANNEL_MAX
+    heartbeat_seconds: int = 0
+    output: list[bytes] = field(default_factory=list)
+    received_at: float = 0.0
+    leaving: bool = False
+    """It takes no more deliveries."""
+    pending_bytes: int = 0
+    """Of commands and publishes that wait for the node. Reading pauses while there are too many."""
+    kept_bytes: int = 0
+
+    def send(self, channel: int, method: Method, *arguments: object) -> None:
+        """Send a method at the end of this time slice."""
+        self.output.append(method_frame(channel, method, *arguments))
+
+    def add_pending(self, size_bytes: int) -> None:
+        """Count memory that the node frees by itself; negative when it has."""
+        self.pending_bytes += size_bytes
+        self.memory.hold(size_bytes)
+
+    def keep(self, size_bytes: int) -> None:
+        """Count memory that only further frames can free, so that pausing would not help. Raises AmqpError."""
+        self.kept_bytes += size_bytes
+        self.memory.hold(size_bytes)
+        if size_bytes > 0 and self.kept_bytes > self.kept_bytes_max:
+            what = "channels, consumers, incomplete messages and open transactions"
+            message = f"the connection's {what} take more than {self.kept_bytes_max} bytes"
+            raise AmqpError(Code.RESOURCE_ERROR, f"{message}: use fewer, or raise the node's memory_bytes")

@@ -1,0 +1,324 @@
+"""One AMQP connection, without IO: framing, time slices, backpressure, heartbeats and closing."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from enum import IntEnum
+from math import inf
+from typing import Final
+
+from quorumlog.node.amqp import tasks
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.api.amqp import AmqpSession
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext, Reservation
+from quorumlog.node.clock import Clock
+from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.listeners.amqp import codec
+from quorumlog.node.listeners.amqp.channel import Channel, as_amqp_error
+from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.codec import FRAME_HEADER, PROTOCOL_HEADER, Method
+from quorumlog.node.listeners.amqp.handshake import Handshake
+from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.net.link import Link, other_protocol
+from quorumlog.proto.amqp_headers import ENVELOPE_BYTES_MAX
+
+BASE_BYTES: Final = 8 << 10
+PENDING_BYTES_MAX: Final = 8 << 20
+READ_AHEAD_BYTES: Final = 256 << 10
+"""Read while frames wait, which is how a closed connection is noticed."""
+BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 2 * ENVELOPE_BYTES_MAX
+TIME_SLICE_SECONDS: Final = 0.005
+RETRY_SECONDS: Final = 0.05
+TICK_SECONDS: Final = 0.5
+CLOSE_OK_SECONDS: Final = 3.0
+_CLOSE_OK: Final = codec.method_frame(0, Method.CONNECTION_CLOSE_OK)
+_PUBLISH: Final = Method.BASIC_PUBLISH.prefix
+
+
+class _State(IntEnum):
+    NEW = 0
+    HANDSHAKE = 1
+    OPENING = 2
+    OPEN = 3
+    CLOSING = 4
+    """No more frames are read, and the channels finish their work."""
+    CLOSED = 5
+
+
+class Connection:
+    """The `StreamHandler` for AMQP clients."""
+
+    def __init__(self, api: ClientApi, config: NodeConfig, clock: Clock, link: Link) -> None:
+        budgets, memory = budgets_of(config), Reservation(api.pool, link.account, BASE_BYTES)
+        body_bytes_max = min(BODY_BYTES_MAX, budgets.request_bytes)
+        kept_bytes_max = max(budgets.clients_bytes // 4, 2 * body_bytes_max)
+        self._client = Client(link, clock, memory, self._defer, self._fail, body_bytes_max, kept_bytes_max)
+        self._api = api
+        self._link = link
+        self._clock = clock
+        self._context = RequestContext(link.listener, link.principal, memory)
+        self._handshake = Handshake(api, config, self._client)
+        self._session: AmqpSession | None = None
+        self._state = _State.NEW
+        self._channels: dict[int, Channel] = {}
+        self._buffer = b""
+        self._position = 0
+        self._deferred: deque[Callable[[], None]] = deque()
+        self._blocked = ""
+        self._scheduled = self._retrying = self._disconnected = self._failed = self._paused = False
+        self._silent_seconds = self._quiet_seconds = 0.0
+        self._deadline = clock.now() + config.handshake_timeout_seconds
+        link.call_later(TICK_SECONDS, self._tick)
+
+    @property
+    def busy(self) -> bool:
+        """See StreamHandler. A consumer may be silent for ever, so only heartbeats end an open connection."""
+        return True
+
+    def on_data(self, data: bytes) -> None:
+        """See StreamHandler."""
+        self._client.received_at, self._silent_seconds = self._clock.now(), 0.0
+        if self._state < _State.CLOSING:
+            self._client.memory.hold(len(data))
+            self._buffer, self._position = self._buffer[self._position :] + data, 0
+            self._run()
+        elif self._failed and _CLOSE_OK in data:  # the framing may be lost
+            self._link.close()
+
+    def on_writable(self) -> None:
+        """See StreamHandler."""
+        for channel in self._channels.values():
+            channel.consuming.wake()
+
+    def on_closed(self) -> None:
+        """Frames that were read in full still count: a publisher may leave without a word."""
+        self._disconnected = self._client.leaving = True
+        self._wake()
+
+    def on_stopping(self) -> None:
+        """See StreamHandler."""
+        if _State.NEW < self._state < _State.CLOSING:
+            self._fail(AmqpError(Code.CONNECTION_FORCED, "the node is shutting down: connect to another one"), None)
+
+    def _defer(self, action: Callable[[], None]) -> None:
+        self._deferred.append(action)
+        self._wake()
+
+    def _wake(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            self._link.call_later(0, self._on_wake)
+
+    def _on_wake(self) -> None:
+        self._scheduled = False
+        self._run()
+
+    def _retry(self) -> None:
+        self._retrying = False
+        self._run()
+
+    def _run(self) -> None:
+        scheduled, self._scheduled = self._scheduled, True
+        with self._api.working(self._context):
+            try:
+                again = self._work()
+            except Exception as error:  # noqa: BLE001
+                self._fail(as_amqp_error(error), None)
+                again = True
+            self._write()
+        self._scheduled = scheduled
+        unread_bytes = len(self._buffer) - self._position
+        self._paused = self._state < _State.CLOSING and (unread_bytes > READ_AHEAD_BYTES or self._short_of_memory)
+        self._link.set_reading(not self._paused)
+        if (throttled := self._link.throttled) or self._blocked or self._paused:
+            self._retry_later()
+        if (again or self._deferred) and not throttled:
+            self._wake()
+
+    def _retry_later(self) -> None:
+        if not self._retrying:
+            self._retrying = True
+            self._link.call_later(RETRY_SECONDS, self._retry)
+
+    @property
+    def _short_of_memory(self) -> bool:
+        return not self._client.memory.has_room and not self._disconnected
+
+    def _work(self) -> bool:
+        """Work for one time slice. Returns whether work is left."""
+        if self._link.throttled:
+            return True
+        deadline = self._clock.now() + TIME_SLICE_SECONDS
+        # Frames come first, so that all acknowledgements of one read lead to one request.
+        again = self._state < _State.CLOSING and self._read_frames(deadline)
+        held_back = self._holds_back
+        deadline += TIME_SLICE_SECONDS
+        while self._deferred:
+            self._deferred.popleft()()
+            if self._clock.now() >= deadline:
+                break
+        return again or (held_back and not self._holds_back)
+
+    @property
+    def _holds_back(self) -> bool:
+        return self._client.pending_bytes >= PENDING_BYTES_MAX or self._state is _State.OPENING
+
+    def _read_frames(self, deadline: float) -> bool:
+        if self._short_of_memory:
+            self._set_blocked("low on memory")
+            return False
+        disk_full = self._session is not None and self._session.disk_full and not self._disconnected
+        if not disk_full:
+            self._set_blocked("")
+        began = self._position
+        try:
+            if self._state is _State.NEW:
+                self._read_protocol_header()
+            again = self._state in (_State.HANDSHAKE, _State.OPEN) and self._split(deadline, disk_full)
+        finally:
+            self._client.memory.release(self._position - began)
+        if self._position == len(self._buffer):
+            self._buffer, self._position = b"", 0
+        if self._disconnected and not again and not self._holds_back:
+            self._finish()
+        return again
+
+    def _read_protocol_header(self) -> None:
+        header = self._buffer[: len(PROTOCOL_HEADER)]
+        if header == PROTOCOL_HEADER:
+            self._position, self._state = len(header), _State.HANDSHAKE
+            self._handshake.start()
+        elif len(header) == len(PROTOCOL_HEADER):
+            self._link.write(PROTOCOL_HEADER)
+            self._link.close(other_protocol(header[:4]) or f"the client sent {header!r}; this port speaks AMQP 0-9-1")
+            self._failed = True
+            self._finish()
+
+    def _split(self, deadline: float, disk_full: bool) -> bool:
+        client, data, state, now = self._client, self._buffer, self._state, self._clock.now
+        while (start := self._position + FRAME_HEADER.size) <= len(data) and client.pending_bytes < PENDING_BYTES_MAX:
+            kind, number, size = FRAME_HEADER.unpack_from(data, self._position)
+            if size > client.frame_max:  # like RabbitMQ, allow for clients that do not count the frame's own bytes
+                raise AmqpError(
+                    Code.FRAME_ERROR, f"a frame of {size} bytes is larger than frame_max {client.frame_max}"
+                )
+            if (end := start + size) >= len(data):
+                break
+            if data[end] != codec.FRAME_END[0]:
+                raise AmqpError(Code.FRAME_ERROR, f"a frame ends with {data[end]:#04x} instead of 0xce")
+            if disk_full and kind == codec.METHOD and data.startswith(_PUBLISH, start):
+                self._set_blocked("low on disk")
+                break
+            self._position = end + 1
+            if codec.METHOD <= kind <= codec.BODY and number in self._channels:
+                self._channels[number].on_frame(kind, data[start:end])
+            else:
+                self._on_other_frame(kind, number, data[start:end])
+            if self._state is not state or now() >= deadline:
+                return True
+        return False
+
+    def _on_other_frame(self, kind: int, number: int, payload: bytes) -> None:
+        if kind == codec.HEARTBEAT and not number:
+            return
+        if kind not in (codec.METHOD, codec.HEADER, codec.BODY, codec.HEARTBEAT):
+            raise AmqpError(Code.FRAME_ERROR, f"frame type {kind} is not known")
+        if kind != codec.METHOD or (number and self._state is not _State.OPEN):
+            raise AmqpError(Code.UNEXPECTED_FRAME, f"a frame of type {kind} is not expected on channel {number}")
+        method, arguments = codec.decode_method(payload)
+        if number:
+            self._open_channel(number, method)
+        elif method is Method.CONNECTION_CLOSE:
+            self._finish()
+        elif self._state is _State.OPEN:
+            raise AmqpError(Code.CHANNEL_ERROR, f"{method} is not valid on channel 0 of an open connection")
+        elif (session := self._handshake.on_method(method, arguments)) is not None:
+            self._client.session = self._session = session
+            self._state, self._deadline = _State.OPENING, inf
+            tasks.run(self._open(session), self._defer)
+
+    async def _open(self, session: AmqpSession) -> None:
+        await session.open()
+        if self._state is _State.OPENING:
+            self._state = _State.OPEN
+            self._client.send(0, Method.CONNECTION_OPEN_OK, b"")
+
+    def _open_channel(self, number: int, method: Method) -> None:
+        if method is Method.CHANNEL_CLOSE_OK:  # both sides have closed it at once
+            return
+        if method is not Method.CHANNEL_OPEN:
+            raise AmqpError(Code.CHANNEL_ERROR, f"expected 'channel.open' on channel {number}, got {method}")
+        if number > self._client.channel_max:
+            raise AmqpError(Code.NOT_ALLOWED, f"channel {number} is above channel_max {self._client.channel_max}")
+        self._channels[number] = Channel(self._client, number, self._on_channel_ended)
+        self._client.send(number, Method.CHANNEL_OPEN_OK, b"")
+
+    def _set_blocked(self, reason: str) -> None:
+        wanted = self._state is _State.OPEN and self._client.capabilities.get("connection.blocked")
+        if wanted and reason and not self._blocked:
+            self._client.send(0, Method.CONNECTION_BLOCKED, reason)
+        elif wanted and self._blocked and not reason:
+            self._client.send(0, Method.CONNECTION_UNBLOCKED)
+        self._blocked = reason
+
+    def _write(self) -> None:
+        if output := self._client.output:
+            if not self._failed:
+                self._link.write(b"".join(output))
+            output.clear()
+            self._quiet_seconds = 0.0
+
+    def _tick(self) -> None:
+        """Silence is counted in ticks, so that a pause of this node is not held against its clients."""
+        if self._disconnected:
+            return
+        self._link.call_later(TICK_SECONDS, self._tick)
+        now, interval = self._clock.now(), self._client.heartbeat_seconds
+        self._quiet_seconds += TICK_SECONDS
+        self._silent_seconds = 0.0 if self._paused else self._silent_seconds + TICK_SECONDS
+        if now >= self._deadline:
+            self._link.close(None if self._failed else "the handshake took too long (handshake_timeout_seconds)")
+        elif interval and self._silent_seconds > 2 * interval + TICK_SECONDS:
+            self._link.close(f"missed heartbeats: the client agreed to {interval} s, and was silent for twice as long")
+        elif interval and self._quiet_seconds >= interval / 2:
+            self._client.output.append(codec.frame(codec.HEARTBEAT, 0, b""))
+        for channel in list(self._channels.values()):
+            channel.tick(now)
+        self._write()
+
+    def _fail(self, error: AmqpError, cause: Method | None) -> None:
+        if not self._failed:
+            if error.code is not Code.CONNECTION_FORCED:
+                self._link.warn(f"closing the connection: {error}")
+            self._client.output.append(codec.close_frame(0, error, cause))
+            self._write()
+            self._failed, self._deadline = True, self._clock.now() + CLOSE_OK_SECONDS
+        self._finish()
+
+    def _finish(self) -> None:
+        if self._state < _State.CLOSING:
+            self._state, self._client.leaving, self._blocked = _State.CLOSING, True, ""
+            for channel in list(self._channels.values()):
+                channel.finish()
+            self._defer(self._close_if_finished)
+
+    def _on_channel_ended(self, channel: Channel) -> None:
+        del self._channels[channel.number]
+        self._close_if_finished()
+
+    def _close_if_finished(self) -> None:
+        if self._state is _State.CLOSING and not self._channels:
+            self._state = _State.CLOSED
+            tasks.run(self._close(), self._defer)
+
+    async def _close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+        self._client.memory.close()
+        if not self._failed:
+            self._client.output.append(_CLOSE_OK)
+            self._write()
+            self._link.close()

@@ -1,0 +1,314 @@
+"""The consumers of a channel: deliveries, basic.get, prefetch limits and acknowledgements."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import takewhile
+from typing import Final
+
+from quorumlog.node.amqp.errors import AmqpError, Code, not_found
+from quorumlog.node.amqp.message import Message, from_record
+from quorumlog.node.amqp.routing import REPLY_TO, Queue
+from quorumlog.node.amqp.tasks import Task
+from quorumlog.node.api.amqp import Action, Delivery, Subscription
+from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.codec import Method, add_content, deliver_frame
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_fields import to_text
+
+CREDIT_MAX: Final = 1024
+"""Messages on their way to one consumer."""
+SUBSCRIPTION_BYTES: Final = 8 << 10
+CONSUMER_TIMEOUT_MS: Final = 30 * 60 * 1000
+_ACK, _NACK, _REJECT = pb.Settlement.ACK, pb.Settlement.NACK, pb.Settlement.REJECT
+
+
+@dataclass(slots=True, eq=False)
+class _Consumer:
+    """Without a tag, it stands for the channel's basic.get calls on the queue."""
+
+    queue: Queue
+    tag: bytes = b""
+    no_ack: bool = False
+    exclusive: bool = False
+    prefetch: int = 0
+    partitions: deque[Subscription] = field(default_factory=deque)
+    unacked: dict[int, float] = field(default_factory=dict)
+    """The time of each delivery, by tag."""
+
+
+_Unacked = tuple[_Consumer, Subscription, Delivery]
+
+
+class Consuming:
+    """`queue_name` resolves an empty name, and `flush` waits for the channel's earlier work."""
+
+    def __init__(
+        self, client: Client, channel: int, queue_name: Callable[[str], str], flush: Callable[[], Task]
+    ) -> None:
+        self.reply_address = ""
+        self.transaction: list[tuple[int, _Unacked, Action]] | None = None
+        self._client = client
+        self._session = client.session
+        self._channel = channel
+        self._queue_name = queue_name
+        self._flush_channel = flush
+        self._consumers: OrderedDict[bytes, _Consumer] = OrderedDict()
+        self._getters: dict[int, _Consumer] = {}
+        self._subscriptions: dict[Subscription, _Consumer] = {}
+        """Also those of cancelled consumers that still hold messages."""
+        self._unacked: OrderedDict[int, _Unacked] = OrderedDict()
+        self._reply_tag: bytes | None = None
+        self._last_tag = self._prefetch = self._global_prefetch = self._prefetched = 0
+        self._scheduled = False
+        self.handlers: dict[Method, Callable[..., Task | None]] = {
+            Method.BASIC_QOS: self._qos,
+            Method.BASIC_CONSUME: self._consume,
+            Method.BASIC_CANCEL: self._cancel,
+            Method.BASIC_GET: self._get,
+            Method.BASIC_ACK: partial(self._on_settlement, _ACK),
+            Method.BASIC_NACK: self._nack,
+            Method.BASIC_REJECT: lambda tag, requeue: self._nack(tag, False, requeue),
+            Method.BASIC_RECOVER: partial(self._recover, no_wait=False),
+            Method.BASIC_RECOVER_ASYNC: partial(self._recover, no_wait=True),
+        }
+
+    def _qos(self, size: int, count: int, is_global: bool) -> None:
+        if size:
+            raise AmqpError(Code.NOT_IMPLEMENTED, f"prefetch_size!=0 ({size})")
+        if is_global:
+            self._global_prefetch = count
+        else:
+            self._prefetch = count
+            # Celery raises the limit of its running consumer for each countdown task that it holds.
+            for consumer in self._consumers.values() if self._client.product == "py-amqp" else ():
+                consumer.prefetch = count
+        self._client.send(self._channel, Method.BASIC_QOS_OK)
+        self.wake()
+
+    async def _consume(
+        self, name: str, tag: bytes, _no_local: bool, no_ack: bool, exclusive: bool, no_wait: bool, _table: bytes
+    ) -> None:
+        tag = tag or self._session.new_name("amq.ctag-").encode()
+        if tag in self._consumers or tag == self._reply_tag:
+            raise AmqpError(Code.NOT_ALLOWED, f"attempt to reuse consumer tag {to_text(tag)!r}")
+        if name == REPLY_TO:
+            if self.reply_address or not no_ack:
+                why = "reply consumer already set" if no_ack else "reply consumer cannot acknowledge"
+                raise AmqpError(Code.PRECONDITION_FAILED, why)
+            self._reply_tag, self.reply_address = tag, self._session.open_reply_address(self._on_reply)
+        else:
+            queue = await self._session.readable_queue(self._queue_name(name))
+            consumer = _Consumer(queue, tag, no_ack, exclusive, self._prefetch)
+            self._subscribe(consumer)
+            for subscription in consumer.partitions:
+                await subscription.flush()
+            self._check_exists(queue)
+            await self._session.on_consuming(queue)
+            self._consumers[tag] = consumer
+            self.wake()
+        if not no_wait:
+            self._client.send(self._channel, Method.BASIC_CONSUME_OK, tag)
+
+    def _check_exists(self, queue: Queue) -> None:
+        if not self._session.partitions_of(queue):
+            raise not_found("queue", self._session.vhost, queue.name)
+
+    def _subscribe(self, consumer: _Consumer) -> None:
+        """Subscribe to the partitions that it does not read yet."""
+        for partition in range(len(consumer.partitions), self._session.partitions_of(consumer.queue)):
+            self._client.keep(SUBSCRIPTION_BYTES)
+            added = self._session.subscribe(
+                consumer.queue, partition, self.wake, consuming=bool(consumer.tag), exclusive=consumer.exclusive
+            )
+            consumer.partitions.append(added)
+            self._subscriptions[added] = consumer
+            self.wake()
+
+    async def _cancel(self, tag: bytes, no_wait: bool) -> None:
+        if tag == self._reply_tag:
+            self._close_reply_address()
+        elif (consumer := self._consumers.pop(tag, None)) is not None:
+            for subscription in consumer.partitions:
+                subscription.cancel()
+            for subscription in consumer.partitions:
+                await subscription.flush()
+            await self._session.on_cancelled(consumer.queue)
+        if not no_wait:
+            self._client.send(self._channel, Method.BASIC_CANCEL_OK, tag)
+
+    def _close_reply_address(self) -> None:
+        self._session.close_reply_address(self.reply_address)
+        self._reply_tag, self.reply_address = None, ""
+
+    def _on_reply(self, record: pb.Record) -> None:
+        def deliver() -> None:
+            if self._reply_tag is not None and self._client.memory.has_room:
+                self._last_tag += 1
+                self._send_delivery(self._reply_tag, False, from_record(record, b""))
+
+        self._client.defer(deliver)
+
+    async def _get(self, name: str, no_ack: bool) -> None:
+        client, queue = self._client, await self._session.readable_queue(self._queue_name(name))
+        await self._flush_channel()
+        getter = self._getters.setdefault(queue.definition.queue_id, _Consumer(queue))
+        self._subscribe(getter)
+        getter.partitions.rotate()
+        for subscription in () if client.leaving else getter.partitions:
+            if (got := await subscription.get()) is not None:
+                getter.no_ack = no_ack and not client.leaving
+                message = self._hand_out(getter, subscription, *got, client.clock.now())
+                subscription.want(0)
+                fields = self._last_tag, got[0].redelivered, message.exchange, message.routing_key
+                client.send(self._channel, Method.BASIC_GET_OK, *fields, subscription.messages_left)
+                add_content(client.output, self._channel, message, client.frame_max)
+                return
+        self._check_exists(queue)
+        client.send(self._channel, Method.BASIC_GET_EMPTY, b"")
+
+    def wake(self) -> None:
+        """Deliver what can be delivered, soon."""
+        if not self._scheduled:
+            self._scheduled = True
+            self._client.defer(self._deliver)
+
+    def _deliver(self) -> None:
+        self._scheduled, now = False, self._client.clock.now()
+        for consumer in list(self._consumers.values()):
+            if any(subscription.ended for subscription in consumer.partitions):
+                self._on_queue_lost(consumer)
+                continue
+            last_tag = self._last_tag
+            for subscription in consumer.partitions:
+                for _ in range(min(self._room(consumer), len(subscription.inbox))):
+                    delivery, record = subscription.inbox.popleft()
+                    message = self._hand_out(consumer, subscription, delivery, record, now)
+                    self._send_delivery(consumer.tag, delivery.redelivered, message)
+            if self._last_tag != last_tag:  # those that share a limit take turns
+                consumer.partitions.rotate(-1)
+                self._consumers.move_to_end(consumer.tag)
+        for consumer in self._consumers.values():
+            room = self._room(consumer)
+            for subscription in consumer.partitions:
+                subscription.want(room)
+                if room and subscription.inbox:
+                    self.wake()
+
+    def _room(self, consumer: _Consumer) -> int:
+        room = CREDIT_MAX if self._client.link.writable and not self._client.leaving else 0
+        if consumer.prefetch and not consumer.no_ack:
+            room = min(room, consumer.prefetch - len(consumer.unacked))
+        if self._global_prefetch and not consumer.no_ack:
+            room = min(room, self._global_prefetch - self._prefetched)
+        return max(room, 0)
+
+    def _hand_out(
+        self, consumer: _Consumer, source: Subscription, delivery: Delivery, record: pb.Record, now: float
+    ) -> Message:
+        tag = self._last_tag = self._last_tag + 1
+        if consumer.no_ack:
+            source.settle(delivery, _ACK)
+        else:
+            self._unacked[tag], consumer.unacked[tag] = (consumer, source, delivery), now
+            self._prefetched += bool(consumer.tag)
+        message = from_record(record, consumer.queue.name.encode())
+        if delivery.attempt > 1 and "x-queue-type" in consumer.queue.arguments:
+            message.change_headers({"x-delivery-count": delivery.attempt - 1})
+        return message
+
+    def _send_delivery(self, consumer_tag: bytes, redelivered: bool, message: Message) -> None:
+        client = self._client
+        client.output.append(deliver_frame(self._channel, consumer_tag, self._last_tag, redelivered, message))
+        add_content(client.output, self._channel, message, client.frame_max)
+
+    def _on_queue_lost(self, consumer: _Consumer) -> None:
+        del self._consumers[consumer.tag]
+        for subscription in consumer.partitions:
+            subscription.cancel()
+        if self._client.capabilities.get("consumer_cancel_notify"):
+            self._client.send(self._channel, Method.BASIC_CANCEL, consumer.tag, True)
+
+    def _nack(self, tag: int, multiple: bool, requeue: bool) -> None:
+        self._on_settlement(_NACK if requeue else _REJECT, tag, multiple)
+
+    def _on_settlement(self, action: Action, last: int, multiple: bool) -> None:
+        if last not in self._unacked and (last or not multiple):
+            raise AmqpError(Code.PRECONDITION_FAILED, f"unknown delivery tag {last}")
+        for tag in list(takewhile((last or self._last_tag).__ge__, self._unacked)) if multiple else (last,):
+            if self.transaction is None:
+                self._settle(tag, self._unacked.pop(tag), action)
+            else:
+                self.transaction.append((tag, self._unacked.pop(tag), action))
+
+    def _settle(self, tag: int, unacked: _Unacked, action: Action) -> None:
+        consumer, subscription, delivery = unacked
+        del consumer.unacked[tag]
+        self._prefetched -= bool(consumer.tag)
+        subscription.settle(delivery, action)
+        self.wake()
+
+    def _recover(self, requeue: bool, *, no_wait: bool) -> None:
+        if not requeue:
+            raise AmqpError(Code.NOT_IMPLEMENTED, "requeue=false")
+        while self._unacked:
+            self._settle(*self._unacked.popitem(last=False), _NACK)
+        if not no_wait:
+            self._client.send(self._channel, Method.BASIC_RECOVER_OK)
+
+    def commit(self) -> None:
+        """Apply the transaction's acknowledgements."""
+        if self.transaction:
+            for one in self.transaction:
+                self._settle(*one)
+            self.transaction.clear()
+
+    def rollback(self) -> None:
+        """Make the messages that the transaction has acknowledged unacknowledged again."""
+        if self.transaction:
+            self._unacked = OrderedDict(sorted([*self._unacked.items(), *(one[:2] for one in self.transaction)]))
+            self.transaction.clear()
+
+    async def flush(self) -> None:
+        """Wait until the acknowledgements so far are committed. Raises AmqpError."""
+        for subscription in list(self._subscriptions):
+            if not subscription.is_flushed:
+                await subscription.flush()
+
+    def tick(self, now: float) -> None:
+        """Follow added partitions, and enforce the consumer timeout. Raises AmqpError."""
+        for consumer in self._consumers.values():
+            self._subscribe(consumer)
+        for subscription, consumer in list(self._subscriptions.items()):
+            timeout_ms = consumer.queue.arguments.get("x-consumer-timeout", CONSUMER_TIMEOUT_MS)
+            if subscription.ended:
+                self._forget(subscription)
+            elif now - next(iter(consumer.unacked.values()), now) > timeout_ms / 1000:
+                message = f"delivery acknowledgement on channel {self._channel} timed out after {timeout_ms} ms"
+                raise AmqpError(Code.PRECONDITION_FAILED, f"{message}: raise the queue's x-consumer-timeout")
+
+    def _forget(self, subscription: Subscription) -> None:
+        self._client.keep(-SUBSCRIPTION_BYTES)
+        if not self._subscriptions.pop(subscription).tag:
+            self._getters.pop(subscription.queue.definition.queue_id, None)
+
+    async def close(self) -> None:
+        """Cancel all consumers, and requeue what is unacknowledged. Raises AmqpError."""
+        consumers, self._consumers = self._consumers, OrderedDict()
+        self._close_reply_address()
+        self.rollback()
+        self._recover(True, no_wait=True)
+        for subscription in self._subscriptions:
+            subscription.cancel()
+        await self.flush()
+        for consumer in consumers.values():
+            await self._session.on_cancelled(consumer.queue)
+
+    def abort(self) -> None:
+        """Free what is left after `close`."""
+        for subscription in list(self._subscriptions):
+            subscription.end()
+            self._forget(subscription)

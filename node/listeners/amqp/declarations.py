@@ -1,0 +1,123 @@
+"""The methods of a channel that declare, bind, purge and delete exchanges and queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from quorumlog.node.amqp.arguments import checked_arguments
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.routing import REPLY_TO
+from quorumlog.node.amqp.tasks import Task
+from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.codec import Method
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_fields import decode_table, encode_table, split_table, to_bytes
+
+
+class Declarations:
+    """`flush` waits for the channel's earlier publishes and acknowledgements, so that counts include them."""
+
+    def __init__(self, client: Client, channel: int, flush: Callable[[], Task]) -> None:
+        self._client = client
+        self._session = client.session
+        self._channel = channel
+        self._flush = flush
+        self._last_queue = ""
+        self.handlers: dict[Method, Callable[..., Task]] = {
+            Method.EXCHANGE_DECLARE: self._declare_exchange,
+            Method.EXCHANGE_DELETE: self._delete_exchange,
+            Method.EXCHANGE_BIND: self._bind_exchange,
+            Method.EXCHANGE_UNBIND: self._unbind_exchange,
+            Method.QUEUE_DECLARE: self._declare_queue,
+            Method.QUEUE_BIND: self._bind_queue,
+            Method.QUEUE_UNBIND: self._unbind_queue,
+            Method.QUEUE_PURGE: self._purge_queue,
+            Method.QUEUE_DELETE: self._delete_queue,
+        }
+
+    def queue_name(self, given: str) -> str:
+        """An empty name means the queue that the channel declared last."""
+        if not (given or self._last_queue):
+            raise AmqpError(Code.NOT_FOUND, "no previously declared queue")
+        return given or self._last_queue
+
+    def _reply(self, no_wait: bool, method: Method, *arguments: object) -> None:
+        if not no_wait:
+            self._client.send(self._channel, method, *arguments)
+
+    async def _declare_exchange(
+        self,
+        name: str,
+        kind: str,
+        passive: bool,
+        durable: bool,
+        auto_delete: bool,
+        internal: bool,
+        no_wait: bool,
+        table: bytes,
+    ) -> None:
+        exchange = pb.AmqpExchange(name=name, type=kind, durable=durable, auto_delete=auto_delete, internal=internal)
+        if not passive and (alternate := decode_table(table).get("alternate-exchange")) is not None:
+            if not (isinstance(alternate, str) and alternate.isprintable() and len(to_bytes(alternate)) <= 255):
+                raise AmqpError(Code.PRECONDITION_FAILED, "invalid arg 'alternate-exchange': it must name an exchange")
+            exchange.alternate = alternate
+        await self._session.declare_exchange(exchange, passive=passive)
+        self._reply(no_wait, Method.EXCHANGE_DECLARE_OK)
+
+    async def _delete_exchange(self, name: str, if_unused: bool, no_wait: bool) -> None:
+        await self._session.delete_exchange(name, if_unused=if_unused)
+        self._reply(no_wait, Method.EXCHANGE_DELETE_OK)
+
+    async def _bind_exchange(self, destination: str, source: str, key: bytes, no_wait: bool, table: bytes) -> None:
+        await self._session.change_binding(_binding(source, destination, key, table, to_exchange=True), bound=True)
+        self._reply(no_wait, Method.EXCHANGE_BIND_OK)
+
+    async def _unbind_exchange(self, destination: str, source: str, key: bytes, no_wait: bool, table: bytes) -> None:
+        await self._session.change_binding(_binding(source, destination, key, table, to_exchange=True), bound=False)
+        self._reply(no_wait, Method.EXCHANGE_UNBIND_OK)
+
+    async def _declare_queue(
+        self, name: str, passive: bool, durable: bool, exclusive: bool, auto_delete: bool, no_wait: bool, table: bytes
+    ) -> None:
+        await self._flush()
+        if name.startswith(REPLY_TO):
+            self._reply(no_wait, Method.QUEUE_DECLARE_OK, name, 0, 1)
+            return
+        if passive:
+            counts = await self._session.describe_queue(name := self.queue_name(name))
+        elif name.startswith("amq."):
+            raise AmqpError(Code.ACCESS_REFUSED, f"queue name {name!r} contains reserved prefix 'amq.*'")
+        else:
+            name, arguments = name or self._session.new_name("amq.gen-"), checked_arguments(decode_table(table))
+            wanted = pb.AmqpQueue(name=name, durable=durable, auto_delete=auto_delete, arguments=arguments)
+            counts = await self._session.declare_queue(wanted, exclusive=exclusive)
+        self._last_queue = name
+        self._reply(no_wait, Method.QUEUE_DECLARE_OK, name, *counts)
+
+    def _queue_binding(self, queue: str, exchange: str, key: bytes, table: bytes) -> pb.AmqpBinding:
+        name = self.queue_name(queue)
+        return _binding(exchange, name, key if key or queue else name.encode(), table, to_exchange=False)
+
+    async def _bind_queue(self, queue: str, exchange: str, key: bytes, no_wait: bool, table: bytes) -> None:
+        await self._session.change_binding(self._queue_binding(queue, exchange, key, table), bound=True)
+        self._reply(no_wait, Method.QUEUE_BIND_OK)
+
+    async def _unbind_queue(self, queue: str, exchange: str, key: bytes, table: bytes) -> None:
+        await self._session.change_binding(self._queue_binding(queue, exchange, key, table), bound=False)
+        self._reply(False, Method.QUEUE_UNBIND_OK)
+
+    async def _purge_queue(self, name: str, no_wait: bool) -> None:
+        await self._flush()
+        self._reply(no_wait, Method.QUEUE_PURGE_OK, await self._session.purge_queue(self.queue_name(name)))
+
+    async def _delete_queue(self, name: str, if_unused: bool, if_empty: bool, no_wait: bool) -> None:
+        await self._flush()
+        count = await self._session.delete_queue(self.queue_name(name), if_unused=if_unused, if_empty=if_empty)
+        self._reply(no_wait, Method.QUEUE_DELETE_OK, count)
+
+
+def _binding(source: str, destination: str, key: bytes, table: bytes, *, to_exchange: bool) -> pb.AmqpBinding:
+    ordered = encode_table(dict(sorted(split_table(table).items())))
+    return pb.AmqpBinding(
+        source=source, destination=destination, to_exchange=to_exchange, routing_key=key, arguments=ordered
+    )

@@ -1,0 +1,77 @@
+"""Opens a connection: login, tuning and the virtual host."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.api.amqp import AmqpSession
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.listeners.amqp.client import CHANNEL_MAX, FRAME_MAX, Client
+from quorumlog.node.listeners.amqp.codec import Method
+from quorumlog.node.listeners.amqp.login import authenticate, mechanisms
+from quorumlog.proto.amqp_fields import decode_table, encode_table
+
+FRAME_MIN: Final = 4096
+HEARTBEAT_SECONDS: Final = 60
+CAPABILITIES: Final = (
+    *("publisher_confirms", "exchange_exchange_bindings", "basic.nack", "consumer_cancel_notify"),
+    *("connection.blocked", "authentication_failure_close", "per_consumer_qos", "direct_reply_to"),
+)
+
+
+class Handshake:
+    """Fills in a `Client`."""
+
+    def __init__(self, api: ClientApi, config: NodeConfig, client: Client) -> None:
+        self._api = api
+        self._config = config
+        self._client = client
+        self._expected = Method.CONNECTION_START_OK
+
+    def start(self) -> None:
+        """Answer the protocol header."""
+        server = {
+            "product": "quorumlog",
+            "version": self._api.host.version,
+            "platform": "Python",
+            "capabilities": dict.fromkeys(CAPABILITIES, True),
+        }
+        offered = " ".join(mechanisms(self._client.link)).encode()
+        self._client.send(0, Method.CONNECTION_START, 0, 9, encode_table(server), offered, b"en_US")
+
+    def on_method(self, method: Method, arguments: list[Any]) -> AmqpSession | None:
+        """Take the next step. The last one returns the session, which is not open yet. Raises AmqpError."""
+        client = self._client
+        if method is not self._expected:
+            raise AmqpError(Code.COMMAND_INVALID, f"expected {self._expected}, got {method}")
+        if method is Method.CONNECTION_START_OK:
+            self._log_in(*arguments[:3])
+            self._expected = Method.CONNECTION_TUNE_OK
+        elif method is Method.CONNECTION_TUNE_OK:
+            self._tune(*arguments)
+            self._expected = Method.CONNECTION_OPEN
+        else:
+            context = RequestContext(client.link.listener, client.principal, client.memory)
+            return AmqpSession(self._api, context, arguments[0])
+        return None
+
+    def _log_in(self, properties: bytes, mechanism: str, response: bytes) -> None:
+        client = self._client
+        client.principal = authenticate(mechanism, response, client.link, self._config)
+        table = decode_table(properties)
+        client.product = str(table.get("product"))[:100]
+        if isinstance(capabilities := table.get("capabilities"), dict):
+            client.capabilities = {name: bool(capabilities.get(name)) for name in CAPABILITIES}
+        client.send(0, Method.CONNECTION_TUNE, CHANNEL_MAX, FRAME_MAX, HEARTBEAT_SECONDS)
+
+    def _tune(self, channel_max: int, frame_max: int, heartbeat_seconds: int) -> None:
+        channel_max, frame_max = channel_max or CHANNEL_MAX, frame_max or FRAME_MAX
+        if not FRAME_MIN <= frame_max <= FRAME_MAX:
+            raise AmqpError(Code.NOT_ALLOWED, f"frame_max = {frame_max} is not between {FRAME_MIN} and {FRAME_MAX}")
+        if channel_max > CHANNEL_MAX:
+            raise AmqpError(Code.NOT_ALLOWED, f"channel_max = {channel_max} is more than {CHANNEL_MAX}")
+        client = self._client
+        client.channel_max, client.frame_max, client.heartbeat_seconds = channel_max, frame_max, heartbeat_seconds

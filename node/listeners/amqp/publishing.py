@@ -1,0 +1,173 @@
+"""The publishes of a channel: checks, returns, confirms, and their part of a transaction."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from quorumlog.node.amqp.arguments import TTL_MS_MAX
+from quorumlog.node.amqp.errors import AmqpError, Code, from_error
+from quorumlog.node.amqp.message import KEYS_BYTES_MAX, Message
+from quorumlog.node.amqp.routing import REPLY_TO, Target
+from quorumlog.node.amqp.tasks import Callback, Task
+from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.codec import Method, add_content
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_fields import to_text
+
+MESSAGE_OVERHEAD_BYTES: Final = 1024
+COMMIT_STEP_BYTES: Final = 1 << 20
+"""A transaction is stored in steps of this size."""
+NO_ROUTE: Final = 312
+_REPLY_TO: Final = REPLY_TO.encode()
+
+
+class Publishing:
+    """`reply_address` gives the address of the channel's direct reply-to consumer, if it has one."""
+
+    def __init__(self, client: Client, channel: int, reply_address: Callable[[], str]) -> None:
+        self.transaction: deque[tuple[Message, list[Target], bool]] | None = None
+        self.confirming = False
+        self._client = client
+        self._channel = channel
+        self._reply_address = reply_address
+        self._last_tag = self._answered_up_to = self._in_flight = 0
+        self._answered: set[int] = set()
+        """Tags above `_answered_up_to`."""
+        self._results: list[tuple[int, int, pb.Error | None]] = []
+        self._commit_error: pb.Error | None = None
+        self._on_flushed: Callable[[None], None] | None = None
+
+    def publish(self, message: Message, mandatory: bool, received_at: float) -> Task | None:
+        """Handle basic.publish. Returns a task if the channel must wait for it."""
+        keys = message.routing_keys()
+        if message.properties:
+            self._check_properties(message, keys)
+        if (targets := self._client.session.route(message, keys, received_at)) is None:
+            return self._publish_after_sync(message, keys, mandatory, received_at)
+        self._accept(message, targets, mandatory)
+        return None
+
+    async def _publish_after_sync(self, message: Message, keys: list[bytes], mandatory: bool, since: float) -> None:
+        self._client.add_pending(size_bytes := len(message.body))
+        try:
+            while (targets := self._client.session.route(message, keys, since)) is None:
+                await self._client.session.sync()
+        finally:
+            self._client.add_pending(-size_bytes)
+        self._accept(message, targets, mandatory)
+
+    def _check_properties(self, message: Message, keys: list[bytes]) -> None:
+        properties, principal = message.properties, self._client.principal
+        expiration = properties.get("expiration")
+        if expiration is not None and not (expiration.isdigit() and int(expiration) <= TTL_MS_MAX):
+            raise _refused(f"invalid expiration {to_text(expiration)!r:.60}: give 0 to {TTL_MS_MAX} milliseconds")
+        if "user-id" in properties and (user := to_text(properties["user-id"])) != principal:
+            raise _refused(f"user_id property set to {user!r:.60} but authenticated user was {principal!r}")
+        if properties.get("reply-to") == _REPLY_TO:
+            if not (address := self._reply_address()):
+                raise _refused(f"fast reply consumer does not exist: consume from {REPLY_TO} on this channel first")
+            message.set_property("reply-to", address.encode())
+        if len(keys) > 1:
+            if len(b".".join(keys)) > KEYS_BYTES_MAX:
+                raise _refused(f"the routing keys in CC and BCC have more than {KEYS_BYTES_MAX} bytes")
+            message.change_headers({}, removed="BCC")
+
+    def _accept(self, message: Message, targets: list[Target], mandatory: bool) -> None:
+        if self.transaction is None:
+            self._store(message, targets, mandatory)
+        else:
+            self.transaction.append((message, targets, mandatory))
+            self._client.keep(_size_of(message) + 8 * len(targets))
+
+    def _store(self, message: Message, targets: list[Target], mandatory: bool) -> None:
+        client, size_bytes = self._client, _size_of(message) * len(targets)
+        self._last_tag += self.confirming
+        if targets:
+            done = partial(self._on_stored, self._last_tag, size_bytes)
+            client.session.publish(targets, message.to_record(), self._channel, done)
+            client.add_pending(size_bytes)
+        else:
+            if mandatory:
+                route = message.exchange, message.routing_key
+                client.send(self._channel, Method.BASIC_RETURN, NO_ROUTE, b"NO_ROUTE", *route)
+                add_content(client.output, self._channel, message, client.frame_max)
+            self._on_stored(self._last_tag, 0, None)
+        self._in_flight += 1
+
+    def _on_stored(self, tag: int, size_bytes: int, error: pb.Error | None) -> None:
+        if not self._results:
+            self._client.defer(self._report)
+        self._results.append((tag, size_bytes, error))
+
+    def _report(self) -> None:
+        results, self._results = self._results, []
+        self._in_flight -= len(results)
+        self._client.add_pending(-sum([size_bytes for _, size_bytes, _ in results]))
+        for tag, _, error in results:
+            if error is not None:
+                self._on_failed(tag, error)
+        if self.confirming:
+            self._answered.update([tag for tag, _, _ in results if tag])
+            self._confirm([tag for tag, _, error in results if tag and error is None])
+        if not self._in_flight and self._on_flushed is not None:
+            self._on_flushed(None)
+            self._on_flushed = None
+
+    def _on_failed(self, tag: int, error: pb.Error) -> None:
+        if tag:
+            self._client.send(self._channel, Method.BASIC_NACK, tag, False, False)
+            if error.code != pb.QUEUE_FULL:
+                self._client.link.warn(f"a publish was nacked: {error.message}")
+        elif self.transaction is not None:
+            self._commit_error = error
+        elif error.code != pb.QUEUE_FULL:  # without confirms there is no other way to tell
+            self._client.fail(from_error(error), Method.BASIC_PUBLISH)
+
+    def _confirm(self, tags: list[int]) -> None:
+        """One basic.ack covers the tags before the first one that is still in flight."""
+        while self._answered_up_to + 1 in self._answered:
+            self._answered_up_to += 1
+            self._answered.remove(self._answered_up_to)
+        if covered := [tag for tag in tags if tag <= self._answered_up_to]:
+            self._client.send(self._channel, Method.BASIC_ACK, max(covered), len(covered) > 1)
+        for tag in tags:
+            if tag > self._answered_up_to:
+                self._client.send(self._channel, Method.BASIC_ACK, tag, False)
+
+    async def flush(self) -> None:
+        """Wait until every publish so far is stored or has failed."""
+        if self._in_flight:
+            await Callback(self._set_flush_waiter)
+
+    def _set_flush_waiter(self, done: Callable[[None], None]) -> None:
+        self._on_flushed = done
+
+    async def commit(self) -> None:
+        """Store the transaction's messages. Raises AmqpError."""
+        while self.transaction and self._commit_error is None:
+            step_bytes = 0
+            while self.transaction and step_bytes < COMMIT_STEP_BYTES:
+                message, targets, mandatory = self.transaction.popleft()
+                self._client.keep(-_size_of(message) - 8 * len(targets))
+                step_bytes += _size_of(message) * max(1, len(targets))
+                self._store(message, targets, mandatory)
+            await self.flush()
+        if self._commit_error is not None:
+            raise _refused(f"partial tx completion: {self._commit_error.message}")
+
+    def rollback(self) -> None:
+        """Drop the transaction's messages."""
+        while self.transaction:
+            message, targets, _ = self.transaction.pop()
+            self._client.keep(-_size_of(message) - 8 * len(targets))
+
+
+def _size_of(message: Message) -> int:
+    return len(message.body) + len(message.encoded) + MESSAGE_OVERHEAD_BYTES
+
+
+def _refused(message: str) -> AmqpError:
+    return AmqpError(Code.PRECONDITION_FAILED, message)
