@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import NoReturn
 
 from quorumlog.chaos.sim.cluster.failures import Violation
@@ -41,7 +42,11 @@ class Folders:
             return
         # One that waited may have been taken in, and have failed before it ran as a member.
         taken_in = identity.state is IdentityState.WAITING and opened.identity.incarnation == identity.incarnation
-        if opened.identity != identity and not taken_in:
+        # A higher feature level raises the format versions while the node runs.
+        upgraded = replace(
+            identity.requiring(opened.identity.oldest_version), format_version=opened.identity.format_version
+        )
+        if opened.identity != upgraded and not taken_in:
             _fail(node, 0, f"was {identity}, and comes back as {opened.identity}")
         if opened.repair_id != repair_id:
             _fail(node, 0, f"has forgotten something, and its disk lost nothing: {opened.findings}")
