@@ -3,18 +3,22 @@
 import random
 import shutil
 import ssl
+import struct
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
 import confluent_kafka as ck
 import pytest
 
+from quorumlog.node.listeners.kafka.batches import to_kafka
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.listeners.kafka.layout import parse_layout
 from quorumlog.node.listeners.kafka.registry import APIS
 from tests.integration.cluster import LocalCluster, free_ports
 from tests.integration.test_cli import Program
-from tests.kafka.batches import batch_of, fetch, fetch_fields, produce
+from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields
 from tests.kafka.cluster import LOG, WAIT, KafkaCluster, until
+from tests.kafka.test_batches import stored
 from tests.kafka.wire import Wire, request
 
 pytestmark = pytest.mark.slow
@@ -154,6 +158,23 @@ def test_the_second_listener_and_the_limits(make_nodes):
         until(lambda: fetch(wire, "large")["records"])
         assert "(connections_max)" in node.output()
         assert node.stop() == 0
+
+
+def test_producers_that_fill_the_memory_pool_with_half_sent_requests_all_finish(make_nodes):
+    nodes = make_nodes(1, memory_bytes=512 << 20).up()
+    nodes.create_topic("large", configs={"max.message.bytes": str(4 << 20)})
+    batch = b"".join(next(to_kafka(stored([(bytes(3 << 20), None, 1, ())]), 0, 0)))
+    frame = request("Produce", 3, **produce_fields("large", batch))
+
+    def finish(wire):
+        wire.socket.sendall(frame[3 << 19 :])
+        return struct.unpack(">27xhq", wire.file.read(37))  # error code and offset
+
+    with ExitStack() as stack, ThreadPoolExecutor(24) as threads:
+        wires = [stack.enter_context(Wire(nodes.node(1).kafka)) for _ in range(24)]
+        for wire in wires:
+            wire.socket.sendall(frame[: 3 << 19])
+        assert sorted(threads.map(finish, wires)) == [(0, offset) for offset in range(24)]
 
 
 def extreme(rng, kind, fields=()):

@@ -141,9 +141,9 @@ class Router:
                 return self._leader(leader_id, replica.raft.term)
         hint = self.coordination.leader_hint(group_id)
         if replica is None and self._lookup is not None:
-            term, leader_id = self._lookup.leader(group_id)
-            if self._liveness.is_alive(leader_id) and (hint is None or hint.term <= term):
-                return self._leader(leader_id, term)
+            term, node_id = self._lookup.leader(group_id)
+            if self._liveness.is_alive(node_id) and (hint is None or hint.term <= term):
+                return self._leader(node_id, term)
         if hint is None or (replica is not None and hint.term <= replica.raft.term):
             return None
         return self._leader(hint.node_id, hint.term)

@@ -42,7 +42,7 @@ class Api:
         return self.flexible_from is not None and version >= self.flexible_from
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class NodeState:
     """What all Kafka connections of a node share."""
 
@@ -51,6 +51,8 @@ class NodeState:
     clock: Clock
     limits: BatchLimits
     auto_created_at: deque[float] = field(default_factory=deque)
+    overdraft: tuple[Connection | None, float] = (None, float("-inf"))
+    """The one connection that may finish a request although the memory pool is full, and until when."""
 
 
 @dataclass(slots=True, eq=False)

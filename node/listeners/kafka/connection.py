@@ -22,12 +22,13 @@ log = logging.getLogger(__name__)
 
 IN_FLIGHT_MAX: Final = 256
 IN_FLIGHT_BYTES_MAX: Final = 8 << 20
-READ_AHEAD_MAX: Final = 4
-"""Requests that may wait to be started. Reading on behind a long poll is how a closed connection is noticed."""
+READ_AHEAD_BYTES: Final = 16 << 10
+"""Of requests that may wait to be started. Reading on behind a long poll is how a closed connection is noticed."""
 BASE_BYTES: Final = 4 << 10
 """Reserved for a connection, and for each request."""
 TIME_SLICE_SECONDS: Final = 0.005
 RETRY_SECONDS: Final = 0.05
+OVERDRAFT_SECONDS: Final = 1.0
 _REQUEST_HEADER: Final = struct.Struct(">hhih")
 
 
@@ -46,6 +47,7 @@ class Connection:
         self._buffered = Reservation(node.api.pool, link.account, BASE_BYTES)
         self._partial = bytearray()
         self._frames: deque[bytes] = deque()
+        self._frames_bytes = 0
         self._calls: deque[Call] = deque()
         self._in_flight_bytes = 0
         self._deferred: deque[tuple[Call, Callable[[], None]]] = deque()
@@ -132,6 +134,7 @@ class Connection:
                 return
             self._frames.append(bytes(memoryview(buffer)[INT32.size : end]))
             self.requests_read += 1
+            self._frames_bytes += size
             del buffer[:end]
 
     def _advance(self) -> bool:
@@ -145,14 +148,22 @@ class Connection:
             self._buffered.close()
             return False
         starved = self._starved()
-        self.link.set_reading(not starved and len(self._frames) < READ_AHEAD_MAX)
+        self.link.set_reading(not starved and self._frames_bytes < READ_AHEAD_BYTES)
         if (starved or (self._frames and not self._calls)) and not self._retrying:
             self._retrying = True
             self.link.call_later(RETRY_SECONDS, self._retry)
         return worked
 
     def _starved(self) -> bool:
-        return not self._buffered.has_room or self.link.throttled
+        return self.link.throttled or not (self._buffered.has_room or self._may_overdraw())
+
+    def _may_overdraw(self) -> bool:
+        """Buffered requests can fill the pool by themselves. Unless one may go on, all wait for each other."""
+        if self._calls or not self.link.writable or not (self._frames or self._partial):
+            return False
+        if (now := self.node.clock.now()) >= self.node.overdraft[1]:
+            self.node.overdraft = self, now + OVERDRAFT_SECONDS
+        return self.node.overdraft[0] is self
 
     def _step(self) -> bool:
         first = self._calls[0] if self._calls else None
@@ -181,6 +192,7 @@ class Connection:
 
     def _start(self, frame: bytes) -> None:
         node, link, api = self.node, self.link, _api_of(frame)
+        self._frames_bytes -= len(frame)
         self._buffered.release(INT32.size + len(frame))
         reader = Reader(frame, node.config.request_items_max)
         _, version, correlation_id, client_id_size = reader.unpack(_REQUEST_HEADER)
@@ -208,6 +220,8 @@ class Connection:
         api.handle(call)
 
     def _send_responses(self) -> None:
+        if self.node.overdraft[0] is self:
+            self.node.overdraft = None, float("-inf")
         out: list[bytes] = []
         while self._calls and self._calls[0].done:
             call = self._calls.popleft()
