@@ -1,5 +1,6 @@
 """Batch format KAFKA against aiokafka's codec, its conversions, and the order of refused batches."""
 
+import pytest
 from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -12,6 +13,7 @@ from quorumlog.node.telemetry.contexts import contexts_in
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import check_batch, header_for, open_batch, seal
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.kafka_records import inflate_records, validate_records
 from quorumlog.proto.rows import batch_to_rows
 
@@ -48,6 +50,11 @@ def test_records_survive_conversion_to_columns_and_back(records, codec, limit):
             returned += [(one.offset, (one.value, one.key, one.timestamp, tuple(one.headers))) for one in parsed]
     assert returned == list(enumerate(records))
     assert rows == batch_to_rows(batch, OPEN_LIMITS)
+
+
+def test_grpc_clients_cannot_produce_the_format():
+    with pytest.raises(BatchInvalid, match="format 2"):
+        check_batch(stored([(b"v", None, 1, ())]), OPEN_LIMITS)
 
 
 def test_a_record_without_a_timestamp_reads_as_0():

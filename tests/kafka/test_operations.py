@@ -174,6 +174,7 @@ def test_producers_that_fill_the_memory_pool_with_half_sent_requests_all_finish(
         wires = [stack.enter_context(Wire(nodes.node(1).kafka)) for _ in range(24)]
         for wire in wires:
             wire.socket.sendall(frame[: 3 << 19])
+            nodes.node(1).status()  # by then the node has read it
         assert sorted(threads.map(finish, wires)) == [(0, offset) for offset in range(24)]
 
 

@@ -139,7 +139,7 @@ def without_crc(batch: pb.RecordBatch) -> pb.RecordBatch:
     ("batch", "code", "names"),
     [
         (sealed(format=0), pb.UNSUPPORTED_VERSION, "format 0"),
-        (sealed(format=2), pb.UNSUPPORTED_VERSION, "format 2"),
+        (sealed(format=3), pb.UNSUPPORTED_VERSION, "format 3"),
         (sealed(flags=8), pb.UNSUPPORTED_VERSION, "flags 0x8"),
         (sealed(flags=CONTROL), pb.UNSUPPORTED_VERSION, "flags 0x2"),
         (sealed(compression=9), pb.UNSUPPORTED_VERSION, "compression 9"),

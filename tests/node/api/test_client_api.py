@@ -28,7 +28,7 @@ def test_every_operation_is_guarded(principal, state, code):
     api = ClientApi(host, authorizer=Authorizer(allow_anonymous=False))
     for name, method in inspect.getmembers(api, inspect.ismethod):
         if not name.startswith("_") and name not in NOT_OPERATIONS:
-            others = [None] * (len(inspect.signature(method).parameters) - 1)
+            others = [None] * (len(inspect.getfullargspec(method).args) - 2)
             with pytest.raises(RequestRejected) as rejected:
                 method(RequestContext("test", principal), *others)
             assert rejected.value.error.code == code, name
