@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import random
 import re
+import secrets
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
@@ -29,7 +29,7 @@ def choose_ports(preferred: Sequence[int], reserved: Collection[int]) -> list[in
     """Return the preferred ports if all are free, and otherwise as many others. 0 is never free."""
     ports = list(preferred)
     while not all(port and port not in reserved and is_free(port) for port in ports):
-        first = random.SystemRandom().choice(SPARE_PORTS)
+        first = secrets.choice(SPARE_PORTS)
         ports = list(range(first, first + len(ports)))
     return ports
 
