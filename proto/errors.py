@@ -200,6 +200,19 @@ _ROWS: Final = (
         _NOT,
         "send again later, add workers, or raise the limit: quorumlog queue alter",
     ),
+    _kind(
+        pb.INVALID_TRANSACTION_STATE,
+        "FAILED_PRECONDITION",
+        _NOT,
+        "add a partition or group to the transaction before writing to it, and end each transaction once",
+    ),
+    _kind(
+        pb.TRANSACTION_ABORTED,
+        "ABORTED",
+        _NOT,
+        "repeat the work in a new transaction; if it timed out, do less in each, or raise the transaction timeout",
+    ),
+    _kind(pb.INVALID_TRANSACTION_TIMEOUT, "INVALID_ARGUMENT", _NONE, "use a timeout of at most 15 minutes"),
 )
 
 ERRORS: Final[dict[int, ErrorKind]] = {row.code: row for row in _ROWS}

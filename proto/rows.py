@@ -1,7 +1,7 @@
 """Plain rows, for clients that have nothing but generated code: the node packs them into a batch, and unpacks one."""
 
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import BatchLimits, encode_columns, header_for, open_headers_apart, seal
+from quorumlog.proto.batch import TRANSACTIONAL, BatchLimits, encode_columns, header_for, open_headers_apart, seal
 from quorumlog.proto.invalid import BatchInvalid
 
 
@@ -11,7 +11,7 @@ def records_of(request: pb.PartitionBatch) -> pb.PartitionBatch | pb.DelayedBatc
 
 
 def rows_to_batch(rows: pb.Rows, now_ms: int) -> pb.RecordBatch:
-    """Return the rows as one sealed batch, uncompressed and not idempotent. Rows without a timestamp get `now_ms`.
+    """Return the rows as one sealed batch, uncompressed. Rows without a timestamp get `now_ms`.
 
     Raises BatchInvalid: no rows, unknown fields, a negative timestamp, a reserved header. Its size is for `check_batch`
     to judge, as that of every batch.
@@ -40,6 +40,13 @@ def rows_to_batch(rows: pb.Rows, now_ms: int) -> pb.RecordBatch:
         timestamps_ms,
     )
     header = header_for(len(records), first_timestamp_ms=timestamps_ms[0], max_timestamp_ms=max(timestamps_ms))
+    if rows.HasField("transaction"):
+        header = header._replace(
+            flags=TRANSACTIONAL,
+            producer_id=rows.transaction.producer_id,
+            producer_epoch=rows.transaction.epoch,
+            base_sequence=rows.base_sequence,
+        )
     return seal(header, payload)
 
 

@@ -25,6 +25,8 @@ class FeatureLevel(IntEnum):
     """Work queues and delayed messages."""
     AMQP = 4
     """The AMQP protocol."""
+    TRANSACTIONS = 5
+    """Transactions."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -10,7 +10,7 @@ from collections import deque
 from hashlib import blake2b
 from typing import Final
 
-from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.message import NO_TTL, Message
 from quorumlog.node.queues.state import BLOCK_OFFSETS, QueueState
 from quorumlog.proto import client_pb2 as pb
@@ -61,7 +61,7 @@ class Backlogs:
         return self.by_priority[priority]
 
     def message_at(self, offset: int) -> Message | None:
-        """Read a record; None if the tag filter excludes it. Malformed options are ignored. Raises NotLoaded."""
+        """Read a record; None if it is hidden or filtered out. Malformed options are ignored. Raises NotLoaded."""
         record, appended_ms = self._log.read(offset)
         priority, ttl_ms, key_hash, wanted = 0, NO_TTL, 0, not self._tags
         for header in record.headers or ():
@@ -72,7 +72,7 @@ class Backlogs:
                 ttl_ms = _number(header.value, NO_TTL)
             elif name == TAG and header.value in self._tags:
                 wanted = True
-        if not wanted:
+        if not wanted or record is NO_RECORD:
             return None
         if self._ordered and record.HasField("key"):
             key_hash = int.from_bytes(blake2b(record.key, digest_size=8).digest()) | 1

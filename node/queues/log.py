@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from quorumlog.node.queues.state import QueueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
+
+NO_RECORD: Final = pb.Record()
+"""Read at an offset that has nothing to deliver, such as a transaction marker or an aborted record."""
 
 
 class NotLoaded(Exception):
@@ -27,7 +30,7 @@ class QueueLog(Protocol):
 
     @property
     def end(self) -> int:
-        """The offset after the last committed record."""
+        """The offset after the last record that may be delivered: the last stable offset."""
 
     @property
     def delayed(self) -> int:

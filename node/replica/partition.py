@@ -19,8 +19,10 @@ from quorumlog.node.replica.producers import (
 from quorumlog.node.scheduling.state import PartitionTimers
 from quorumlog.node.state_machine import parse_whole
 from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, payload_of
+from quorumlog.node.transactions.markers import read_marker
+from quorumlog.node.transactions.partition import PartitionTransactions
 from quorumlog.proto import client_pb2, internal_pb2
-from quorumlog.proto.batch import BatchHeader, read_stored_header
+from quorumlog.proto.batch import CONTROL, PACKED_HEADER_BYTES, TRANSACTIONAL, BatchHeader, read_stored_header
 from quorumlog.raft.types import EntryKind
 
 
@@ -53,6 +55,7 @@ class PartitionMachine:
         self.producer_time_ms = 0
         self.queues = PartitionQueues()
         self.timers = PartitionTimers()
+        self.transactions = PartitionTransactions()
         self._producers = Producers()
         self._forgotten_id_max: int | None = None
         """The highest expired producer id. Tracked from the first Kafka batch on, so never at feature level 1."""
@@ -73,18 +76,35 @@ class PartitionMachine:
             batch = read_stored_header(data, HEADER_BYTES)
             if self._forgotten_id_max is None and batch.format == client_pb2.KAFKA:
                 self._forgotten_id_max = 0
-            if batch.producer_id:
+            if batch.flags & TRANSACTIONAL:
+                self._apply_transactional(header, batch, data)
+            elif batch.producer_id:
                 self._apply_sequence(header, batch)
             self.next_offset = header.next_offset
         elif header.kind is EntryKind.CONTROL:
             result = self._apply_control(internal_pb2.ControlRecord.FromString(payload_of(data)))
         elif header.kind is EntryKind.QUEUE:
             result = self._apply_queue(header, data)
+        elif header.kind is EntryKind.COMMAND:
+            begin = parse_whole(internal_pb2.TransactionControl(), payload_of(data), "the begin of a transaction")
+            self.transactions.participant.apply(begin)
         if self.producer_time_ms // PURGE_PERIOD_MS != before_ms // PURGE_PERIOD_MS:
             forgotten_id = self._producers.forget_idle(self.producer_time_ms)
             if self._forgotten_id_max is not None:
                 self._forgotten_id_max = max(self._forgotten_id_max, forgotten_id)
         return result
+
+    @property
+    def last_stable_offset(self) -> int:
+        """Where the oldest open transaction begins; otherwise the next offset."""
+        return self.transactions.clamp(self.next_offset)
+
+    def _apply_transactional(self, header: EntryHeader, batch: BatchHeader, data: bytes) -> None:
+        if batch.flags & CONTROL:
+            self.transactions.apply_marker(read_marker(data[HEADER_BYTES + PACKED_HEADER_BYTES :]), header.base_offset)
+        elif batch.producer_id:
+            self.transactions.apply_batch(batch.producer_id, header.base_offset)
+            self._apply_sequence(header, batch)
 
     def _apply_sequence(self, header: EntryHeader, batch: BatchHeader) -> None:
         known = self._producers.get(batch.producer_id)
@@ -108,8 +128,9 @@ class PartitionMachine:
         if control.WhichOneof("control") != "log_start":
             return None
         trim = control.log_start
-        allowed = self.queues.clamp(min(trim.log_start_offset, self.next_offset))
+        allowed = self.queues.clamp(min(trim.log_start_offset, self.last_stable_offset))
         self.log_start_offset = max(self.log_start_offset, allowed)
+        self.transactions.forget_below(self.log_start_offset)
         return Trimmed(self.log_start_offset, self.timers.clamp(trim.upto_index))
 
     def _pass_time(self, append_time_ms: int) -> None:
@@ -122,11 +143,19 @@ class PartitionMachine:
         producer = self._overlay.get(batch.producer_id) or self._producers.get(batch.producer_id)
         if producer is None and batch.format == client_pb2.KAFKA and batch.producer_id <= (self._forgotten_id_max or 0):
             return Judgement(Verdict.APPEND)  # as Kafka does: some clients never recover from UNKNOWN_PRODUCER_ID
-        return judge(producer, batch.producer_epoch, batch.base_sequence, batch.count)
+        judgement = judge(producer, batch.producer_epoch, batch.base_sequence, batch.count)
+        if producer is not None and (earlier := judgement.batch) is not None:
+            applied = earlier.base_offset < self.next_offset
+            if applied and self.transactions.is_before_open(batch.producer_id, earlier.base_offset):
+                # Acknowledging it as a duplicate would let this transaction commit without it.
+                return Judgement(Verdict.OUT_OF_ORDER, expected_sequence=producer.next_sequence)
+        return judgement
 
     def snapshot_tail(self, header: EntryHeader, batch: BatchHeader) -> None:
         """Remember a batch that stands in the leader's log but is not applied yet."""
-        if batch.producer_id:
+        if batch.flags & CONTROL:
+            self.transactions.ending[batch.producer_id] = header.base_offset, batch.producer_epoch
+        elif batch.producer_id:
             known = self._overlay.get(batch.producer_id) or self._producers.get(batch.producer_id)
             self._overlay[batch.producer_id] = after_batch(
                 known, batch.producer_epoch, _produced(header, batch, header.index), self.producer_time_ms
@@ -139,6 +168,7 @@ class PartitionMachine:
 
     def drop_tail(self) -> None:
         """Forget everything after the applied entries: leadership is lost."""
+        self.transactions.ending.clear()
         if self._overlay:
             self._overlay = {}
 
@@ -153,6 +183,7 @@ class PartitionMachine:
             forgotten_producer_id_max=self._forgotten_id_max,
             queues=self.queues.stored(),
             timers=self.timers.stored(),
+            transactions=self.transactions.stored(),
         )
         return snapshot.SerializeToString(deterministic=True)
 
@@ -170,6 +201,7 @@ class PartitionMachine:
         self._producers = Producers(state.producers)
         self.queues = PartitionQueues(state.queues)
         self.timers = PartitionTimers(state.timers)
+        self.transactions = PartitionTransactions(state.transactions)
 
 
 def _as_batch(header: EntryHeader, store: internal_pb2.StoreTimers) -> tuple[EntryHeader, BatchHeader]:

@@ -435,6 +435,12 @@ class Replica:
         return self.partition.next_offset
 
     @property
+    def last_stable_offset(self) -> int:
+        """First offset that consumers of committed transactions may not read yet."""
+        assert self.partition is not None
+        return self.partition.transactions.clamp(self.high_watermark)
+
+    @property
     def log_end_offset(self) -> int:
         """Offset after the last record of the local log, committed or not."""
         return self.tail.offset if self.leads else self.log.log_end_offset

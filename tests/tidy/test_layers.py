@@ -9,7 +9,8 @@ from tests.tidy.test_code import SOURCES, Source
 
 # A unit imports only from its own layer and those to its left. `*` stands for all units that are not named.
 LAYERS = {
-    "node": "errors clock timers state_machine < config < tls < storage < amqp metadata groups queues scheduling"
+    "node": "errors clock timers state_machine < config < tls < storage < transactions"
+    " < amqp metadata groups queues scheduling"
     " < replica < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
     " < server"
     " < dev dev_ports commands __main__",

@@ -83,6 +83,10 @@ class DeleteRecordsHandler:
             message = f"a queue on topic {found.topic.name!r} has unsettled messages from offset {unsettled} on"
             done(make_error(pb.INVALID_REQUEST, message, hint="process them first, or run quorumlog queue purge"))
             return
+        if (stable := replica.last_stable_offset) < offset:
+            message = f"topic {found.topic.name!r} has an open transaction from offset {stable} on"
+            done(make_error(pb.INVALID_REQUEST, message, hint="wait until it has ended: quorumlog transaction list"))
+            return
         if offset <= start or request.validate_only:
             done(max(offset, start))
             return

@@ -12,7 +12,8 @@ from quorumlog.node.broker.core.cold_reads import TimedReads
 from quorumlog.node.broker.core.request_memory import UNLIMITED, Reservation, no_room
 from quorumlog.node.broker.core.routing import Found, Router
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
-from quorumlog.node.broker.handlers.partition_reader import entry_to_wire, why_unread
+from quorumlog.node.broker.handlers.partition_reader import PartitionReader, entry_to_wire, why_unread
+from quorumlog.node.broker.handlers.visible_end import find_visible_end
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
@@ -21,7 +22,7 @@ from quorumlog.node.storage.log.reads import SLICE_BYTES, ReadPlan, read_records
 from quorumlog.node.storage.log.sparse_index import last_row_where
 from quorumlog.node.storage.log.timestamps import max_timestamp_of
 from quorumlog.proto import client_pb2
-from quorumlog.proto.batch import open_headers_apart
+from quorumlog.proto.batch import CONTROL, open_headers_apart
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
@@ -42,6 +43,7 @@ class ListOffsetsHandler:
     def __init__(self, router: Router, cold: TimedReads) -> None:
         self._router = router
         self._cold = cold
+        self._reader = PartitionReader(router, cold)
 
     def list_offsets(
         self,
@@ -115,7 +117,12 @@ class ListOffsetsHandler:
             if not leads or replica.log.term(replica.applied) != leader_epoch:
                 done(_failed(wanted, self._router.not_leader(found)))
                 return
-            start, end = replica.log_start_offset, replica.high_watermark
+            uncommitted = wanted.isolation == client_pb2.READ_UNCOMMITTED
+            start, end = replica.log_start_offset, replica.high_watermark if uncommitted else replica.last_stable_offset
+            assert replica.partition is not None
+            finish = done
+            if wanted.isolation == client_pb2.LAST_VISIBLE_RECORD and replica.partition.transactions.used:
+                finish = partial(find_visible_end, self._reader, replica, reservation, done)
             answer = client_pb2.ListedOffset(
                 topic_id=found.topic.topic_id,
                 topic=found.topic.name,
@@ -124,11 +131,11 @@ class ListOffsetsHandler:
                 offset=end if position == "latest" else start,
             )
             if position == "timestamp_ms":
-                self._search(found, replica, wanted, answer, end, reservation, done)
+                self._search(found, replica, wanted, answer, end, reservation, finish)
             elif position == "max_timestamp":
-                self._search_max(found, replica, wanted, answer, end, reservation, done)
+                self._search_max(found, replica, wanted, answer, end, reservation, finish)
             else:
-                done(answer)
+                finish(answer)
 
         try:
             replica.read_index(on_confirmed)
@@ -233,9 +240,9 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
         for entry in read_records(storage, plan):
             header = decode_header(entry.data)
             next_offset = header.next_offset
-            if max_timestamp_of(header, entry.data) < timestamp_ms:
+            if max_timestamp_of(header, entry.data) < timestamp_ms or (batch := entry_to_wire(entry)).flags & CONTROL:
                 continue
-            times_ms = open_headers_apart(entry_to_wire(entry), OPEN_LIMITS)[0].timestamps_ms
+            times_ms = open_headers_apart(batch, OPEN_LIMITS)[0].timestamps_ms
             for offset, time_ms in enumerate(times_ms, header.base_offset):
                 if time_ms >= timestamp_ms and offset >= plan.offset:
                     return offset, time_ms

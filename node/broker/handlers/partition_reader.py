@@ -17,9 +17,11 @@ from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header, payload_of, why_unknown
 from quorumlog.node.storage.log.reads import SLICE_BYTES, ReadPlan, read_records
+from quorumlog.node.transactions.markers import placeholder_for
+from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.amqp_headers import set_plain_headers
-from quorumlog.proto.batch import to_wire
+from quorumlog.proto.batch import CONTROL, to_wire
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
@@ -37,6 +39,8 @@ ROWS_SIZE_BYTES_MAX: Final = 16 << 20
 
 _ROW_FRAMING_BYTES: Final = 5
 """Upper bound of the protobuf tag and length before a row."""
+
+_NONE_ABORTED: Final = AbortedRanges()
 
 Done = Callable[[client_pb2.FetchedPartition], None]
 
@@ -132,44 +136,51 @@ class PartitionReader:
             answer(found, replica, wanted, done, again)
             return
         limit = min(size_bytes_max, wanted.max_bytes or size_bytes_max, READ_SIZE_BYTES_MAX)
-        high_watermark = replica.high_watermark
         told = _log_as_told(found, replica)
-        if wanted.offset == high_watermark or limit == 0:
+        end = _readable_end(told, wanted)
+        if wanted.offset >= end or limit == 0:
             done(told)
             return
         if not reservation.has_room:
             done(_failed(wanted, no_room()))
             return
-        entries = replica.log.cached_records(wanted.offset, high_watermark, limit)
+        entries = replica.log.cached_records(wanted.offset, end, limit)
+        offset: int | None = wanted.offset
         if entries is not None:
-            _add(told, entries, wanted.offset, fetch_format, limit)
+            offset = _add(told, entries, wanted, fetch_format, limit, _aborted(replica, wanted))
+        if offset is None:
             done(told)
-            return
-        self._read_cold(found, replica, wanted, told, limit, fetch_format, reservation, done)
+        else:
+            self._read_cold(found, replica, wanted, offset, told, limit, fetch_format, reservation, done)
 
     def _read_cold(
         self,
         found: Found,
         replica: Replica,
         wanted: client_pb2.FetchPartition,
+        offset: int,
         told: client_pb2.FetchedPartition,
         limit: int,
         fetch_format: int,
         reservation: Reservation,
         done: Done,
     ) -> None:
-        log = replica.log
+        log, aborted = replica.log, _aborted(replica, wanted)
         # Entries beyond ITEMS_MAX would be read in vain.
         entry_bytes = log.size_bytes // max(1, log.last_index() - log.first_index() + 1)
         useful_bytes = max(SLICE_BYTES, entry_bytes * ITEMS_MAX)
-        plan = log.plan_read(wanted.offset, replica.high_watermark, min(limit, useful_bytes))
+        size_bytes = min(limit, useful_bytes) if offset == wanted.offset else SLICE_BYTES
+        plan = log.plan_read(offset, _readable_end(told, wanted), size_bytes)
 
         def on_read(result: Sequence[Entry] | StorageCorrupt) -> None:
             if isinstance(result, StorageCorrupt):
                 done(_failed(wanted, why_unread(self._router, found, replica, plan, result)))
-            else:
-                _add(told, result, wanted.offset, fetch_format, limit)
+                return
+            further = _add(told, result, wanted, fetch_format, limit, aborted)
+            if further is None or further < replica.log_start_offset:
                 done(told)
+            else:
+                self._read_cold(found, replica, wanted, further, told, limit, fetch_format, reservation, done)
 
         self._cold.submit(
             partial(_read_or_say, plan=plan), on_read, reservation, lambda: done(_failed(wanted, no_room()))
@@ -380,27 +391,55 @@ def _log_as_told(found: Found, replica: Replica) -> client_pb2.FetchedPartition:
         partition=found.partition.partition,
         high_watermark=replica.high_watermark,
         log_start_offset=replica.log_start_offset,
-        last_stable_offset=replica.high_watermark,
+        last_stable_offset=replica.last_stable_offset,
         leader_epoch=replica.raft.term,
     )
 
 
+def _readable_end(told: client_pb2.FetchedPartition, wanted: client_pb2.FetchPartition) -> int:
+    return told.high_watermark if wanted.read_uncommitted else told.last_stable_offset
+
+
+def _aborted(replica: Replica, wanted: client_pb2.FetchPartition) -> AbortedRanges:
+    assert replica.partition is not None
+    return _NONE_ABORTED if wanted.read_uncommitted else replica.partition.transactions.aborted
+
+
 def _add(
-    answer: client_pb2.FetchedPartition, entries: Sequence[Entry], offset: int, fetch_format: int, size_bytes_max: int
-) -> None:
+    answer: client_pb2.FetchedPartition,
+    entries: Sequence[Entry],
+    wanted: client_pb2.FetchPartition,
+    fetch_format: int,
+    size_bytes_max: int,
+    aborted: AbortedRanges,
+) -> int | None:
+    """Returns the offset to read on from, if all rows were hidden: the client could not get past them."""
     if fetch_format == client_pb2.ROWS:
-        _add_rows(answer, entries, offset, size_bytes_max)
-    else:
-        for entry in entries[:ITEMS_MAX]:
-            try:
-                answer.batches.append(entry_to_wire(entry))
-            except BatchInvalid as invalid:
-                if not answer.batches:
-                    answer.error.CopyFrom(make_error(invalid.code, invalid.message))
-                return
+        _add_rows(answer, entries, wanted.offset, size_bytes_max, aborted)
+        if answer.rows.records or answer.HasField("error") or not entries:
+            return None
+        further = decode_header(entries[-1].data).next_offset
+        return further if further < _readable_end(answer, wanted) else None
+    for entry in entries[:ITEMS_MAX]:
+        try:
+            batch = entry_to_wire(entry)
+        except BatchInvalid as invalid:
+            if not answer.batches:
+                answer.error.CopyFrom(make_error(invalid.code, invalid.message))
+            break
+        if aborted.bounds and not batch.flags & CONTROL and aborted.hides(batch, batch.base_offset):
+            batch = placeholder_for(batch)
+        answer.batches.append(batch)
+    return None
 
 
-def _add_rows(answer: client_pb2.FetchedPartition, entries: Sequence[Entry], offset: int, size_bytes_max: int) -> None:
+def _add_rows(
+    answer: client_pb2.FetchedPartition,
+    entries: Sequence[Entry],
+    offset: int,
+    size_bytes_max: int,
+    aborted: AbortedRanges,
+) -> None:
     """Unpack batches, from `offset` on, until the rows have reached `size_bytes_max` or `ITEMS_MAX`. What cannot be
     unpacked is an error where it would be the first.
     """
@@ -410,7 +449,9 @@ def _add_rows(answer: client_pb2.FetchedPartition, entries: Sequence[Entry], off
         error = None
         rows: list[client_pb2.Record] = []
         try:
-            rows = [row for row in batch_to_rows(entry_to_wire(entry), OPEN_LIMITS) if row.offset >= offset]
+            if aborted.hides(batch := entry_to_wire(entry), batch.base_offset):
+                continue
+            rows = [row for row in batch_to_rows(batch, OPEN_LIMITS) if row.offset >= offset]
             for row in rows:
                 set_plain_headers(row)
         except BatchInvalid as invalid:

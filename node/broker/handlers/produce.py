@@ -22,6 +22,7 @@ from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import (
     APPEND_TIME,
+    TRANSACTIONAL,
     BatchHeader,
     BatchLimits,
     check_batch,
@@ -143,8 +144,16 @@ class ProduceHandler:
             header = header._replace(flags=header.flags | APPEND_TIME)
             batch.crc = check_crc(header, batch.payload)
         answer.tells_time = bool(header.flags & APPEND_TIME)
+        assert replica.partition is not None
+        if header.flags & TRANSACTIONAL or header.producer_id in replica.partition.transactions.participant.open:
+            if request.HasField("delayed"):
+                message = "a delayed, scheduled or half message cannot be part of a transaction"
+                return answer.fail(make_error(client_pb2.INVALID_REQUEST, message, hint="use another producer for it"))
+            if not replica.ready_to_decide:  # it may not have applied the transaction's begin yet
+                return self._send_on(found, answer)
+            if (refusal := replica.partition.transactions.refusal(header)) is not None:
+                return self._refuse(found, replica, refusal, answer)
         if header.producer_id:
-            assert replica.partition is not None
             judgement = replica.partition.judge(header)
             if judgement.verdict is not Verdict.APPEND:
                 return self._answer_judgement(found, replica, header, judgement, request.attempt, answer)

@@ -14,7 +14,7 @@ from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.handlers.partition_reader import entry_to_wire
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import EntryDamaged, ReplicaStopped, StorageCorrupt
-from quorumlog.node.queues.log import NotLoaded
+from quorumlog.node.queues.log import NO_RECORD, NotLoaded
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Committed, Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.reads import ReadPlan, read_records
@@ -106,7 +106,7 @@ class ReplicaQueueLog:
     @property
     def end(self) -> int:
         """See QueueLog."""
-        return self.replica.high_watermark
+        return self.replica.last_stable_offset
 
     @property
     def delayed(self) -> int:
@@ -169,10 +169,13 @@ class ReplicaQueueLog:
 
     def _decode(self, offset: int, entries: Sequence[Entry]) -> bool:
         segment, why = _Segment(), "it is not in the log"
+        assert self.replica.partition is not None
         try:
             for entry in entries:
                 batch = entry_to_wire(entry)
-                rows, appended_ms = batch_to_rows(batch, OPEN_LIMITS), batch.append_time_ms
+                hidden = self.replica.partition.transactions.aborted.hides(batch, batch.base_offset)
+                rows = [NO_RECORD] * batch.count if hidden else batch_to_rows(batch, OPEN_LIMITS)
+                appended_ms = batch.append_time_ms
                 if not segment.rows:
                     segment.base = batch.base_offset
                 segment.rows += [(row, appended_ms) for row in rows]

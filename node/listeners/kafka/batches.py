@@ -8,10 +8,23 @@ from typing import Final
 
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.replica.leader_epochs import kafka_epoch
+from quorumlog.node.transactions.markers import read_marker
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import with_plain_headers
-from quorumlog.proto.batch import APPEND_TIME, BatchHeader, BatchLimits, check_size, header_for, header_of, open_batch
+from quorumlog.proto.batch import (
+    APPEND_TIME,
+    CONTROL,
+    TRANSACTIONAL,
+    BatchHeader,
+    BatchLimits,
+    RecordColumns,
+    check_size,
+    header_for,
+    header_of,
+    open_batch,
+)
 from quorumlog.proto.crc32c import crc32c
+from quorumlog.proto.internal_pb2 import TransactionControl
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.kafka_records import encode_records
 
@@ -25,7 +38,13 @@ _MAGIC_AT: Final = 16
 _MAGIC: Final = 2
 _CODEC_MASK: Final = 0x07
 _LOG_APPEND_TIME: Final = 0x08
-_TRANSACTIONAL_OR_CONTROL: Final = 0x30
+_TRANSACTIONAL: Final = 0x10
+_CONTROL: Final = 0x20
+_MARKERS: Final = {
+    action: encode_records(RecordColumns([bytes(6)], [struct.pack(">hh", 0, kind)], [0], [()]), 0, 1)[0]
+    for action, kind in ((TransactionControl.ABORT, 0), (TransactionControl.COMMIT, 1))
+}
+"""The key is a version and the type; the value is a version and the coordinator's epoch, which clients ignore."""
 
 
 def parse_batch(data: bytes, limits: BatchLimits) -> tuple[BatchHeader, bytes]:
@@ -41,16 +60,16 @@ def parse_batch(data: bytes, limits: BatchLimits) -> tuple[BatchHeader, bytes]:
     if crc32c(payload, crc32c(covered)) != crc:
         raise BatchInvalid(pb.BATCH_CORRUPT, "the batch does not match its CRC")
     attributes, last_delta, first_ms, max_ms, producer_id, epoch, sequence, count = _COVERED.unpack(covered)
-    if attributes & _TRANSACTIONAL_OR_CONTROL:
-        raise _invalid("transactional and control batches are not supported", "remove transactional.id")
+    if attributes & _CONTROL:
+        raise _invalid("clients cannot write control batches")
     if count < 1 or last_delta != count - 1:
         raise _invalid(f"the batch has {count} records and the last offset delta {last_delta}")
     if producer_id <= 0:  # our ids begin at 1
         producer_id = epoch = sequence = 0
     if epoch < 0 or sequence < 0:
         raise _invalid(f"producer {producer_id} sent epoch {epoch} and sequence {sequence}")
-    codec = attributes & _CODEC_MASK
-    header = BatchHeader(pb.KAFKA, 0, codec, count, last_delta, first_ms, max_ms, producer_id, epoch, sequence)
+    codec, flags = attributes & _CODEC_MASK, TRANSACTIONAL if attributes & _TRANSACTIONAL else 0
+    header = BatchHeader(pb.KAFKA, flags, codec, count, last_delta, first_ms, max_ms, producer_id, epoch, sequence)
     check_size(header, len(payload), limits)
     return header, payload
 
@@ -67,6 +86,11 @@ def to_kafka(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[tu
     if batch.format == pb.KAFKA:
         yield _with_header(batch, batch.base_offset, header_of(batch), batch.payload)
         return
+    if batch.flags & CONTROL:
+        time_ms = batch.append_time_ms
+        header = header_of(batch)._replace(first_timestamp_ms=time_ms, max_timestamp_ms=time_ms, base_sequence=-1)
+        yield _with_header(batch, batch.base_offset, header, _MARKERS[read_marker(batch.payload).action])
+        return
     records = with_plain_headers(open_batch(batch, OPEN_LIMITS))
     start = max(0, offset - batch.base_offset)
     while start < batch.count:
@@ -79,6 +103,8 @@ def to_kafka(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[tu
 
 def _with_header(stored: pb.RecordBatch, base_offset: int, header: BatchHeader, payload: bytes) -> tuple[bytes, bytes]:
     attributes, max_ms = header.compression, header.max_timestamp_ms
+    if header.flags & TRANSACTIONAL:
+        attributes |= _TRANSACTIONAL | (_CONTROL if header.flags & CONTROL else 0)
     if stored.flags & APPEND_TIME:
         attributes, max_ms = attributes | _LOG_APPEND_TIME, stored.append_time_ms
     producer = (header.producer_id, header.producer_epoch, header.base_sequence) if header.producer_id else (-1, -1, -1)

@@ -39,6 +39,7 @@ def _fetch(call: Call) -> None:
                 partition=partition_number(wanted["partition"]),
                 offset=wanted["fetch_offset"] if wanted["fetch_offset"] >= 0 else _OUT_OF_RANGE,
                 max_bytes=max(1, wanted["partition_max_bytes"]),
+                read_uncommitted=not asked["isolation_level"],
             )
     call.on_cancel = call.api.fetch(call.context, request, call.then(lambda found: call.run(_respond(call, found))))
 
@@ -72,6 +73,7 @@ def _describe(call: Call, wanted: Message, fetched: pb.FetchedPartition) -> Mess
         "high_watermark": fetched.high_watermark,
         "last_stable_offset": fetched.last_stable_offset,
         "log_start_offset": fetched.log_start_offset,
+        # The node has left the aborted records out, so the client has nothing to filter.
         "aborted_transactions": () if call.request["isolation_level"] else None,
     }
 

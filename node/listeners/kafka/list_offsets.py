@@ -26,11 +26,17 @@ _POSITIONS: Final[dict[int, Message]] = {
 def _look_up(name: str, index: str, describe: Callable[[Call, Message, pb.ListedOffset], Message], call: Call) -> None:
     """Serve either API. `name` and `index` are what it calls the topic and the partition."""
     request = pb.ListOffsetsRequest()
+    isolation = pb.READ_COMMITTED if call.request.get("isolation_level") else pb.READ_UNCOMMITTED
     for topic in call.request["topics"]:
         for wanted in topic["partitions"]:
             timestamp = wanted.get("timestamp", _LATEST)
             position = _POSITIONS.get(timestamp, {"timestamp_ms": timestamp})
-            request.partitions.add(topic=topic_name(topic[name]), partition=partition_number(wanted[index]), **position)
+            request.partitions.add(
+                topic=topic_name(topic[name]),
+                partition=partition_number(wanted[index]),
+                isolation=isolation,
+                **position,
+            )
 
     def respond(response: pb.ListOffsetsResponse) -> Iterator[None]:
         offsets, topics = iter(response.offsets), []

@@ -1,0 +1,36 @@
+"""Commit and abort markers. As in Kafka, a marker is a control batch of one record, and takes an offset."""
+
+from __future__ import annotations
+
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import CONTROL, TRANSACTIONAL, header_for, seal
+from quorumlog.proto.internal_pb2 import TransactionControl
+
+
+def make_marker(control: TransactionControl) -> pb.RecordBatch:
+    """Its timestamp is 0, which keeps it out of the time index."""
+    header = header_for(
+        1,
+        first_timestamp_ms=0,
+        flags=TRANSACTIONAL | CONTROL,
+        producer_id=control.producer_id,
+        producer_epoch=control.epoch,
+    )
+    return seal(header, pb.Columns(values=[control.SerializeToString()]).SerializeToString())
+
+
+def read_marker(payload: bytes) -> TransactionControl:
+    """The inverse of `make_marker`."""
+    return TransactionControl.FromString(pb.Columns.FromString(payload).values[0])
+
+
+def placeholder_for(aborted: pb.RecordBatch) -> pb.RecordBatch:
+    """An abort marker at the last offset of an aborted batch. Every client moves past it and delivers nothing."""
+    marker = make_marker(
+        TransactionControl(
+            action=TransactionControl.ABORT, producer_id=aborted.producer_id, epoch=aborted.producer_epoch
+        )
+    )
+    marker.base_offset = aborted.base_offset + aborted.last_offset_delta
+    marker.leader_epoch, marker.append_time_ms = aborted.leader_epoch, aborted.append_time_ms
+    return marker
