@@ -97,6 +97,11 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     QUEUE_EXISTS: _ErrorCode.ValueType  # 91
     QUEUE_FULL: _ErrorCode.ValueType  # 92
     """`room` says how many messages would still fit"""
+    INVALID_TRANSACTION_STATE: _ErrorCode.ValueType  # 100
+    """a write outside a transaction, or a commit or abort that contradicts an earlier one"""
+    TRANSACTION_ABORTED: _ErrorCode.ValueType  # 101
+    """it was aborted, as after its timeout"""
+    INVALID_TRANSACTION_TIMEOUT: _ErrorCode.ValueType  # 102
 
 class ErrorCode(_ErrorCode, metaclass=_ErrorCodeEnumTypeWrapper):
     """---------------------------------------------------------------------------------------------------------------------------
@@ -165,6 +170,11 @@ UNKNOWN_QUEUE: ErrorCode.ValueType  # 90
 QUEUE_EXISTS: ErrorCode.ValueType  # 91
 QUEUE_FULL: ErrorCode.ValueType  # 92
 """`room` says how many messages would still fit"""
+INVALID_TRANSACTION_STATE: ErrorCode.ValueType  # 100
+"""a write outside a transaction, or a commit or abort that contradicts an earlier one"""
+TRANSACTION_ABORTED: ErrorCode.ValueType  # 101
+"""it was aborted, as after its timeout"""
+INVALID_TRANSACTION_TIMEOUT: ErrorCode.ValueType  # 102
 Global___ErrorCode: _TypeAlias = ErrorCode  # noqa: Y015
 
 class _Outcome:
@@ -258,6 +268,30 @@ class FetchFormat(_FetchFormat, metaclass=_FetchFormatEnumTypeWrapper): ...
 BATCHES: FetchFormat.ValueType  # 0
 ROWS: FetchFormat.ValueType  # 1
 Global___FetchFormat: _TypeAlias = FetchFormat  # noqa: Y015
+
+class _Isolation:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _IsolationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Isolation.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LAST_VISIBLE_RECORD: _Isolation.ValueType  # 0
+    """the offset after the last record that a fetch returns by default"""
+    READ_COMMITTED: _Isolation.ValueType  # 1
+    """the last stable offset: where the oldest open transaction begins"""
+    READ_UNCOMMITTED: _Isolation.ValueType  # 2
+    """the high watermark"""
+
+class Isolation(_Isolation, metaclass=_IsolationEnumTypeWrapper):
+    """What `latest` means in a partition with transactions."""
+
+LAST_VISIBLE_RECORD: Isolation.ValueType  # 0
+"""the offset after the last record that a fetch returns by default"""
+READ_COMMITTED: Isolation.ValueType  # 1
+"""the last stable offset: where the oldest open transaction begins"""
+READ_UNCOMMITTED: Isolation.ValueType  # 2
+"""the high watermark"""
+Global___Isolation: _TypeAlias = Isolation  # noqa: Y015
 
 class _GroupMode:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -612,16 +646,26 @@ class Rows(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RECORDS_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
+    BASE_SEQUENCE_FIELD_NUMBER: _builtins.int
+    base_sequence: _builtins.int
+    """with it: how many records the transaction has already sent to this partition"""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
+    @_builtins.property
+    def transaction(self) -> Global___ProducerIdentity:
+        """on produce: the rows are part of this producer's open transaction"""
+
     def __init__(
         self,
         *,
         records: _abc.Iterable[Global___Record] | None = ...,
+        transaction: Global___ProducerIdentity | None = ...,
+        base_sequence: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_sequence", b"base_sequence", "records", b"records", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1097,6 +1141,7 @@ class FetchPartition(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     LAST_LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
+    READ_UNCOMMITTED_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     """used where topic_id is empty"""
@@ -1107,6 +1152,8 @@ class FetchPartition(_message.Message):
     """of the last record consumed, or as returned with the offset; detects truncation"""
     max_bytes: _builtins.int
     """0: no limit of its own"""
+    read_uncommitted: _builtins.bool
+    """By default a read ends at the last stable offset, and leaves aborted records out. Skip batches with the control flag."""
     def __init__(
         self,
         *,
@@ -1116,10 +1163,11 @@ class FetchPartition(_message.Message):
         offset: _builtins.int = ...,
         last_leader_epoch: _builtins.int | None = ...,
         max_bytes: _builtins.int = ...,
+        read_uncommitted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "last_leader_epoch", b"last_leader_epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "last_leader_epoch", b"last_leader_epoch", "max_bytes", b"max_bytes", "offset", b"offset", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch", "last_leader_epoch", b"last_leader_epoch", "max_bytes", b"max_bytes", "offset", b"offset", "partition", b"partition", "read_uncommitted", b"read_uncommitted", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_leader_epoch: _TypeAlias = _typing.Literal["last_leader_epoch"]  # noqa: Y015
     _WhichOneofArgType__last_leader_epoch: _TypeAlias = _typing.Literal["_last_leader_epoch", b"_last_leader_epoch"]  # noqa: Y015
@@ -1327,16 +1375,18 @@ class ListOffsetsPartition(_message.Message):
     LATEST_FIELD_NUMBER: _builtins.int
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
     MAX_TIMESTAMP_FIELD_NUMBER: _builtins.int
+    ISOLATION_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
     earliest: _builtins.bool
     latest: _builtins.bool
-    """the high watermark, after a read-index"""
+    """the end of the log, after a read-index"""
     timestamp_ms: _builtins.int
     """first record whose timestamp is at or after it; latest if there is none"""
     max_timestamp: _builtins.bool
     """first record with the largest timestamp; latest if there is none"""
+    isolation: Global___Isolation.ValueType
     def __init__(
         self,
         *,
@@ -1347,10 +1397,11 @@ class ListOffsetsPartition(_message.Message):
         latest: _builtins.bool = ...,
         timestamp_ms: _builtins.int = ...,
         max_timestamp: _builtins.bool = ...,
+        isolation: Global___Isolation.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "latest", b"latest", "max_timestamp", b"max_timestamp", "position", b"position", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "latest", b"latest", "max_timestamp", b"max_timestamp", "partition", b"partition", "position", b"position", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earliest", b"earliest", "isolation", b"isolation", "latest", b"latest", "max_timestamp", b"max_timestamp", "partition", b"partition", "position", b"position", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_position: _TypeAlias = _typing.Literal["earliest", "latest", "timestamp_ms", "max_timestamp"]  # noqa: Y015
     _WhichOneofArgType_position: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
@@ -1390,6 +1441,7 @@ class ListedOffset(_message.Message):
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
     FOUND_FIELD_NUMBER: _builtins.int
+    HIGH_WATERMARK_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
@@ -1398,6 +1450,8 @@ class ListedOffset(_message.Message):
     timestamp_ms: _builtins.int
     found: _builtins.bool
     """a search by time found a record"""
+    high_watermark: _builtins.int
+    """set in a partition with transactions"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -1411,10 +1465,11 @@ class ListedOffset(_message.Message):
         leader_epoch: _builtins.int = ...,
         timestamp_ms: _builtins.int = ...,
         found: _builtins.bool = ...,
+        high_watermark: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "found", b"found", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "found", b"found", "high_watermark", b"high_watermark", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1466,15 +1521,19 @@ class FindCoordinatorRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     GROUP_FIELD_NUMBER: _builtins.int
+    TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
     group: _builtins.str
+    transactional_id: _builtins.str
+    """instead of `group`"""
     def __init__(
         self,
         *,
         group: _builtins.str = ...,
+        transactional_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "transactional_id", b"transactional_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1872,18 +1931,31 @@ class CommitOffsetsRequest(_message.Message):
 
     GROUP_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    MEMBER_EPOCH_FIELD_NUMBER: _builtins.int
     group: _builtins.str
+    member_id: _builtins.str
+    """with `transaction`: the member that has read the records, if any"""
+    member_epoch: _builtins.int
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetAndEpoch]: ...
+    @_builtins.property
+    def transaction(self) -> Global___ProducerIdentity:
+        """the offsets take effect if this producer's open transaction commits"""
+
     def __init__(
         self,
         *,
         group: _builtins.str = ...,
         offsets: _abc.Iterable[Global___OffsetAndEpoch] | None = ...,
+        transaction: Global___ProducerIdentity | None = ...,
+        member_id: _builtins.str = ...,
+        member_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "offsets", b"offsets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "member_epoch", b"member_epoch", "member_id", b"member_id", "offsets", b"offsets", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5042,3 +5114,232 @@ class ChangeVirtualHostResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeVirtualHostResponse: _TypeAlias = ChangeVirtualHostResponse  # noqa: Y015
+
+@_typing.final
+class ProducerIdentity(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRODUCER_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    producer_id: _builtins.int
+    epoch: _builtins.int
+    def __init__(
+        self,
+        *,
+        producer_id: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "producer_id", b"producer_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProducerIdentity: _TypeAlias = ProducerIdentity  # noqa: Y015
+
+@_typing.final
+class InitTransactionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    PRODUCER_FIELD_NUMBER: _builtins.int
+    transactional_id: _builtins.str
+    timeout_ms: _builtins.int
+    """a transaction that is open for longer is aborted; 0: 60 s; at most 15 minutes"""
+    request_id: _builtins.int
+    """random, and the same in a retry; 0: none"""
+    @_builtins.property
+    def producer(self) -> Global___ProducerIdentity:
+        """of a running instance, after UNKNOWN_PRODUCER; a fenced one stays fenced"""
+
+    def __init__(
+        self,
+        *,
+        transactional_id: _builtins.str = ...,
+        timeout_ms: _builtins.int = ...,
+        request_id: _builtins.int = ...,
+        producer: Global___ProducerIdentity | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["producer", b"producer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["producer", b"producer", "request_id", b"request_id", "timeout_ms", b"timeout_ms", "transactional_id", b"transactional_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InitTransactionsRequest: _TypeAlias = InitTransactionsRequest  # noqa: Y015
+
+@_typing.final
+class AddToTransactionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
+    PRODUCER_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    transactional_id: _builtins.str
+    @_builtins.property
+    def producer(self) -> Global___ProducerIdentity: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]: ...
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """whose offsets it will commit"""
+
+    def __init__(
+        self,
+        *,
+        transactional_id: _builtins.str = ...,
+        producer: Global___ProducerIdentity | None = ...,
+        partitions: _abc.Iterable[Global___TopicPartition] | None = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["producer", b"producer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "partitions", b"partitions", "producer", b"producer", "transactional_id", b"transactional_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddToTransactionRequest: _TypeAlias = AddToTransactionRequest  # noqa: Y015
+
+@_typing.final
+class EndTransactionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
+    PRODUCER_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    transactional_id: _builtins.str
+    commit: _builtins.bool
+    """false: abort"""
+    @_builtins.property
+    def producer(self) -> Global___ProducerIdentity: ...
+    def __init__(
+        self,
+        *,
+        transactional_id: _builtins.str = ...,
+        producer: Global___ProducerIdentity | None = ...,
+        commit: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["producer", b"producer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "producer", b"producer", "transactional_id", b"transactional_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndTransactionRequest: _TypeAlias = EndTransactionRequest  # noqa: Y015
+
+@_typing.final
+class TransactionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    PRODUCER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def producer(self) -> Global___ProducerIdentity: ...
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        producer: Global___ProducerIdentity | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "producer", b"producer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "producer", b"producer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransactionResponse: _TypeAlias = TransactionResponse  # noqa: Y015
+
+@_typing.final
+class ListTransactionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTransactionsRequest: _TypeAlias = ListTransactionsRequest  # noqa: Y015
+
+@_typing.final
+class ListTransactionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    PARTITION_COUNT_FIELD_NUMBER: _builtins.int
+    partition_count: _builtins.int
+    """0 until the first transactional producer has started"""
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionSummary]: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the partitions of __transactions that this response covers"""
+
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        transactions: _abc.Iterable[Global___TransactionSummary] | None = ...,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
+        partition_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "partition_count", b"partition_count", "partitions", b"partitions", "transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTransactionsResponse: _TypeAlias = ListTransactionsResponse  # noqa: Y015
+
+@_typing.final
+class TransactionSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
+    PRODUCER_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    transactional_id: _builtins.str
+    state: _builtins.str
+    """open, committing, aborting"""
+    age_ms: _builtins.int
+    timeout_ms: _builtins.int
+    @_builtins.property
+    def producer(self) -> Global___ProducerIdentity: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPartition]: ...
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        transactional_id: _builtins.str = ...,
+        producer: Global___ProducerIdentity | None = ...,
+        state: _builtins.str = ...,
+        age_ms: _builtins.int = ...,
+        timeout_ms: _builtins.int = ...,
+        partitions: _abc.Iterable[Global___TopicPartition] | None = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["producer", b"producer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "groups", b"groups", "partitions", b"partitions", "producer", b"producer", "state", b"state", "timeout_ms", b"timeout_ms", "transactional_id", b"transactional_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransactionSummary: _TypeAlias = TransactionSummary  # noqa: Y015

@@ -2312,3 +2312,223 @@ class Scheduling:
             timeout,
             metadata,
             _registered_method=True)
+
+
+class TransactionsStub:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Transactions. They need feature level 5.
+
+    The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
+    retriable error, repeat the same request.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.InitTransactions = channel.unary_unary(
+                '/quorumlog.v1.Transactions/InitTransactions',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.InitTransactionsRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.TransactionResponse.FromString,
+                _registered_method=True)
+        self.AddToTransaction = channel.unary_unary(
+                '/quorumlog.v1.Transactions/AddToTransaction',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.AddToTransactionRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.TransactionResponse.FromString,
+                _registered_method=True)
+        self.EndTransaction = channel.unary_unary(
+                '/quorumlog.v1.Transactions/EndTransaction',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.EndTransactionRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.TransactionResponse.FromString,
+                _registered_method=True)
+        self.ListTransactions = channel.unary_unary(
+                '/quorumlog.v1.Transactions/ListTransactions',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.ListTransactionsRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.ListTransactionsResponse.FromString,
+                _registered_method=True)
+
+
+class TransactionsServicer:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Transactions. They need feature level 5.
+
+    The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
+    retriable error, repeat the same request.
+    """
+
+    def InitTransactions(self, request, context):
+        """Starts an instance of a producer. Fences the previous instance, and aborts its open transaction.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AddToTransaction(self, request, context):
+        """Call it before the first write to a partition or group. The first call begins the transaction.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EndTransaction(self, request, context):
+        """Commit only after every write was acknowledged. Returns the producer id and epoch for the next transaction.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListTransactions(self, request, context):
+        """The unfinished transactions that this node coordinates.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_TransactionsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'InitTransactions': grpc.unary_unary_rpc_method_handler(
+                    servicer.InitTransactions,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.InitTransactionsRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.TransactionResponse.SerializeToString,
+            ),
+            'AddToTransaction': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddToTransaction,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.AddToTransactionRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.TransactionResponse.SerializeToString,
+            ),
+            'EndTransaction': grpc.unary_unary_rpc_method_handler(
+                    servicer.EndTransaction,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.EndTransactionRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.TransactionResponse.SerializeToString,
+            ),
+            'ListTransactions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTransactions,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.ListTransactionsRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.ListTransactionsResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'quorumlog.v1.Transactions', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('quorumlog.v1.Transactions', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Transactions:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Transactions. They need feature level 5.
+
+    The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
+    retriable error, repeat the same request.
+    """
+
+    @staticmethod
+    def InitTransactions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Transactions/InitTransactions',
+            quorumlog_dot_proto_dot_client__pb2.InitTransactionsRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.TransactionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddToTransaction(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Transactions/AddToTransaction',
+            quorumlog_dot_proto_dot_client__pb2.AddToTransactionRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.TransactionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EndTransaction(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Transactions/EndTransaction',
+            quorumlog_dot_proto_dot_client__pb2.EndTransactionRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.TransactionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListTransactions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Transactions/ListTransactions',
+            quorumlog_dot_proto_dot_client__pb2.ListTransactionsRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.ListTransactionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

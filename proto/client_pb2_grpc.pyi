@@ -709,3 +709,85 @@ class SchedulingServicer(metaclass=_abc_1.ABCMeta):
         """Call the node named in ql-reply-to. If the inbox is not there, try the others: the requester may have reconnected."""
 
 def add_SchedulingServicer_to_server(servicer: SchedulingServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class TransactionsStub:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Transactions. They need feature level 5.
+
+    The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
+    retriable error, repeat the same request.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> TransactionsAsyncStub: ...
+    InitTransactions: _grpc.UnaryUnaryMultiCallable[_client_pb2.InitTransactionsRequest, _client_pb2.TransactionResponse]
+    """Starts an instance of a producer. Fences the previous instance, and aborts its open transaction."""
+    AddToTransaction: _grpc.UnaryUnaryMultiCallable[_client_pb2.AddToTransactionRequest, _client_pb2.TransactionResponse]
+    """Call it before the first write to a partition or group. The first call begins the transaction."""
+    EndTransaction: _grpc.UnaryUnaryMultiCallable[_client_pb2.EndTransactionRequest, _client_pb2.TransactionResponse]
+    """Commit only after every write was acknowledged. Returns the producer id and epoch for the next transaction."""
+    ListTransactions: _grpc.UnaryUnaryMultiCallable[_client_pb2.ListTransactionsRequest, _client_pb2.ListTransactionsResponse]
+    """The unfinished transactions that this node coordinates."""
+
+@_typing.type_check_only
+class TransactionsAsyncStub(TransactionsStub):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Transactions. They need feature level 5.
+
+    The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
+    retriable error, repeat the same request.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    InitTransactions: _aio.UnaryUnaryMultiCallable[_client_pb2.InitTransactionsRequest, _client_pb2.TransactionResponse]  # type: ignore[assignment]
+    """Starts an instance of a producer. Fences the previous instance, and aborts its open transaction."""
+    AddToTransaction: _aio.UnaryUnaryMultiCallable[_client_pb2.AddToTransactionRequest, _client_pb2.TransactionResponse]  # type: ignore[assignment]
+    """Call it before the first write to a partition or group. The first call begins the transaction."""
+    EndTransaction: _aio.UnaryUnaryMultiCallable[_client_pb2.EndTransactionRequest, _client_pb2.TransactionResponse]  # type: ignore[assignment]
+    """Commit only after every write was acknowledged. Returns the producer id and epoch for the next transaction."""
+    ListTransactions: _aio.UnaryUnaryMultiCallable[_client_pb2.ListTransactionsRequest, _client_pb2.ListTransactionsResponse]  # type: ignore[assignment]
+    """The unfinished transactions that this node coordinates."""
+
+class TransactionsServicer(metaclass=_abc_1.ABCMeta):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Transactions. They need feature level 5.
+
+    The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
+    retriable error, repeat the same request.
+    """
+
+    @_abc_1.abstractmethod
+    def InitTransactions(
+        self,
+        request: _client_pb2.InitTransactionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.TransactionResponse, _abc.Awaitable[_client_pb2.TransactionResponse]]:
+        """Starts an instance of a producer. Fences the previous instance, and aborts its open transaction."""
+
+    @_abc_1.abstractmethod
+    def AddToTransaction(
+        self,
+        request: _client_pb2.AddToTransactionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.TransactionResponse, _abc.Awaitable[_client_pb2.TransactionResponse]]:
+        """Call it before the first write to a partition or group. The first call begins the transaction."""
+
+    @_abc_1.abstractmethod
+    def EndTransaction(
+        self,
+        request: _client_pb2.EndTransactionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.TransactionResponse, _abc.Awaitable[_client_pb2.TransactionResponse]]:
+        """Commit only after every write was acknowledged. Returns the producer id and epoch for the next transaction."""
+
+    @_abc_1.abstractmethod
+    def ListTransactions(
+        self,
+        request: _client_pb2.ListTransactionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.ListTransactionsResponse, _abc.Awaitable[_client_pb2.ListTransactionsResponse]]:
+        """The unfinished transactions that this node coordinates."""
+
+def add_TransactionsServicer_to_server(servicer: TransactionsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1219,6 +1219,8 @@ class GroupCommand(_message.Message):
     EXPIRE_GROUPS_FIELD_NUMBER: _builtins.int
     SET_CLASSIC_FIELD_NUMBER: _builtins.int
     KAFKA_COMMIT_FIELD_NUMBER: _builtins.int
+    TRANSACTION_CONTROL_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     @_builtins.property
     def add_member(self) -> Global___AddMember: ...
@@ -1240,6 +1242,12 @@ class GroupCommand(_message.Message):
     def set_classic(self) -> Global___ClassicState: ...
     @_builtins.property
     def kafka_commit(self) -> Global___KafkaCommit: ...
+    @_builtins.property
+    def transaction_control(self) -> Global___TransactionControl: ...
+    @_builtins.property
+    def transaction(self) -> _client_pb2.ProducerIdentity:
+        """with a commit: its offsets are pending until that transaction ends"""
+
     def __init__(
         self,
         *,
@@ -1253,12 +1261,14 @@ class GroupCommand(_message.Message):
         expire_groups: Global___ExpireGroups | None = ...,
         set_classic: Global___ClassicState | None = ...,
         kafka_commit: Global___KafkaCommit | None = ...,
+        transaction_control: Global___TransactionControl | None = ...,
+        transaction: _client_pb2.ProducerIdentity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "delete_group", b"delete_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "set_classic", b"set_classic", "set_target", b"set_target"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "delete_group", b"delete_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "delete_group", b"delete_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "set_classic", b"set_classic", "set_target", b"set_target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "delete_group", b"delete_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit", "transaction_control"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -1716,6 +1726,7 @@ class GroupState(_message.Message):
     OFFSETS_FIELD_NUMBER: _builtins.int
     LAST_ACTIVE_HOUR_FIELD_NUMBER: _builtins.int
     CLASSIC_FIELD_NUMBER: _builtins.int
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     group_epoch: _builtins.int
     target_epoch: _builtins.int
@@ -1727,6 +1738,8 @@ class GroupState(_message.Message):
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommittedOffset]: ...
     @_builtins.property
     def classic(self) -> Global___ClassicState: ...
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ParticipantTransaction]: ...
     def __init__(
         self,
         *,
@@ -1737,10 +1750,11 @@ class GroupState(_message.Message):
         offsets: _abc.Iterable[Global___CommittedOffset] | None = ...,
         last_active_hour: _builtins.int = ...,
         classic: Global___ClassicState | None = ...,
+        transactions: _abc.Iterable[Global___ParticipantTransaction] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["classic", b"classic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "last_active_hour", b"last_active_hour", "members", b"members", "offsets", b"offsets", "target_epoch", b"target_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "last_active_hour", b"last_active_hour", "members", b"members", "offsets", b"offsets", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2092,6 +2106,7 @@ class PartitionSnapshot(_message.Message):
     QUEUES_FIELD_NUMBER: _builtins.int
     TIMERS_FIELD_NUMBER: _builtins.int
     FORGOTTEN_PRODUCER_ID_MAX_FIELD_NUMBER: _builtins.int
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     log_start_offset: _builtins.int
     last_append_time_ms: _builtins.int
@@ -2107,6 +2122,8 @@ class PartitionSnapshot(_message.Message):
     def queues(self) -> Global___QueuesSnapshot: ...
     @_builtins.property
     def timers(self) -> Global___TimersSnapshot: ...
+    @_builtins.property
+    def transactions(self) -> Global___PartitionTransactions: ...
     def __init__(
         self,
         *,
@@ -2118,10 +2135,11 @@ class PartitionSnapshot(_message.Message):
         queues: Global___QueuesSnapshot | None = ...,
         timers: Global___TimersSnapshot | None = ...,
         forgotten_producer_id_max: _builtins.int | None = ...,
+        transactions: Global___PartitionTransactions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues", "timers", b"timers"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "timers", b"timers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
     _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015
@@ -2909,3 +2927,341 @@ class AmqpResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AmqpResponse: _TypeAlias = AmqpResponse  # noqa: Y015
+
+@_typing.final
+class TransactionState(_message.Message):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Transactions: see node/transactions
+
+    What a partition of __transactions stores about one transactional id.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Phase:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[TransactionState._Phase.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        EMPTY: TransactionState._Phase.ValueType  # 0
+        OPEN: TransactionState._Phase.ValueType  # 1
+        COMMITTING: TransactionState._Phase.ValueType  # 2
+        ABORTING: TransactionState._Phase.ValueType  # 3
+        COMMITTED: TransactionState._Phase.ValueType  # 4
+        ABORTED: TransactionState._Phase.ValueType  # 5
+
+    class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
+    EMPTY: TransactionState.Phase.ValueType  # 0
+    OPEN: TransactionState.Phase.ValueType  # 1
+    COMMITTING: TransactionState.Phase.ValueType  # 2
+    ABORTING: TransactionState.Phase.ValueType  # 3
+    COMMITTED: TransactionState.Phase.ValueType  # 4
+    ABORTED: TransactionState.Phase.ValueType  # 5
+
+    TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
+    PRODUCER_FIELD_NUMBER: _builtins.int
+    PREVIOUS_FIELD_NUMBER: _builtins.int
+    INIT_REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ERA_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    UPDATED_MS_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    STARTED_MS_FIELD_NUMBER: _builtins.int
+    TARGETS_FIELD_NUMBER: _builtins.int
+    transactional_id: _builtins.str
+    init_request_id: _builtins.int
+    era: _builtins.int
+    """of the leader that took that request, see SettledGroup"""
+    timeout_ms: _builtins.int
+    updated_ms: _builtins.int
+    phase: Global___TransactionState.Phase.ValueType
+    """The latest transaction:"""
+    serial: _builtins.int
+    started_ms: _builtins.int
+    @_builtins.property
+    def producer(self) -> _client_pb2.ProducerIdentity: ...
+    @_builtins.property
+    def previous(self) -> _client_pb2.ProducerIdentity:
+        """of the same instance, which may not have heard of `producer` yet"""
+
+    @_builtins.property
+    def targets(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionTarget]: ...
+    def __init__(
+        self,
+        *,
+        transactional_id: _builtins.str = ...,
+        producer: _client_pb2.ProducerIdentity | None = ...,
+        previous: _client_pb2.ProducerIdentity | None = ...,
+        init_request_id: _builtins.int = ...,
+        era: _builtins.int = ...,
+        timeout_ms: _builtins.int = ...,
+        updated_ms: _builtins.int = ...,
+        phase: Global___TransactionState.Phase.ValueType = ...,
+        serial: _builtins.int = ...,
+        started_ms: _builtins.int = ...,
+        targets: _abc.Iterable[Global___TransactionTarget] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["previous", b"previous", "producer", b"producer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["era", b"era", "init_request_id", b"init_request_id", "phase", b"phase", "previous", b"previous", "producer", b"producer", "serial", b"serial", "started_ms", b"started_ms", "targets", b"targets", "timeout_ms", b"timeout_ms", "transactional_id", b"transactional_id", "updated_ms", b"updated_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransactionState: _TypeAlias = TransactionState  # noqa: Y015
+
+@_typing.final
+class TransactionTarget(_message.Message):
+    """A partition, or a consumer group."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.bytes
+    partition: _builtins.int
+    group: _builtins.str
+    def __init__(
+        self,
+        *,
+        topic_id: _builtins.bytes = ...,
+        partition: _builtins.int = ...,
+        group: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "partition", b"partition", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransactionTarget: _TypeAlias = TransactionTarget  # noqa: Y015
+
+@_typing.final
+class TransactionsCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PUT_FIELD_NUMBER: _builtins.int
+    EXPIRE_FIELD_NUMBER: _builtins.int
+    expire: _builtins.str
+    @_builtins.property
+    def put(self) -> Global___TransactionState: ...
+    def __init__(
+        self,
+        *,
+        put: Global___TransactionState | None = ...,
+        expire: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "expire", b"expire", "put", b"put"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "expire", b"expire", "put", b"put"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["put", "expire"]  # noqa: Y015
+    _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
+
+Global___TransactionsCommand: _TypeAlias = TransactionsCommand  # noqa: Y015
+
+@_typing.final
+class TransactionsSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionState]: ...
+    def __init__(
+        self,
+        *,
+        states: _abc.Iterable[Global___TransactionState] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["states", b"states"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransactionsSnapshot: _TypeAlias = TransactionsSnapshot  # noqa: Y015
+
+@_typing.final
+class TransactionControl(_message.Message):
+    """In a user partition, BEGIN is an entry of kind COMMAND, and the others are the value of a marker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[TransactionControl._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        BEGIN: TransactionControl._Action.ValueType  # 0
+        COMMIT: TransactionControl._Action.ValueType  # 1
+        ABORT: TransactionControl._Action.ValueType  # 2
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
+    BEGIN: TransactionControl.Action.ValueType  # 0
+    COMMIT: TransactionControl.Action.ValueType  # 1
+    ABORT: TransactionControl.Action.ValueType  # 2
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
+    PRODUCER_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    action: Global___TransactionControl.Action.ValueType
+    transactional_id: _builtins.str
+    producer_id: _builtins.int
+    epoch: _builtins.int
+    """lower ones are fenced"""
+    serial: _builtins.int
+    def __init__(
+        self,
+        *,
+        action: Global___TransactionControl.Action.ValueType = ...,
+        transactional_id: _builtins.str = ...,
+        producer_id: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        serial: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "epoch", b"epoch", "producer_id", b"producer_id", "serial", b"serial", "transactional_id", b"transactional_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransactionControl: _TypeAlias = TransactionControl  # noqa: Y015
+
+@_typing.final
+class TransactionMessage(_message.Message):
+    """Between a coordinator and the leader of a participant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[TransactionMessage._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        APPLY: TransactionMessage._Kind.ValueType  # 0
+        APPLIED: TransactionMessage._Kind.ValueType  # 1
+        CHECK: TransactionMessage._Kind.ValueType  # 2
+        """asks for this abort, if the coordinator does not know the transaction"""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    APPLY: TransactionMessage.Kind.ValueType  # 0
+    APPLIED: TransactionMessage.Kind.ValueType  # 1
+    CHECK: TransactionMessage.Kind.ValueType  # 2
+    """asks for this abort, if the coordinator does not know the transaction"""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    CONTROL_FIELD_NUMBER: _builtins.int
+    kind: Global___TransactionMessage.Kind.ValueType
+    @_builtins.property
+    def target(self) -> Global___TransactionTarget: ...
+    @_builtins.property
+    def control(self) -> Global___TransactionControl: ...
+    def __init__(
+        self,
+        *,
+        kind: Global___TransactionMessage.Kind.ValueType = ...,
+        target: Global___TransactionTarget | None = ...,
+        control: Global___TransactionControl | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["control", b"control", "target", b"target"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["control", b"control", "kind", b"kind", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransactionMessage: _TypeAlias = TransactionMessage  # noqa: Y015
+
+@_typing.final
+class ParticipantTransaction(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRODUCER_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
+    FIRST_OFFSET_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    producer_id: _builtins.int
+    epoch: _builtins.int
+    serial: _builtins.int
+    transactional_id: _builtins.str
+    """empty: it has ended"""
+    first_offset: _builtins.int
+    """in a partition"""
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommittedOffset]:
+        """in a group"""
+
+    def __init__(
+        self,
+        *,
+        producer_id: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        serial: _builtins.int = ...,
+        transactional_id: _builtins.str = ...,
+        first_offset: _builtins.int | None = ...,
+        offsets: _abc.Iterable[Global___CommittedOffset] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "epoch", b"epoch", "first_offset", b"first_offset", "offsets", b"offsets", "producer_id", b"producer_id", "serial", b"serial", "transactional_id", b"transactional_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__first_offset: _TypeAlias = _typing.Literal["first_offset"]  # noqa: Y015
+    _WhichOneofArgType__first_offset: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__first_offset) -> _WhichOneofReturnType__first_offset | None: ...
+
+Global___ParticipantTransaction: _TypeAlias = ParticipantTransaction  # noqa: Y015
+
+@_typing.final
+class PartitionTransactions(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Aborted(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PRODUCER_ID_FIELD_NUMBER: _builtins.int
+        BOUNDS_FIELD_NUMBER: _builtins.int
+        producer_id: _builtins.int
+        @_builtins.property
+        def bounds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+            """pairs of the first offset and the marker's offset"""
+
+        def __init__(
+            self,
+            *,
+            producer_id: _builtins.int = ...,
+            bounds: _abc.Iterable[_builtins.int] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "producer_id", b"producer_id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    PRODUCERS_FIELD_NUMBER: _builtins.int
+    ABORTED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def producers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ParticipantTransaction]: ...
+    @_builtins.property
+    def aborted(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionTransactions.Aborted]: ...
+    def __init__(
+        self,
+        *,
+        producers: _abc.Iterable[Global___ParticipantTransaction] | None = ...,
+        aborted: _abc.Iterable[Global___PartitionTransactions.Aborted] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aborted", b"aborted", "producers", b"producers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PartitionTransactions: _TypeAlias = PartitionTransactions  # noqa: Y015

@@ -514,6 +514,7 @@ class Forwarded(_message.Message):
     LEADER_TERM_FIELD_NUMBER: _builtins.int
     SETTLE_FIELD_NUMBER: _builtins.int
     SETTLED_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     command: _builtins.bytes
     """internal.ClusterCommand; empty: only ask for `index`"""
@@ -525,6 +526,8 @@ class Forwarded(_message.Message):
     """client SettleRequest, for the leader of the queue's partition"""
     settled: _builtins.bytes
     """client WorkResponse, its answer"""
+    transaction: _builtins.bytes
+    """instead of a command: an internal.TransactionMessage; from level 5"""
     @_builtins.property
     def request(self) -> Global___AdminRequest:
         """instead of a command; from feature level 2"""
@@ -539,10 +542,11 @@ class Forwarded(_message.Message):
         leader_term: _builtins.int = ...,
         settle: _builtins.bytes = ...,
         settled: _builtins.bytes = ...,
+        transaction: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "leader_of", b"leader_of", "leader_term", b"leader_term", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "leader_of", b"leader_of", "leader_term", b"leader_term", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_redrive: _TypeAlias = _typing.Literal["settle", "settled"]  # noqa: Y015
     _WhichOneofArgType_redrive: _TypeAlias = _typing.Literal["redrive", b"redrive"]  # noqa: Y015

@@ -302,6 +302,7 @@ class Chunk:
         """Open a batch: its columns, and the range of them between the position and the stop."""
         cursor = self.cursor
         if batch.flags & CONTROL:
+            self._skip(batch)
             return RecordColumns([], [], [], []), 0, 0
         try:
             columns = with_plain_headers(open_batch(batch, LIMITS))
@@ -322,6 +323,16 @@ class Chunk:
         first = max(0, self._reading.next_offset() - batch.base_offset)
         last = count if cursor.stop is None else min(count, cursor.stop - batch.base_offset)
         return columns, first, last
+
+    def _skip(self, batch: pb.RecordBatch) -> None:
+        """Move past a batch that has nothing to deliver, such as a transaction marker."""
+        reading, stop = self._reading, self.cursor.stop
+        end = batch.base_offset + batch.last_offset_delta + 1
+        mark = Mark((end if stop is None else min(end, stop)) - 1, batch.leader_epoch)
+        if mark.offset >= reading.next_offset():
+            if reading.done is reading.handed:
+                reading.done = mark
+            reading.handed = mark
 
     def _give_up(self) -> None:
         self.batches.clear()

@@ -43,6 +43,7 @@ class FetchSettings:
     max_wait: float = 0.5
     any_replica: bool = False
     new_chunk: Callable[[Cursor], Chunk] = Chunk
+    read_uncommitted: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -70,6 +71,7 @@ class Fetch:
                     offset=cursor.fetch_offset,
                     last_leader_epoch=cursor.fetch_epoch,
                     max_bytes=max(1, settings.partition_bytes // self.slowness),
+                    read_uncommitted=settings.read_uncommitted,
                 )
             )
         in_doubt = any(cursor.in_doubt for cursor, _ in self.wanted.values())
@@ -209,11 +211,17 @@ class FetchCore:
             )
             lookup.wanted[cursor.tp] = cursor, cursor.generation
             if self.settings.stop is not None and cursor.stop is None:
-                lookup.stops.partitions.append(_where(cursor, self.settings.stop))
+                lookup.stops.partitions.append(self._where(cursor, self.settings.stop))
             if not cursor.resolved:
                 assert cursor.start is not None, "a cursor without a position has a start"
-                lookup.starts.partitions.append(_where(cursor, cursor.start))
+                lookup.starts.partitions.append(self._where(cursor, cursor.start))
         return list(lookups.values())
+
+    def _where(self, cursor: Cursor, position: Start) -> pb.ListOffsetsPartition:
+        question = list_offsets_partition(cursor.topic_id, cursor.tp.topic, cursor.tp.partition, position)
+        if self.settings.read_uncommitted:
+            question.isolation = pb.READ_UNCOMMITTED
+        return question
 
     def looked_up(
         self, lookup: Lookup, stops: pb.ListOffsetsResponse, starts: pb.ListOffsetsResponse, now: float
@@ -255,13 +263,14 @@ class FetchCore:
         cursor.in_doubt = cursor.fetch_offset >= stop.offset and cursor.fetch_epoch not in (None, stop.leader_epoch)
         if cursor.in_doubt or cursor.reading.looked_up:  # that was done after the stop, and may well be beyond it
             return
-        if self.settings.stop == "latest" and self.settings.reset == "raise" and cursor.fetch_offset > stop.offset:
+        end = max(stop.offset, stop.high_watermark)
+        if self.settings.stop == "latest" and self.settings.reset == "raise" and cursor.fetch_offset > end:
             # There is nothing to read up to the end, but a position beyond it is no end that was reached.
             cursor.error = OffsetOutOfRange(
-                f"{cursor.tp}: offset {cursor.fetch_offset} is beyond the end, {stop.offset}",
+                f"{cursor.tp}: offset {cursor.fetch_offset} is beyond the end, {end}",
                 hint="begin at earliest, latest or an offset up to the end",
                 log_start_offset=-1,
-                log_end_offset=stop.offset,
+                log_end_offset=end,
             )
 
     def fetches(self, now: float) -> list[Fetch]:
@@ -534,10 +543,6 @@ def told_position(offset: int, answer: pb.ListedOffset | pb.Error) -> Offset:
     """Return an offset that a node has told, with the epoch of its answer: without one, nobody would notice that the
     log was recovered since, and has other records before that offset."""
     return Offset(offset, answer.leader_epoch or None)
-
-
-def _where(cursor: Cursor, position: Start) -> pb.ListOffsetsPartition:
-    return list_offsets_partition(cursor.topic_id, cursor.tp.topic, cursor.tp.partition, position)
 
 
 def _is_refusal(listed: pb.ListedOffset) -> bool:

@@ -119,10 +119,6 @@ class ListOffsetsHandler:
                 return
             uncommitted = wanted.isolation == client_pb2.READ_UNCOMMITTED
             start, end = replica.log_start_offset, replica.high_watermark if uncommitted else replica.last_stable_offset
-            assert replica.partition is not None
-            finish = done
-            if wanted.isolation == client_pb2.LAST_VISIBLE_RECORD and replica.partition.transactions.used:
-                finish = partial(find_visible_end, self._reader, replica, reservation, done)
             answer = client_pb2.ListedOffset(
                 topic_id=found.topic.topic_id,
                 topic=found.topic.name,
@@ -130,6 +126,11 @@ class ListOffsetsHandler:
                 leader_epoch=leader_epoch,
                 offset=end if position == "latest" else start,
             )
+            finish = done
+            if replica.partition is not None and replica.partition.transactions.used:
+                answer.high_watermark = replica.high_watermark
+                if wanted.isolation == client_pb2.LAST_VISIBLE_RECORD:
+                    finish = partial(find_visible_end, self._reader, replica, reservation, done)
             if position == "timestamp_ms":
                 self._search(found, replica, wanted, answer, end, reservation, finish)
             elif position == "max_timestamp":
