@@ -19,7 +19,7 @@ from quorumlog.core.consumer.positions import to_offset, to_partition
 from quorumlog.errors import InvalidRequest, TimedOut, UnknownPartition, leaving
 from quorumlog.records import K, Offset, Record, TopicPartition, Typed, V
 from quorumlog.util.durations import Timeout, limit
-from quorumlog.util.frames import AsyncLoopIterator, detects_failed_loops
+from quorumlog.util.frames import AsyncLoopIterator, Loops
 from quorumlog.util.process import PROCESS
 
 Pausable = TopicPartition | Iterable[TopicPartition] | None
@@ -41,10 +41,7 @@ class Consumer(Subscription, Typed[V, K]):
         self._records: Iterator[Record[Any, Any]] = iter(())
         self._close_requested = False
         self._stopped = False
-        self._loops = 0
-        """How many `for` loops have started."""
-        self._loop_open = False
-        """Whether the last one is running, or has ended for an unknown reason."""
+        self._loops = Loops()
         self._ended = False
         """Whether it has closed itself, at its stop."""
 
@@ -154,19 +151,8 @@ class Consumer(Subscription, Typed[V, K]):
         """Whether reading has ended because of `stop`. Use it as the condition of a loop around `poll`."""
         return self._stopped
 
-    def _start_loop(self) -> Callable[[bool], None]:
-        """Return the `on_end` for a new `for` loop."""
-        if self._loop_open:
-            self._redeliver()
-        self._loops += 1
-        self._loop_open = True
-        return partial(self._end_loop, self._loops)
-
-    def _end_loop(self, number: int, failed: bool) -> None:
-        if number == self._loops:
-            self._loop_open = not detects_failed_loops()
-            if failed:
-                self._redeliver()
+    def _iterate(self, step: Callable[[], Awaitable[Any]]) -> AsyncIterator[Any]:
+        return self._loops.start(AsyncLoopIterator, step, sys._getframe(2), self._redeliver)
 
     def _redeliver(self) -> None:
         self._records = iter(())
@@ -200,7 +186,7 @@ class Consumer(Subscription, Typed[V, K]):
         return chunk is not None
 
     def __aiter__(self) -> AsyncIterator[Record[V, K]]:
-        return AsyncLoopIterator(self.__anext__, self._start_loop(), sys._getframe(1))
+        return self._iterate(self.__anext__)
 
     async def __anext__(self) -> Record[V, K]:
         record = self.take_record()
@@ -213,12 +199,12 @@ class Consumer(Subscription, Typed[V, K]):
     def batches(self) -> AsyncIterator[list[Record[V, K]]]:
         """Iterate over lists of records, each from one partition. Asking for a list marks the previous one as done."""
         step = partial(_unless_empty, partial(self.next_list, _NO_DEADLINE, None))
-        return AsyncLoopIterator(step, self._start_loop(), sys._getframe(1))
+        return self._iterate(step)
 
     def values(self) -> AsyncIterator[list[V | None]]:
         """Like `batches`, with only the values. This is the fastest way to read."""
         step = partial(_unless_empty, partial(self.next_values, _NO_DEADLINE))
-        return AsyncLoopIterator(step, self._start_loop(), sys._getframe(1))
+        return self._iterate(step)
 
     async def poll(self, *, max_records: int = 500, timeout: Timeout = 1.0) -> list[Record[V, K]]:
         """Return up to `max_records` records of one partition; an empty list if none came within `timeout`.

@@ -44,7 +44,7 @@ class Consumer(Typed[V, K]):
 
     def _loop(self, step: Callable[[], _T]) -> Iterator[_T]:
         check_process(self._consumer._process, "consumer")
-        return LoopIterator(step, self._consumer._start_loop(), sys._getframe(2))
+        return self._consumer._loops.start(LoopIterator, step, sys._getframe(2), self._consumer._redeliver)
 
     def __next__(self) -> Record[V, K]:
         record = self._take_record()
@@ -145,7 +145,7 @@ class Consumer(Typed[V, K]):
         consumer = self._consumer
         if consumer._process != PROCESS.generation:
             return
-        if (consumer._loop_open or consumer._chunk is not None) and in_signal_handler():
+        if (consumer._loops.open or consumer._chunk is not None) and in_signal_handler():
             consumer._close_requested = True
             consumer.stop()
             return

@@ -5,20 +5,60 @@ import gc
 import inspect
 import opcode
 import sys
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
 from functools import cache
 from types import FrameType, TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
-_AT_YIELD = {opcode.opmap["YIELD_VALUE"], opcode.opmap["RESUME"]}
+_L = TypeVar("_L", bound="_LoopEnd")
+
+# These pass an exception on without adding to its traceback, as at the end of a `finally` block.
+_RERAISES = ("RERAISE", "RAISE_VARARGS", "END_ASYNC_FOR", "CLEANUP_THROW")
+# These drop a variable or a caught exception. An iterator that goes with it has outlived its loop.
+_DROPS = ("POP_EXCEPT", "STORE_", "DELETE_")
+_BEFORE_LOOP = ("CACHE", "PRECALL", "CALL", "GET_ITER", "GET_AITER", "EXTENDED_ARG")
+
+
+class Loops:
+    """The loops over one consumer. Calls `redeliver` after each loop that failed, or may have."""
+
+    def __init__(self) -> None:
+        self.open = False
+        """Whether the last loop is running, or has ended for an unknown reason."""
+        self._count = 0
+        self._last: Callable[[], _LoopEnd | None] = lambda: None
+
+    def start(self, kind: type[_L], step: Callable[[], Any], frame: FrameType, redeliver: Callable[[], None]) -> _L:
+        """Return the iterator for a loop that `frame` starts."""
+        last = self._last()
+        nested = last is not None and last.encloses(frame)
+        if not nested:
+            if self.open:
+                redeliver()
+            self._count += 1
+            self.open = True
+        number = self._count
+
+        def on_end(failed: bool) -> None:
+            if number == self._count:
+                if not nested:
+                    self.open = not _detects_failed_loops()
+                if failed:
+                    redeliver()
+
+        iterator = kind(step, on_end, frame)
+        if not nested:
+            self._last = weakref.ref(iterator)
+        return iterator
 
 
 class _LoopEnd:
     """The iterator of one `for` or `async for` loop. It calls `on_end(failed)` when the loop is left.
 
     Python does not tell an iterator whether `break` or an exception ended its loop. But it releases the iterator at
-    once, and after an exception a traceback points to the instruction that the loop's frame is at. If the iterator is
-    released at any other place, the reason is unknown and `on_end` is not called.
+    once, while the loop's frame is still at the instruction that raised or re-raised. If the iterator is released
+    later, the reason is unknown and `on_end` is not called.
 
     Args:
         step: the `__next__` or `__anext__` to call. It is stored in a slot of that name, to save a call per record.
@@ -27,7 +67,7 @@ class _LoopEnd:
         outer: the iterator that this loop runs over. It may be kept in a variable, and then outlives the loop.
     """
 
-    __slots__ = ("_caller", "_codes", "_on_end", "_outer")
+    __slots__ = ("__weakref__", "_caller", "_codes", "_on_end", "_outer", "_reference", "_start")
     _STEP: str
 
     def __init__(
@@ -36,14 +76,23 @@ class _LoopEnd:
         setattr(self, self._STEP, step)
         self._outer = outer
         self._on_end = on_end
+        self._reference = weakref.ref(self)
+        self._start = id(frame), frame.f_lasti
         self._codes = [frame.f_code]  # not the frames: they refer to this object
         while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
             frame = frame.f_back
             self._codes.append(frame.f_code)
         self._caller = None if frame.f_back is None else (frame.f_back.f_code, frame.f_back.f_lasti)
 
+    def encloses(self, frame: FrameType) -> bool:
+        """Whether `frame` runs in the body of the `for` statement that created this iterator."""
+        (frame_id, at), code = self._start, self._codes[0]
+        names = (opcode.opname[one] for one in code.co_code[at::2])
+        is_for = next((name for name in names if not name.startswith(_BEFORE_LOOP)), "") in ("FOR_ITER", "GET_ANEXT")
+        return is_for and any(id(one) == frame_id and one.f_code is code and one.f_lasti > at for one in _stack(frame))
+
     def __del__(self, finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        if finalizing():
+        if finalizing() or self._reference() is None:  # the cycle collector clears weak references first
             return
         own = sys._getframe()
         frame, unreferenced = own.f_back, sys.getrefcount(own)
@@ -51,11 +100,18 @@ class _LoopEnd:
         # A generator that wraps the loop is closed in the same way after `break` and after an exception.
         while frame is not None and _is_closing_generator(frame):
             frame = frame.f_back
-        if frame is None or not (frame.f_code in self._codes or (frame.f_code, frame.f_lasti) == self._caller):
+        if frame is None or not self._belongs_to(frame):
             return
         if frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR and _is_at_yield(frame):
             return  # closed later, by the event loop
-        self._on_end(sys.getrefcount(frame) > unreferenced and _is_raising(frame))
+        if sys.getrefcount(frame) > unreferenced and _is_raising(frame):
+            self._on_end(True)
+        elif not _instruction(frame).startswith(_DROPS):
+            self._on_end(False)
+
+    def _belongs_to(self, frame: FrameType) -> bool:
+        """Whether the function that started the loop is on the stack, or is just returning to `frame`."""
+        return (frame.f_code, frame.f_lasti) == self._caller or any(one.f_code in self._codes for one in _stack(frame))
 
 
 class LoopIterator(_LoopEnd):
@@ -86,21 +142,32 @@ class AsyncLoopIterator(_LoopEnd):
         """Do nothing. Callers may treat this as a generator."""
 
 
+def _stack(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _instruction(frame: FrameType) -> str:
+    return opcode.opname[frame.f_code.co_code[frame.f_lasti]]
+
+
 def _is_closing_generator(frame: FrameType) -> bool:
     return bool(frame.f_code.co_flags & inspect.CO_GENERATOR) and _is_at_yield(frame)
 
 
 def _is_at_yield(frame: FrameType) -> bool:
-    return frame.f_code.co_code[frame.f_lasti] in _AT_YIELD
+    return _instruction(frame) in ("YIELD_VALUE", "RESUME")
 
 
 def _is_raising(frame: FrameType) -> bool:
     """This scans the heap, so the caller checks first that something refers to the frame."""
-    return any(type(one) is TracebackType and one.tb_lasti == frame.f_lasti for one in gc.get_referrers(frame))
+    raised_at = {one.tb_lasti for one in gc.get_referrers(frame) if type(one) is TracebackType}
+    return frame.f_lasti in raised_at or (bool(raised_at) and _instruction(frame) in _RERAISES)
 
 
 @cache
-def detects_failed_loops() -> bool:
+def _detects_failed_loops() -> bool:
     """Whether `LoopIterator` recognizes an exception on this interpreter."""
     ends: list[bool] = []
 
