@@ -251,14 +251,17 @@ class ClientApi:
     def find_coordinator(
         self, context: RequestContext, request: pb.FindCoordinatorRequest, reply: Reply[pb.FindCoordinatorResponse]
     ) -> None:
-        """The node that coordinates a consumer group."""
+        """The node that coordinates a consumer group or a transactional id."""
         with self.serving(context, "find_coordinator") as broker:
-            reply(broker.groups.find_coordinator(request))
+            if request.transactional_id:
+                reply(broker.transactions.find_coordinator(request.transactional_id))
+            else:
+                reply(broker.groups.find_coordinator(request))
 
     def commit_offsets(
         self, context: RequestContext, request: pb.CommitOffsetsRequest, reply: Reply[pb.CommitOffsetsResponse]
     ) -> None:
-        """Commit offsets without group membership."""
+        """Commit offsets without group membership, or in a transaction."""
         with self.serving(context, "commit_offsets") as broker:
             broker.groups.commit_offsets(request, reply)
 

@@ -62,14 +62,21 @@ class KafkaGroupsApi:
             "heartbeat", group, reply, HeartbeatResult, lambda at, now: at.consumer_heartbeat(group, beat, reply, now)
         )
 
-    def commit_offsets(self, group: str, sender: Sender, offsets: Sequence[Offset], reply: Reply[BatchResult]) -> None:
+    def commit_offsets(
+        self,
+        group: str,
+        sender: Sender,
+        offsets: Sequence[Offset],
+        reply: Reply[BatchResult],
+        transaction: pb.ProducerIdentity | None = None,
+    ) -> None:
         """Commit, with or without membership."""
         self._run(
             "commit_offsets",
             group,
             reply,
             BatchResult,
-            lambda at, now: at.offset_commit(group, sender, offsets, reply, now),
+            lambda at, now: at.offset_commit(group, sender, offsets, reply, now, transaction),
         )
 
     def fetch_offsets(self, group: str, wanted: Sequence[NamedPartition] | None, reply: Reply[OffsetsResult]) -> None:

@@ -51,6 +51,8 @@ from quorumlog.node.broker.handlers.scheduling import SchedulingHandler
 from quorumlog.node.broker.handlers.status import StatusHandler
 from quorumlog.node.broker.handlers.subscribe import SubscribeHandler
 from quorumlog.node.broker.handlers.timer_runner import RunnerHost
+from quorumlog.node.broker.handlers.transaction_participants import Participants
+from quorumlog.node.broker.handlers.transactions import TransactionsHandler
 from quorumlog.node.broker.health.findings import Findings
 from quorumlog.node.broker.leadership.balancer import LeaderBalancer
 from quorumlog.node.broker.leadership.catch_up import CatchUpTracker
@@ -75,7 +77,7 @@ from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, GROUPS_TOPIC, Node
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, GROUPS_TOPIC, TRANSACTIONS_TOPIC, Node
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import CommandMachine, Machine
 from quorumlog.node.replica.multi_raft import MultiRaft, Syncer
@@ -86,6 +88,7 @@ from quorumlog.node.storage.kv.interface import Family, WriteBatch
 from quorumlog.node.storage.kv.keys import group_range
 from quorumlog.node.storage.log.entry import EntryHeader
 from quorumlog.node.timers import Timers
+from quorumlog.node.transactions.state import TransactionsState
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.raft import Config, EntryKind, NodeId, Role
 
@@ -184,6 +187,7 @@ class Broker(ReplicaHooks):
         self._build_repair(opened, cold_reader, quarantine)
         self._build_handlers(opened, cold_reader, group_settings)
         self._build_queues()
+        self._build_transactions()
         self._build_amqp(session_id)
         self._build_controller(opened)
         self._build_cleanup()
@@ -194,6 +198,11 @@ class Broker(ReplicaHooks):
                 lambda: CommandMachine(GroupsState()),
                 lambda replica, _index, _value: self.groups.on_applied(replica),
                 self.groups.on_applied,
+            ),
+            TRANSACTIONS_TOPIC: InternalTopic(
+                lambda: CommandMachine(TransactionsState()),
+                lambda replica, _index, _value: self.transactions.on_applied(replica),
+                self.transactions.on_applied,
             ),
         }
 
@@ -407,6 +416,18 @@ class Broker(ReplicaHooks):
         )
         self.amqp = AmqpService(cluster, self.queues, self.internal_producer, budgets_of(self.config).memory_bytes)
         self.forwarder.serve_amqp = TopologyAdmin(self.catalogue, self.cluster, self.admin.place_topic).on_forwarded
+
+    def _build_transactions(self) -> None:
+        self.transactions = TransactionsHandler(
+            router=self.router,
+            cluster=self.cluster,
+            admin=self.admin,
+            participants=Participants(self.router, self.multi, self.groups, self.clock),
+            outbox=self.outbox,
+            clock=self.clock,
+            timers=self.timers,
+            rng=self._rng,
+        )
 
     def _build_controller(self, opened: Opened) -> None:
         self.upgrades = ClusterUpgrade(self.node_id, self.catalogue, self.cluster, self.liveness)
@@ -636,6 +657,7 @@ class Broker(ReplicaHooks):
         self._found_catalogue()
         self._register(now)
         self.groups.tick()
+        self.transactions.tick(now)
         self.amqp.tick(now)
         for node_id in others:
             self.outbox.control(node_id)
@@ -747,10 +769,12 @@ class Broker(ReplicaHooks):
         if replica.partition is not None:
             self._progressed[replica.group_id] = replica
         self.groups.on_role(replica)
+        self.transactions.on_role(replica)
         self.scheduling.on_role(replica)
 
     def _on_removed(self, replica: Replica) -> None:
         self.scheduling.on_removed(replica)
+        self.transactions.on_role(replica)
         self.leader_changes.note(replica, leads=False)
         self._progressed[replica.group_id] = replica
         if replica.group_id == CLUSTER_GROUP_ID:
@@ -787,6 +811,8 @@ class Broker(ReplicaHooks):
     def _on_forwarded(self, sender: int, forwarded: peer_pb2.Forwarded) -> None:
         if forwarded.leader_of:
             self._leader_lookup.on_message(sender, forwarded)
+        elif forwarded.transaction:
+            self.transactions.on_message(sender, forwarded.transaction)
         elif forwarded.HasField("redrive"):
             self.redrives.on_message(sender, forwarded)
         else:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorumlog.node.groups.topics import TopicPartition
+from quorumlog.node.transactions.participant import Participant
 from quorumlog.proto import internal_pb2
 
 UNIFORM: Final = "uniform"
@@ -57,7 +58,7 @@ class Group:
 
     Invariants (`check_invariants`): a partition has at most one owner and is in at most one target;
     `assigned_epoch <= member_epoch <= group_epoch` and `target_epoch <= group_epoch`; a partition that is in a target
-    and owned by nobody does not exist (it would have been given).
+    and owned by nobody does not exist (it would have been given), unless it is `unstable`.
 
     `last_active_hour`: when something happened to it last, by the hours that `GroupsState` counts.
     """
@@ -71,6 +72,7 @@ class Group:
     last_active_hour: int = 0
     classic: internal_pb2.ClassicState | None = None
     """Set while Kafka's classic protocol is the last one used. Then `members` is empty."""
+    transactions: Participant = field(default_factory=Participant, compare=False)
 
     @property
     def size(self) -> int:
@@ -87,16 +89,24 @@ class Group:
         members = self.members.values() if instance_id else ()
         return next((one for one in members if one.kafka is not None and one.kafka.instance_id == instance_id), None)
 
+    def unstable(self) -> set[TopicPartition]:
+        """Return the partitions whose offsets an open transaction may still change. Nobody may start from those."""
+        return {
+            TopicPartition.of(offset.partition) for one in self.transactions.open.values() for offset in one.offsets
+        }
+
     def give_free(self) -> list[str]:
         """Give partitions that nobody owns to the members whose target they are; return the ids of those members."""
         for member in self.members.values():
             if member.kafka is not None and member.kafka.away:  # it has stopped, and would never release
                 for partition in member.releasing():
                     del member.owned[partition], self.owners[partition]
-        gained = []
+        gained, unstable = [], self.unstable()
         for member_id in sorted(self.members):
             member = self.members[member_id]
-            free = [partition for partition in member.target if partition not in self.owners]
+            free = [
+                partition for partition in member.target if partition not in self.owners and partition not in unstable
+            ]
             if not free:
                 continue
             member.member_epoch = max(member.member_epoch, self.target_epoch)
@@ -136,7 +146,7 @@ class Group:
                     f"{self.name}: {partition} is targeted twice"
                 )
         assert owners == self.owners, f"{self.name}: the owners kept are not the owners there are"
-        assert all(partition in owners for partition in targets), f"{self.name}: a free partition was not given"
+        assert targets.keys() <= owners.keys() | self.unstable(), f"{self.name}: a free partition was not given"
 
     def stored(self) -> internal_pb2.GroupState:
         """Return the stored form; equal groups give equal messages."""
@@ -148,6 +158,7 @@ class Group:
             offsets=[stored_offset(partition, self.offsets[partition]) for partition in sorted(self.offsets)],
             last_active_hour=self.last_active_hour,
             classic=self.classic,
+            transactions=self.transactions.stored(),
         )
 
     @classmethod
@@ -155,6 +166,7 @@ class Group:
         """Return the group that `stored` wrote."""
         group = cls(state.group, state.group_epoch, state.target_epoch, last_active_hour=state.last_active_hour)
         group.classic = state.classic if state.HasField("classic") else None
+        group.transactions = Participant(state.transactions)
         for stored in state.members:
             member = Member(
                 member_id=stored.member_id,

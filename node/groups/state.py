@@ -12,9 +12,9 @@ import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from quorumlog.node.groups.group import Group, Member, loaded_offset
+from quorumlog.node.groups.group import Group, Member, loaded_offset, stored_offset
 from quorumlog.node.groups.kafka.errors import GroupError, group_error
-from quorumlog.node.groups.kafka.fencing import fence_commit
+from quorumlog.node.groups.kafka.fencing import fence_commit, fence_transactional_commit
 from quorumlog.node.groups.kafka.messages import Sender
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.state_machine import UnknownCommand, parse_whole
@@ -78,6 +78,7 @@ class GroupsState:
             "expire_groups": self._expire_groups,
             "set_classic": self._set_classic,
             "kafka_commit": self._kafka_commit,
+            "transaction_control": self._control_transaction,
         }
 
     def decode(self, payload: bytes) -> internal_pb2.GroupCommand:
@@ -93,7 +94,8 @@ class GroupsState:
         assert kind is not None, "decode lets no empty command through"
         self._stored.pop(command.group, None)
         self._changed.pop(command.group, None)
-        result = self._handlers[kind](command)
+        handler = self._handlers[kind]
+        result = self._in_transaction(handler, command) if command.HasField("transaction") else handler(command)
         if command.group in self.groups:
             if not isinstance(result, pb.Error) and not result.fenced:
                 self.groups[command.group].last_active_hour = self.hours
@@ -319,15 +321,18 @@ class GroupsState:
     def _kafka_commit(self, command: internal_pb2.GroupCommand) -> Result:
         commit = command.kafka_commit
         sender = Sender(commit.member_id, commit.instance_id, commit.generation)
-        if fenced := fence_commit(self.groups.get(command.group), sender):
+        fence = fence_transactional_commit if command.HasField("transaction") else fence_commit
+        if fenced := fence(self.groups.get(command.group), sender):
             return GroupChange(command.group, fenced=fenced)
         group = self.groups.setdefault(command.group, Group(command.group))
         refused = []
         for stored in commit.offsets:
             partition = TopicPartition.of(stored.partition)
             owner = group.members.get(group.owners.get(partition, ""))
-            if owner is not None and (
-                owner.member_id != sender.member_id or owner.owned[partition] > sender.generation
+            if (
+                sender.member_id
+                and owner is not None
+                and (owner.member_id != sender.member_id or owner.owned[partition] > sender.generation)
             ):
                 refused.append((partition, _stale(group, group.members[sender.member_id], sender.generation)))
             elif stored.offset < 0:
@@ -336,12 +341,42 @@ class GroupsState:
                 group.offsets[partition] = loaded_offset(stored)
         return GroupChange(command.group, refused=tuple(refused))
 
+    def _in_transaction(
+        self, commit: Callable[[internal_pb2.GroupCommand], Result], command: internal_pb2.GroupCommand
+    ) -> Result:
+        """Fence a commit like any other, but let it change the transaction's pending offsets."""
+        group, producer = self.groups.get(command.group) or Group(command.group), command.transaction
+        if (refusal := group.transactions.refusal(producer.producer_id, producer.epoch)) is not None:
+            return refusal
+        pending = group.transactions.open[producer.producer_id].offsets
+        committed = group.offsets
+        group.offsets = {}
+        result = commit(command)
+        accepted, group.offsets = group.offsets, committed
+        merged = {TopicPartition.of(one.partition): loaded_offset(one) for one in pending} | accepted
+        del pending[:]
+        pending.extend(stored_offset(*one) for one in merged.items())
+        return result
+
+    def _control_transaction(self, command: internal_pb2.GroupCommand) -> Result:
+        """Pending offsets take effect at the commit, so they replace plain commits that came in between."""
+        group, control = self.groups.setdefault(command.group, Group(command.group)), command.transaction_control
+        ended = group.transactions.apply(control)
+        if ended is None:
+            return GroupChange(group.name)
+        if control.action == internal_pb2.TransactionControl.COMMIT:
+            group.offsets.update({TopicPartition.of(one.partition): loaded_offset(one) for one in ended.offsets})
+        return GroupChange(group.name, changed=tuple(group.give_free()))
+
     def _delete_group(self, command: internal_pb2.GroupCommand) -> Result:
         group = self.groups.get(command.group)
         if group is None:
             return unknown_group(command.group)
         if group.size:
             return group_not_empty(group)
+        if group.transactions.open:
+            message = f"group {group.name!r} is part of an open transaction"
+            return make_error(pb.GROUP_NOT_EMPTY, message, hint="wait until it has ended: quorumlog transaction list")
         del self.groups[command.group]
         return GroupChange(command.group)
 
@@ -350,6 +385,8 @@ class GroupsState:
         oldest = self.hours - command.expire_groups.retention_hours
         expired = [name for name, group in self.groups.items() if not group.size and group.last_active_hour < oldest]
         for name in expired:
+            if self.groups[name].transactions.open:
+                continue
             del self.groups[name]
             self._stored.pop(name, None)
             self._changed.pop(name, None)

@@ -54,7 +54,7 @@ class UnaryCalls:
     def commit_offsets(
         self, request: pb.CommitOffsetsRequest, reply: Callable[[pb.CommitOffsetsResponse], None]
     ) -> None:
-        """Commit without membership: only while the group has no members (GROUP_NOT_EMPTY). Creates the group."""
+        """Commit without a session. Unless a transaction names a member, the group must be empty, or is created."""
         refusal = self._refuse(request.group) or refuse_size("commit", len(request.offsets), self._settings)
         if refusal is not None:
             reply(pb.CommitOffsetsResponse(error=refusal))
@@ -69,7 +69,9 @@ class UnaryCalls:
         self, request: pb.CommitOffsetsRequest, reply: Callable[[pb.CommitOffsetsResponse], None]
     ) -> None:
         prepared = prepare_commit(request.offsets, self._topics, self._settings)
-        command = prepared.command("", 0, self._wall_ms())
+        transaction = request.transaction if request.HasField("transaction") else None
+        member = ("", 0) if transaction is None else (request.member_id, request.member_epoch)
+        command = prepared.command(*member, self._wall_ms())
 
         def answer(result: Result | None) -> None:
             error = result if isinstance(result, pb.Error) else None
@@ -78,7 +80,9 @@ class UnaryCalls:
         if command is None:
             answer(None)
         else:
-            self._propose_raw(internal_pb2.GroupCommand(group=request.group, commit_offsets=command), answer)
+            self._propose_raw(
+                internal_pb2.GroupCommand(group=request.group, commit_offsets=command, transaction=transaction), answer
+            )
 
     def fetch_offsets(self, request: pb.FetchOffsetsRequest, reply: Callable[[pb.FetchOffsetsResponse], None]) -> None:
         """Answer the committed offsets of a group."""

@@ -23,6 +23,7 @@ from quorumlog.node.metadata.topics import (
     GROUPS_TOPIC,
     GROUPS_TOPIC_ID,
     ID_BYTES,
+    TRANSACTIONS_TOPIC,
     Node,
     Partition,
     PlacedReplica,
@@ -139,7 +140,10 @@ class Catalogue(CatalogueState):
             return inconsistent(f"topic {command.name!r} has no partitions")
         if (wrong := _misplaced(command.placements, self.nodes)) is not None:
             return inconsistent(wrong)
-        topic = Topic(command.name, command.topic_id, sorted_configs(command.configs), (), False, command.created_at_ms)
+        internal = command.name == TRANSACTIONS_TOPIC
+        topic = Topic(
+            command.name, command.topic_id, sorted_configs(command.configs), (), internal, command.created_at_ms
+        )
         topic = self._allot(index, topic, command.placements)
         return CatalogueChange(created=hosted_groups(topic), topic=topic)
 

@@ -16,7 +16,7 @@ from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
 from quorumlog.node.metadata.configs import altered, check_for_cluster, validate_configs
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
 from quorumlog.node.metadata.placement import PlacementNode, place
-from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, ID_BYTES, Node, Topic
+from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC, ID_BYTES, TRANSACTIONS_TOPIC, Node, Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -261,6 +261,20 @@ def found_cluster(record: internal_pb2.Founding, *, rng: random.Random) -> inter
     return internal_pb2.FoundCluster(
         founding=record,
         internal_placements=_placements(candidates, record.groups_partitions, replicas, rng),
+    )
+
+
+def create_transactions_topic(
+    catalogue: Catalogue, unfit: Collection[int], rng: random.Random, now_ms: int
+) -> internal_pb2.CreateTopic:
+    """Decide where `__transactions` goes."""
+    nodes, partitions = placement_nodes(catalogue, unfit), len(catalogue.topics[GROUPS_TOPIC].partitions)
+    return internal_pb2.CreateTopic(
+        name=TRANSACTIONS_TOPIC,
+        topic_id=draw_id(rng),
+        placements=_placements(nodes, partitions, min(INTERNAL_REPLICAS_MAX, len(nodes)), rng),
+        catalogue_version=catalogue.catalogue_version,
+        created_at_ms=now_ms,
     )
 
 

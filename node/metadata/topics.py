@@ -16,6 +16,8 @@ GROUPS_PARTITIONS = 16
 """Partitions of `__groups`, recorded when a cluster is founded: a group's partition is murmur2(group) modulo this."""
 GROUPS_TOPIC_ID = bytes(15) + b"\x01"
 """Topic id of `__groups`, the same in every cluster: it is created with the cluster and never created again."""
+TRANSACTIONS_TOPIC = "__transactions"
+"""Created on first use, with as many partitions as `__groups`."""
 ID_BYTES = 16
 
 

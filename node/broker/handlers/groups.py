@@ -10,6 +10,7 @@ from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import ReplicaStopped
 from quorumlog.node.groups.freshness import CatchUp
+from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.session import Session
 from quorumlog.node.groups.settings import GroupSettings
@@ -18,6 +19,7 @@ from quorumlog.node.groups.state import Result as GroupResult
 from quorumlog.node.groups.topics import TopicView
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition, Topic
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.multi_raft import MultiRaft
@@ -134,6 +136,10 @@ class GroupsHandler:
                 lost = f"the coordinator of group {command.group!r} lost leadership before the change was committed"
                 on_result(make_error(client_pb2.NOT_COORDINATOR, lost, outcome=client_pb2.OUTCOME_UNKNOWN))
 
+        level = FeatureLevel.TRANSACTIONS if command.HasField("transaction") else FeatureLevel.BASE
+        if (too_old := self._router.catalogue.require(level, "a transaction")) is not None:
+            on_result(too_old)
+            return
         payload = command.SerializeToString()
         if len(payload) > MESSAGE_BYTES_MAX:
             # No frame to a peer could hold it, so nothing more of this log would ever be committed.
@@ -301,6 +307,10 @@ class GroupsHandler:
         for group_id in leading:
             replica = self._multi.replicas[group_id]
             self._read(replica, partial(collect, replica, self._coordinators[group_id]))
+
+    def led_groups(self) -> Iterable[Group]:
+        """The groups that this node coordinates, as far as it knows."""
+        return (group for one in self._coordinators.values() if one.is_leading for group in one.state.groups.values())
 
     def _replica_of(self, group: str) -> Replica | None:
         topic = self._router.catalogue.topic(GROUPS_TOPIC)

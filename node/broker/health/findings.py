@@ -17,6 +17,7 @@ from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.broker.core.loop_lag import LAGGING_MS, LoopLag
 from quorumlog.node.broker.core.replica_manager import ReplicaManager, era_of
 from quorumlog.node.broker.health.half_messages import half_message_findings
+from quorumlog.node.broker.health.old_transactions import transaction_findings
 from quorumlog.node.broker.health.placement_findings import nodes_named, placement_findings, some
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
 from quorumlog.node.clock import ClusterClock
@@ -175,6 +176,7 @@ class Findings:
             )
         yield from self._held()
         yield from half_message_findings(self._multi.replicas.values(), self._clock.earlier_wall_ms())
+        yield from transaction_findings(self._multi.replicas.values(), self._clock.earlier_wall_ms())
         yield from placement_findings(
             self._catalogue,
             lambda node_id: node_id == self._node_id or self._liveness.is_alive(node_id),

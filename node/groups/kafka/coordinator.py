@@ -17,7 +17,7 @@ from quorumlog.node.groups.queries import describe_members
 from quorumlog.node.groups.state import Result, kafka_error
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.internal_pb2 import DeleteGroup, GroupCommand, KafkaCommit
+from quorumlog.proto.internal_pb2 import DeleteGroup, GroupCommand, KafkaCommit, TransactionControl
 
 _UNKNOWN_PARTITION: Final = GroupError.UNKNOWN_TOPIC_OR_PARTITION
 
@@ -70,17 +70,28 @@ class KafkaCoordinator(HeartbeatCoordinator):
             reply(BatchResult(GroupError.NONE, errors))
 
     def offset_commit(
-        self, name: str, sender: Sender, offsets: Sequence[Offset], reply: Callable[[BatchResult], None], now: float
+        self,
+        name: str,
+        sender: Sender,
+        offsets: Sequence[Offset],
+        reply: Callable[[BatchResult], None],
+        now: float,
+        transaction: pb.ProducerIdentity | None = None,
     ) -> None:
-        """OffsetCommit. A negative offset removes the committed one."""
+        """OffsetCommit or TxnOffsetCommit. A negative offset removes the committed one."""
         if len(offsets) > self._settings.commit_partitions_max:
             reply(BatchResult(GroupError.INVALID_COMMIT_OFFSET_SIZE))
             return
         self.classic.heartbeat(name, sender, now)
-        self._commit(name, sender, offsets, reply)
+        self._commit(name, sender, offsets, reply, transaction)
 
     def _commit(
-        self, name: str, sender: Sender, offsets: Sequence[Offset], reply: Callable[[BatchResult], None]
+        self,
+        name: str,
+        sender: Sender,
+        offsets: Sequence[Offset],
+        reply: Callable[[BatchResult], None],
+        transaction: pb.ProducerIdentity | None,
     ) -> None:
         """Proposes at once: waiting for the catalogue would let a client's next commit overtake this one."""
         commit = KafkaCommit(member_id=sender.member_id, instance_id=sender.instance_id, generation=sender.generation)
@@ -102,9 +113,19 @@ class KafkaCoordinator(HeartbeatCoordinator):
                 answer({partition: group_error(error) for partition, error in result.refused})
 
         if commit.offsets:
-            self._propose_raw(GroupCommand(group=name, kafka_commit=commit), applied)
+            self._propose_raw(GroupCommand(group=name, kafka_commit=commit, transaction=transaction), applied)
         else:
             answer({})
+
+    def control_transaction(self, name: str, control: TransactionControl, done: Callable[[bool], None]) -> None:
+        """Begin or end a transaction in a group, of any protocol."""
+
+        def applied(result: Result) -> None:
+            if not isinstance(result, pb.Error) and result.changed and self._leading:
+                self._follow_up(name, result)
+            done(not isinstance(result, pb.Error))
+
+        self._propose_raw(GroupCommand(group=name, transaction_control=control), applied)
 
     def _check_offset(self, offset: Offset) -> TopicPartition | GroupError:
         if len(offset.metadata.encode()) > self._settings.metadata_size_bytes_max:
@@ -134,7 +155,9 @@ class KafkaCoordinator(HeartbeatCoordinator):
         def answer() -> None:
             group = self.state.groups.get(name) or Group(name)
             named = sorted(self._named(group.offsets)) if wanted is None else dict.fromkeys(wanted)
-            reply(OffsetsResult(GroupError.NONE, [self._committed(group, one) for one in named]))
+            unstable = set(self._named(group.unstable()))
+            offsets = [self._committed(group, one)._replace(unstable=one in unstable) for one in named]
+            reply(OffsetsResult(GroupError.NONE, offsets))
 
         # A stale catalogue must not turn into "nothing committed", which resets the consumer's position.
         partitions = self._partitions_of(name) if wanted is None else map(self._resolve, wanted)

@@ -22,6 +22,14 @@ def fence_commit(group: Group | None, sender: Sender) -> GroupError:
     return GroupError.NONE if current else GroupError.STALE_MEMBER_EPOCH
 
 
+def fence_transactional_commit(group: Group | None, sender: Sender) -> GroupError:
+    """Producers from before KIP-447 name no member; only their transactional id fences them."""
+    if sender.generation < 0 and not sender.member_id:
+        return GroupError.NONE
+    error = fence_commit(group, sender)
+    return GroupError.NONE if error == GroupError.REBALANCE_IN_PROGRESS else error
+
+
 def _fence_classic(classic: ClassicState, sender: Sender) -> GroupError:
     if sender.member_id not in classic.members:
         taken = sender.instance_id and any(one.instance_id == sender.instance_id for one in classic.members.values())

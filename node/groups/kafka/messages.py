@@ -108,6 +108,8 @@ class Offset(NamedTuple):
     offset: int = -1
     leader_epoch: int = -1
     metadata: str = ""
+    unstable: bool = False
+    """An open transaction may still change it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.listeners.grpc.observing import CallWatch
 from quorumlog.node.listeners.grpc.queues_service import QueuesService
 from quorumlog.node.listeners.grpc.scheduling_service import SchedulingService
+from quorumlog.node.listeners.grpc.transactions_service import TransactionsService
 from quorumlog.node.net.access import Guard
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import Meter
@@ -36,6 +37,7 @@ from quorumlog.proto.client_pb2_grpc import (
     add_LogServicer_to_server,
     add_QueuesServicer_to_server,
     add_SchedulingServicer_to_server,
+    add_TransactionsServicer_to_server,
 )
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 
@@ -83,6 +85,7 @@ class Servers:
         add_GroupsServicer_to_server(GroupsService(self._api), server)
         add_QueuesServicer_to_server(QueuesService(self._api), server)
         add_SchedulingServicer_to_server(SchedulingService(self._api), server)
+        add_TransactionsServicer_to_server(TransactionsService(self._api), server)
         add_AdminServicer_to_server(AdminService(self._api, self._host), server)
         health_pb2_grpc.add_HealthServicer_to_server(HealthService(self._api.host), server)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)

@@ -1,4 +1,4 @@
-"""Committed offsets: OffsetCommit, OffsetFetch and OffsetDelete."""
+"""Committed offsets: OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from quorumlog.node.groups.kafka.messages import BatchResult, NamedPartition, Of
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
 from quorumlog.node.listeners.kafka.group_calls import by_topic, for_each, groups_api
+from quorumlog.node.listeners.kafka.transactions import producer_of
 
 
 def _offset_commit(call: Call) -> None:
     request = call.request
-    sender = Sender(request["member_id"], request["group_instance_id"] or "", request["generation_id_or_member_epoch"])
+    transaction = producer_of(call) if "producer_id" in request else None
+    generation = request["generation_id_or_member_epoch" if transaction is None else "generation_id"]
+    sender = Sender(request["member_id"], request["group_instance_id"] or "", generation)
     offsets = [
         Offset(
             topic["name"],
@@ -28,9 +31,11 @@ def _offset_commit(call: Call) -> None:
     ]
 
     def answer(result: BatchResult) -> None:
+        if transaction is not None and GroupError.STALE_MEMBER_EPOCH in (result.error, *result.errors):
+            result = BatchResult(GroupError.ILLEGAL_GENERATION)  # the one that makes producers abort and go on
         call.reply({"topics": _outcomes([offset[:2] for offset in offsets], result)})
 
-    groups_api(call).commit_offsets(request["group_id"], sender, offsets, call.then(answer))
+    groups_api(call).commit_offsets(request["group_id"], sender, offsets, call.then(answer), transaction)
 
 
 def _offset_fetch(call: Call) -> None:
@@ -52,7 +57,10 @@ def _offset_fetch(call: Call) -> None:
             if result.error:  # aiokafka ignores the group's error, and would reset its position
                 offsets = [Offset(*named) for named in wanted[name] or ()]
             done(
-                {"error_code": result.error, "topics": _topics((one.topic, _row(one, result.error)) for one in offsets)}
+                {
+                    "error_code": result.error,
+                    "topics": _topics((one.topic, _row(call, one, result.error)) for one in offsets),
+                }
             )
 
         groups_api(call).fetch_offsets(name, wanted[name], call.then(fetched))
@@ -70,7 +78,9 @@ def _is_librdkafka(call: Call) -> bool:
     return any(name in call.connection.client_software for name in ("rdkafka", "confluent-kafka"))
 
 
-def _row(offset: Offset, error: int) -> Message:
+def _row(call: Call, offset: Offset, error: int) -> Message:
+    if offset.unstable and call.request["require_stable"]:
+        offset, error = Offset(offset.topic, offset.partition), GroupError.UNSTABLE_OFFSET_COMMIT
     return {
         "partition_index": offset.partition,
         "committed_offset": offset.offset,
@@ -129,6 +139,37 @@ APIS: Final = (
         """,
         handle=_offset_commit,
         pipelined=True,
+    ),
+    Api(
+        key=28,
+        name="TxnOffsetCommit",
+        versions=(0, 3),
+        flexible_from=3,
+        request="""
+            transactional_id string
+            group_id string
+            producer_id int64
+            producer_epoch int16
+            generation_id int32 3+ default=-1
+            member_id string 3+
+            group_instance_id string 3+ null
+            topics []
+                name string
+                partitions []
+                    partition_index int32
+                    committed_offset int64
+                    committed_leader_epoch int32 2+ default=-1
+                    committed_metadata string null
+        """,
+        response="""
+            throttle_time_ms int32
+            topics []
+                name string
+                partitions []
+                    partition_index int32
+                    error_code int16
+        """,
+        handle=_offset_commit,
     ),
     Api(
         key=9,

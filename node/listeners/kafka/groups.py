@@ -19,27 +19,33 @@ from quorumlog.node.groups.kafka.messages import (
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
+from quorumlog.node.listeners.kafka.errors import text_of
 from quorumlog.node.listeners.kafka.group_calls import by_topic, for_each, groups_api
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClassicMember
 
 GROUP_KEY: Final = 0
+TRANSACTION_KEY: Final = 1
 
 
 def _find_coordinator(call: Call) -> None:
     def find(key: str, done: Callable[[Message], None]) -> None:
         def found(response: pb.FindCoordinatorResponse) -> None:
             node_id = response.coordinator.node_id
-            if (endpoint := call.brokers().get(node_id)) is None:
-                message = "the group has no coordinator now, or that node has no kafka_address"
+            if response.error.code and not response.error.retriable:
+                done(_no_coordinator(GroupError.INVALID_REQUEST, text_of(response.error)))
+            elif (endpoint := call.brokers().get(node_id)) is None:
+                message = "there is no coordinator now, or that node has no kafka_address"
                 done(_no_coordinator(GroupError.COORDINATOR_NOT_AVAILABLE, message))
             else:
                 done({"node_id": node_id, "host": endpoint.host, "port": endpoint.port})
 
         if call.request["key_type"] == GROUP_KEY:
             call.api.find_coordinator(call.context, pb.FindCoordinatorRequest(group=key), call.then(found))
+        elif call.request["key_type"] == TRANSACTION_KEY:
+            call.api.find_coordinator(call.context, pb.FindCoordinatorRequest(transactional_id=key), call.then(found))
         else:
-            done(_no_coordinator(GroupError.INVALID_REQUEST, "transactions and share groups are not supported"))
+            done(_no_coordinator(GroupError.INVALID_REQUEST, "share groups are not supported"))
 
     def answer(found: dict[str, Message]) -> None:
         call.reply({"coordinators": [{"key": key, **row} for key, row in found.items()]})

@@ -12,6 +12,7 @@ from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
 from quorumlog.node.listeners.kafka.partitions import partition_number, topic_name
+from quorumlog.node.listeners.kafka.transactions import init_transactions
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchHeader, seal
 from quorumlog.proto.errors import make_error
@@ -123,8 +124,7 @@ def _init_producer_id(call: Call) -> None:
             call.reply({"producer_id": response.producer_id, "producer_epoch": response.producer_epoch})
 
     if call.request["transactional_id"]:
-        call.connection.link.warn("transactions are not supported: remove transactional.id")
-        call.reply({"error_code": Code.UNSUPPORTED_VERSION})
+        init_transactions(call)
     else:
         call.api.init_producer(call.context, pb.InitProducerRequest(), on_response)
 

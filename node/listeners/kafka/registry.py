@@ -14,6 +14,7 @@ from quorumlog.node.listeners.kafka import (
     list_offsets,
     metadata,
     produce,
+    transactions,
 )
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
@@ -57,6 +58,7 @@ APIS: Final[dict[int, Api]] = {
     for api in (
         API_VERSIONS,
         *produce.APIS,
+        *transactions.APIS,
         *fetch.APIS,
         *list_offsets.APIS,
         *admin_configs.APIS,

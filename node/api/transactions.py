@@ -1,0 +1,45 @@
+"""The API of transactions. It follows the rules of `ClientApi`, which writes their records and offsets."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from quorumlog.node.api.client_api import ClientApi, Reply
+from quorumlog.node.api.context import RequestContext
+from quorumlog.proto import client_pb2 as pb
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionsApi:
+    """`new_epochs`: each transaction gets its own producer epoch. Kafka's protocol, as served here, cannot do that."""
+
+    api: ClientApi
+    new_epochs: bool = True
+
+    def init(
+        self, context: RequestContext, request: pb.InitTransactionsRequest, reply: Reply[pb.TransactionResponse]
+    ) -> None:
+        """Start an instance of a producer, and fence the previous one."""
+        with self.api.serving(context, "init_transactions") as broker:
+            broker.transactions.init(request, reply)
+
+    def add(
+        self, context: RequestContext, request: pb.AddToTransactionRequest, reply: Reply[pb.TransactionResponse]
+    ) -> None:
+        """Add partitions and groups."""
+        with self.api.serving(context, "add_to_transaction") as broker:
+            broker.transactions.add(request, reply)
+
+    def end(
+        self, context: RequestContext, request: pb.EndTransactionRequest, reply: Reply[pb.TransactionResponse]
+    ) -> None:
+        """Commit or abort."""
+        with self.api.serving(context, "end_transaction") as broker:
+            broker.transactions.end(request, reply, new_epoch=self.new_epochs)
+
+    def list(
+        self, context: RequestContext, request: pb.ListTransactionsRequest, reply: Reply[pb.ListTransactionsResponse]
+    ) -> None:
+        """The unfinished transactions that this node coordinates."""
+        with self.api.serving(context, "list_transactions") as broker:
+            broker.transactions.list_transactions(reply)
