@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from quorumlog.chaos.checkers import groups, leadership, losses, metadata, order, reads, register, replicas, values
+from quorumlog.chaos.checkers import (
+    groups,
+    leadership,
+    losses,
+    metadata,
+    order,
+    queues,
+    reads,
+    register,
+    replicas,
+    values,
+)
 from quorumlog.chaos.checkers.anomaly import Checker
 
 CHECKERS: Final[Mapping[str, Checker]] = {
@@ -35,5 +46,11 @@ CHECKERS: Final[Mapping[str, Checker]] = {
     "K31": groups.commit_skips,
     "K32": groups.redeliveries,
     "K33": metadata.decisions,
+    "Q1": queues.lost_messages,
+    "Q2": queues.unwanted_messages,
+    "Q3": queues.forgotten_acks,
+    "Q4": queues.wrong_leases,
+    "Q5": queues.wrong_timers,
+    "Q6": queues.wrong_order,
 }
 """K20 to K22 and K25 to K27 are about transactions, which there are none; K24 is counted where there are."""

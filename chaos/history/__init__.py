@@ -23,6 +23,9 @@ with any other `e` are for people. By function:
     committed     invoke: group    ok: offsets {tp: [off, tag]}
     init_pid      ok: pid, epoch
     meta          invoke: cmd, id, args    ok: result
+    queue         queue, value, action. By action: send (due, or half: "commit" | "rollback"), commit, rollback, ack,
+                  cancel (ok: cancelled); with "ok" alone: deliver (worker, partition, offset, token, attempt,
+                  redelivered, timestamp, key or priority), dead, end (left, attempts)
     final_read    a line with "ok" alone: node, tp, recs[[off, term, pid, epoch, seq, val, digest]], start, hw, commit;
                   with "fail" alone (node, tp) where it could not be read
     catalogue     a line with "ok" alone, in the end: node, version, told (the nodes and topics that it knows)

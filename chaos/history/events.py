@@ -177,6 +177,21 @@ class Meta(Operation):
 
 
 @dataclass(slots=True)
+class QueueEvent(Operation):
+    """Something that happened to a message of a work queue; `quorumlog.chaos.history` lists actions and details."""
+
+    action: str
+    queue: str
+    value: str
+    details: dict[str, Any]
+
+    @property
+    def message(self) -> tuple[str, str]:
+        """What identifies the message."""
+        return self.queue, self.value
+
+
+@dataclass(slots=True)
 class FinalRead(Operation):
     """All that one replica has of a partition after everything was healed; failed where it could not be read.
 
@@ -230,6 +245,7 @@ class History:
     committed_reads: list[Committed] = field(default_factory=list)
     producers: list[InitProducer] = field(default_factory=list)
     metas: list[Meta] = field(default_factory=list)
+    queue_events: list[QueueEvent] = field(default_factory=list)
     final_reads: list[FinalRead] = field(default_factory=list)
     catalogues: list[Catalogue] = field(default_factory=list)
     faults: list[Nemesis] = field(default_factory=list)

@@ -27,6 +27,7 @@ from quorumlog.chaos.history.events import (
     Poll,
     Position,
     Produce,
+    QueueEvent,
     Record,
 )
 from quorumlog.errors import InvalidRequest
@@ -146,6 +147,7 @@ class _Collector:
             "committed": self._committed,
             "init_pid": self._init_producer,
             "meta": self._meta,
+            "queue": self._queue_event,
             "final_read": self._final_read,
             "catalogue": self._catalogue,
             "nemesis": self._nemesis,
@@ -198,6 +200,7 @@ class _Collector:
         _sort(history.committed_reads)
         _sort(history.producers)
         _sort(history.metas)
+        _sort(history.queue_events)
         _sort(history.final_reads)
         _sort(history.catalogues)
         _sort(history.faults)
@@ -207,6 +210,11 @@ class _Collector:
 
     def _keep(self, text: str) -> str:
         return self._strings.setdefault(text, text)
+
+    def _queue_event(self, head: Head, began: Line, ended: Line) -> None:
+        details = {name: value for name, value in (began | ended).items() if name not in ("t", "p", "s", "e", "f")}
+        action, queue, value = (self._keep(details.pop(name)) for name in ("action", "queue", "value"))
+        self._history.queue_events.append(QueueEvent(*head, action, queue, value, details))
 
     def _produce(self, head: Head, began: Line, ended: Line) -> None:
         told = began | ended

@@ -40,6 +40,8 @@ def _words(operation: events.Operation) -> tuple[str, str]:
             return "a producer id", f"{producer_id}, epoch {epoch}"
         case events.Meta(command=command, arguments=arguments, result=result):
             return f"{command} {' '.join(str(value) for value in arguments.values())}", str(result)
+        case events.QueueEvent(action=action, queue=queue, value=value, details=details):
+            return f"{action} {value!r} in {queue}", str(details or "done")
         case events.FinalRead(tp=tp, node=node, records=records, committed=end):
             return f"{tp}, as node {node} has it", f"{_range(records)}, committed up to {end}"
         case events.Catalogue(node=node, version=version):

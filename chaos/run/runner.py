@@ -29,6 +29,7 @@ from quorumlog.chaos.workloads.groups import finish
 from quorumlog.chaos.workloads.producing import send_record
 from quorumlog.chaos.workloads.program import Orders as ClientOrders
 from quorumlog.chaos.workloads.program import Place, Stage, living
+from quorumlog.chaos.workloads.queues import create_queues, drain_queues
 from quorumlog.chaos.workloads.wire import Wire
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.util.clock import monotonic
@@ -134,6 +135,8 @@ class Run:
                     configs=workload.configs,
                     timeout=CREATE_SECONDS,
                 )
+            if "queues" in self._orders.workloads:
+                await create_queues(client, self._replicas)
 
     # ----------------------------------------------------------------------------------------------------- the trouble
 
@@ -236,13 +239,13 @@ class Run:
         return []
 
     async def _finish_groups(self, scene: Scene) -> None:
-        """Give each group one more member, which reads on to the end: whether it gets there is judged.
+        """Give each group and queue one more member, which reads on to the end: whether it gets there is judged.
 
         Raises:
             QuorumlogError: the client's own consumer has given up.
         """
         for workload in self._workloads:
-            if workload.groups:
+            if workload.groups or workload.name == "queues":
                 orders = ClientOrders(
                     directory=self._orders.directory,
                     bootstrap=tuple(_addresses(scene)),
@@ -252,6 +255,9 @@ class Run:
                     padding=workload.padding,
                     seed=self._rng.getrandbits(32),
                 )
+                if not workload.groups:
+                    await drain_queues(Stage(orders), CATCH_UP_SECONDS)
+                    continue
                 for group in await finish(Stage(orders), CATCH_UP_SECONDS):
                     self._say(f"group {group} has not caught up after {CATCH_UP_SECONDS:g} s")
 

@@ -9,7 +9,9 @@ from typing import Final
 from quorumlog.chaos.sim.checks.final import FinalChecks
 from quorumlog.chaos.sim.checks.invariants import Invariants
 from quorumlog.chaos.sim.checks.queues import occupied
+from quorumlog.chaos.sim.checks.work_queues import DEAD, TOPIC
 from quorumlog.chaos.sim.clients.load import GROUPS, Load
+from quorumlog.chaos.sim.clients.queue_load import QueueLoad
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.failures import NotConverged, Violation
 from quorumlog.chaos.sim.cluster.logs import committed_offsets
@@ -263,3 +265,26 @@ class Run:
 
     def _all_members(self) -> bool:
         return all(node.running for node in self.world.nodes.values() if not node.dead)
+
+
+class RunWithQueues(Run):
+    """A run that also has work queues and timers."""
+
+    def prepare(self) -> None:
+        """See Run."""
+        super().prepare()
+        steady_clocks = all(stroke.kind != "wall_jump" for stroke in self.schedule)
+        self._queues = QueueLoad(self.world, self.swarm.replicas, steady_clocks=steady_clocks)
+        self.invariants.commit_listeners.append(self._queues.checks.on_committed)
+        self.field.topics |= {TOPIC: 1, DEAD: 1}
+
+    def strike(self) -> None:
+        """See Run."""
+        self._queues.begin()
+        super().strike()
+        self._queues.end()
+
+    def converge(self) -> None:
+        """See Run."""
+        self._wait(lambda: self._queues.drained, "the work queues do not drain")
+        super().converge()

@@ -37,6 +37,12 @@ MUST_HAPPEN: Final = (
     "older_copies_refused",
     "records_given_up",
     "healed_without_some",
+    "jobs_acked",
+    "leases_lost",
+    "dead_letters",
+    "timers_fired",
+    "timers_cancelled",
+    "schedules_fired",
 )
 
 

@@ -13,6 +13,7 @@ from tests.chaos import breaking_groups, breaking_logs
 from tests.chaos.model import MS, World
 from tests.chaos.model_groups import lawful
 from tests.chaos.tape import Tape
+from tests.chaos.test_queue_checkers import CASES
 
 Breaker = Callable[[Tape], bool]
 
@@ -37,7 +38,7 @@ def code_of(breaker: Breaker) -> str:
 
 
 def test_every_code_is_broken() -> None:
-    assert {code_of(breaker) for breaker in BREAKERS} == set(CHECKERS)
+    assert {code_of(breaker) for breaker in BREAKERS} | {code for code, _ in CASES if code} == set(CHECKERS)
 
 
 @pytest.mark.parametrize("breaker", BREAKERS, ids=lambda breaker: breaker.__name__)

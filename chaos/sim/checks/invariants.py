@@ -32,7 +32,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from quorumlog.chaos.sim.checks.disk_checks import Folders, check_log, check_match, check_stable
@@ -76,6 +76,8 @@ class Invariants(Watcher):
         self.log_starts: dict[int, int] = {}
         self.replays: dict[tuple[bytes, int], Replay] = defaultdict(Replay)
         """By topic id and partition."""
+        self.commit_listeners: list[Callable[[Replica, Entry], None]] = []
+        """Called once for each entry of a partition."""
         self.checks = 0
         self._digests: dict[tuple[int, int], bytes] = {}
         self._entries: dict[tuple[int, int, int], tuple[bytes, int]] = {}
@@ -181,6 +183,8 @@ class Invariants(Watcher):
             entry = Entry(LogIndex(index), Term(header.term), header.kind, data)
             if wrong := replay.take(entry) or replay.compare(replica.partition):
                 self._fail(group_id, f"node {node_id} applies entry {index}: {wrong}")
+            for listener in self.commit_listeners:
+                listener(replica, entry)
 
     def _check_fencing(self, replica: Replica, header: EntryHeader, value: object) -> None:
         state = replica.machine.state_machine if isinstance(replica.machine, CommandMachine) else None

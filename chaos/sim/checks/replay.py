@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from quorumlog.chaos.sim.cluster.logs import Stored, records_of
 from quorumlog.node.replica.partition import PartitionMachine
-from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header
-from quorumlog.proto.batch import read_stored_header
+from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header, payload_of
+from quorumlog.proto.batch import BatchHeader, read_stored_header
+from quorumlog.proto.internal_pb2 import QueueCommand
 from quorumlog.raft import Entry, EntryKind
 
 
@@ -30,11 +31,16 @@ class Replay:
         header = decode_header(entry.data)
         if header.base_offset != self._next_offset:
             return f"a gap before offset {header.base_offset}"
+        if entry.kind is EntryKind.QUEUE:  # a delayed batch uses up sequence numbers too
+            store = QueueCommand.FromString(payload_of(entry.data)).timers.store
+            return self._take_batch(read_stored_header(store.batch_header), store.ids[0]) if store.batch_header else ""
         if entry.kind is not EntryKind.RECORDS:
             return ""
         self._entries.append(entry)
         self._next_offset += header.count
-        batch = read_stored_header(entry.data, HEADER_BYTES)
+        return self._take_batch(read_stored_header(entry.data, HEADER_BYTES), header.base_offset)
+
+    def _take_batch(self, batch: BatchHeader, base_offset: int) -> str:
         if not batch.producer_id:
             return ""
         epoch, batches = self._producers.get(batch.producer_id, (batch.producer_epoch, []))
@@ -44,7 +50,7 @@ class Replay:
             batches = []
         if batch.base_sequence != (batches[-1][0] + batches[-1][1] if batches else 0):
             return "a sequence is repeated or left out"
-        latest = batch.base_sequence, batch.count, header.base_offset
+        latest = batch.base_sequence, batch.count, base_offset
         self._producers[batch.producer_id] = batch.producer_epoch, [*batches[-4:], latest]
         return ""
 

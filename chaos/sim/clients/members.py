@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from quorumlog.chaos.sim.clients.producers import Metadata
-from quorumlog.chaos.sim.cluster.channel import Channel, GroupStream
+from quorumlog.chaos.sim.cluster.channel import Channel, Stream
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.swarm import BRIEF
 from quorumlog.chaos.sim.cluster.world import World
@@ -132,7 +132,7 @@ class SimMember(Fetcher):
         self._mute = False
         self.committed: dict[tuple[bytes, int], int] = {}
         self.errors: list[QuorumlogError] = []
-        self._stream: GroupStream | None = None
+        self._stream: Stream | None = None
         self._coordinator = ""
         self._failures = 0
         self._stint = 0
@@ -140,7 +140,7 @@ class SimMember(Fetcher):
         self._draining: dict[TopicPartition, Cursor] = {}
         self._settling: dict[int, Callable[[], None]] = {}
         self._backlog: list[Event] = []
-        self._unread: list[tuple[GroupStream, pb.GroupResponse]] = []
+        self._unread: list[tuple[Stream, pb.GroupResponse]] = []
         self._busy = False
         self._heard_at = 0.0
         self._find_coordinator()
@@ -214,7 +214,7 @@ class SimMember(Fetcher):
         self.member.connected()
         self._flush()
 
-    def _received(self, stream: GroupStream, response: pb.GroupResponse) -> None:
+    def _received(self, stream: Stream, response: pb.GroupResponse) -> None:
         if stream is not self._stream or self.dead:
             return
         if self.stuck:
@@ -234,12 +234,12 @@ class SimMember(Fetcher):
         self._work()
         self._flush()
 
-    def _on_error(self, stream: GroupStream, error: QuorumlogError) -> None:
+    def _on_error(self, stream: Stream, error: QuorumlogError) -> None:
         if not error.retriable and error.code not in ("UNKNOWN_MEMBER", "STALE_MEMBER_EPOCH"):
             self.errors.append(error)
         self._ended(stream, error.leader)
 
-    def _ended(self, stream: GroupStream, hint: str) -> None:
+    def _ended(self, stream: Stream, hint: str) -> None:
         if stream is not self._stream:
             return
         stream.break_off()

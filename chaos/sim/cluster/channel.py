@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.queues import WorkStream
 from quorumlog.node.api.streams import GroupSession
 from quorumlog.node.broker.broker import Broker
 from quorumlog.proto import client_pb2 as pb
@@ -22,6 +24,8 @@ CLIENTS = 0
 """Stands for all clients in `World.cut`: (CLIENTS, node) and (node, CLIENTS)."""
 
 Send = Callable[[ClientApi, Callable[[Any], None]], object]
+Serve = Callable[[ClientApi, Callable[[Any], None], Callable[[], None]], GroupSession | WorkStream]
+"""Opens the node's end of a stream, given how to send on it and how to close it."""
 
 
 class Call:
@@ -121,19 +125,26 @@ class Channel:
 
     def stream(
         self, address: str, on_message: Callable[[pb.GroupResponse], None], on_end: Callable[[], None]
-    ) -> GroupStream:
+    ) -> Stream:
         """Open a group session."""
-        return GroupStream(self.world, self.world.node_at(address), on_message, on_end)
+        return Stream(
+            self.world,
+            self.world.node_at(address),
+            lambda api, send, close: api.group_session(CALLER, send, close),
+            on_message,
+            on_end,
+        )
 
 
-class GroupStream:
-    """A stream between a member and a node, in order both ways. A message that is lost breaks it."""
+class Stream:
+    """A stream between a client and a node, in order both ways. A message that is lost breaks it."""
 
     def __init__(
         self,
         world: World,
         node: SimNode,
-        on_message: Callable[[pb.GroupResponse], None],
+        serve: Serve,
+        on_message: Callable[[Any], None],
         on_end: Callable[[], None],
     ) -> None:
         self.world = world
@@ -142,12 +153,13 @@ class GroupStream:
         self.sent_at = world.clock.now()
         self._on_message = on_message
         self._on_end = on_end
+        self._serve = serve
         self._session_id = node.session_id
         self._up = self._down = 0.0
-        self._session: GroupSession | None = None
+        self._session: GroupSession | WorkStream | None = None
         node.streams.append(self)
 
-    def write(self, request: pb.GroupRequest) -> None:
+    def write(self, request: pb.GroupRequest | pb.WorkRequest) -> None:
         """Send to the node."""
         world = self.world
         if not self.open:
@@ -155,44 +167,44 @@ class GroupStream:
         if world.rng.random() < world.faults.client_loss or (CLIENTS, self.node.node_id) in world.cut:
             self.break_off()
             return
-        if request.HasField("join") and world.rng.random() < LATE_JOINS * world.faults.late:
+        joins = isinstance(request, pb.GroupRequest) and request.HasField("join")
+        if joins and world.rng.random() < LATE_JOINS * world.faults.late:
             self.break_off()
             world.after(world.rng.uniform(0.0, 10 * PATIENCE_SECONDS), lambda: self._arrive_late(request))
             return
         self._up = max(self._up, world.clock.now() + delay(world))
         world.at(self._up, lambda: self._arrive(request) if self.open else None)
 
-    def _arrive_late(self, join: pb.GroupRequest) -> None:
+    def _arrive_late(self, join: Any) -> None:
         """The member has given the stream up long ago, and the node learns of that after the join."""
         self._arrive(join)
         self.world.after(self.world.rng.uniform(0.0, PATIENCE_SECONDS), self._tell_node)
 
-    def _arrive(self, request: pb.GroupRequest) -> None:
+    def _arrive(self, request: Any) -> None:
         broker = self._broker()
         if broker is None:
             return
         if self._session is None:
-            self._session = self.node.api.group_session(CALLER, self._send, self._close)
+            self._session = self._serve(self.node.api, self._send, self._close)
         session = self._session
         self.node.enter(lambda: session.on_request(request))
 
     def _broker(self) -> Broker | None:
         return self.node.broker if self.node.session_id == self._session_id else None
 
-    def _send(self, response: pb.GroupResponse) -> None:
+    def _send(self, response: object) -> None:
         world = self.world
         if not self.open:
             return
         if world.rng.random() < world.faults.client_loss or (self.node.node_id, CLIENTS) in world.cut:
             world.after(0.0, self.break_off)
             return
-        copy = pb.GroupResponse()
-        copy.CopyFrom(response)
+        sent = copy(response)
         self._down = max(self._down, world.clock.now() + delay(world))
 
         def arrive() -> None:
             if self.open:
-                self._on_message(copy)
+                self._on_message(sent)
 
         world.at(self._down, arrive)
 

@@ -1,0 +1,119 @@
+"""Work queues, delayed and half messages: Q1 to Q6.
+
+A deposed leader may still deliver, so deliveries are ordered by their tokens and not by their arrival.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator
+from itertools import pairwise
+
+from quorumlog.chaos.checkers.anomaly import Anomaly, anomaly
+from quorumlog.chaos.checkers.evidence import Evidence, topic_of
+from quorumlog.chaos.history.events import Operation, QueueEvent
+
+TIMESTAMP_RESOLUTION = 0.001
+
+
+def lost_messages(evidence: Evidence) -> Iterator[Anomaly]:
+    """Q1: a queue does not drain after healing, or a confirmed message was neither acked, dead nor cancelled."""
+    ends, sends, commits = _by_message(evidence, "end"), _by_message(evidence, "send"), _by_message(evidence, "commit")
+    excused = {*_by_message(evidence, "ack"), *_by_message(evidence, "dead")}
+    excused |= {key for key, one in _by_message(evidence, "cancel").items() if one.details.get("cancelled", True)}
+    excused |= {key for key, one in sends.items() if "half" in one.details and not (key in commits and commits[key].ok)}
+    for end in ends.values():
+        if end.details["left"]:
+            yield anomaly(evidence, "Q1", end.queue, "the queue does not drain", end)
+            continue
+        for (queue, value), send in _sends(evidence).items():
+            if queue == end.queue and send.ok and (queue, value) not in excused:
+                yield anomaly(evidence, "Q1", queue, f"{value} is gone without ack or dead letter", send, end)
+
+
+def unwanted_messages(evidence: Evidence) -> Iterator[Anomaly]:
+    """Q2: a message is delivered or dead-lettered that was not sent, or was refused, cancelled or never committed."""
+    sends = _sends(evidence)
+    withdrawn = {
+        one.message: one
+        for one in evidence.history.queue_events
+        if one.details.get("cancelled") or one.details.get("half") == "rollback"
+    }
+    for key, seen in (_by_message(evidence, "dead") | _by_message(evidence, "deliver")).items():
+        if key not in sends or sends[key].failed or key in withdrawn:
+            text = f"{seen.value} must not be in the queue"
+            yield anomaly(evidence, "Q2", seen.queue, text, sends.get(key), withdrawn.get(key), seen)
+
+
+def forgotten_acks(evidence: Evidence) -> Iterator[Anomaly]:
+    """Q3: a message is delivered after its ack: by token, behind one that was sent after the ack was confirmed."""
+    sends, acks = _sends(evidence), _by_message(evidence, "ack")
+    for deliveries in _deliveries(evidence, lambda _: ()):
+        latest: Operation | None = None
+        for one in deliveries:
+            if (ack := acks.get(one.message)) and latest and ack.completed < latest.invoked:
+                yield anomaly(evidence, "Q3", one.queue, f"{one.value} is delivered after its ack", ack, latest, one)
+            if (send := sends.get(one.message)) and (latest is None or send.invoked > latest.invoked):
+                latest = send
+
+
+def wrong_leases(evidence: Evidence) -> Iterator[Anomaly]:
+    """Q4: a token is given twice, a redelivery is not marked, or attempts fall or exceed the limit."""
+    limits = {end.queue: end.details["attempts"] for end in _by_message(evidence, "end").values()}
+    for first, *others in _deliveries(evidence, lambda one: tuple(one.details["token"])):
+        if others:
+            yield anomaly(evidence, "Q4", first.queue, "two deliveries have one token", first, *others)
+        if first.queue in limits and first.details["attempt"] > limits[first.queue]:
+            yield anomaly(evidence, "Q4", first.queue, f"{first.value} exceeds max_attempts", first)
+    for deliveries in _deliveries(evidence, lambda one: one.details["offset"]):
+        for before, one in pairwise(deliveries):
+            if not one.details["redelivered"] or one.details["attempt"] < before.details["attempt"]:
+                yield anomaly(evidence, "Q4", one.queue, f"a delivery of {one.value} is forgotten", before, one)
+
+
+def wrong_timers(evidence: Evidence) -> Iterator[Anomaly]:
+    """Q5: a message is appended twice, or before it is due by the cluster's clock."""
+    sends = _by_message(evidence, "send")
+    for first, *others in _deliveries(evidence, lambda one: one.value):
+        if (send := sends.get(first.message)) is None:
+            continue
+        if copies := [one for one in others if one.details["offset"] != first.details["offset"]]:
+            yield anomaly(evidence, "Q5", first.queue, f"{first.value} is appended twice", send, first, copies[0])
+        if first.details["timestamp"] + TIMESTAMP_RESOLUTION < (send.details.get("due") or 0):
+            yield anomaly(evidence, "Q5", first.queue, f"{first.value} is early", send, first)
+
+
+def wrong_order(evidence: Evidence) -> Iterator[Anomaly]:
+    """Q6: the messages of a key, or one worker's first deliveries of a priority, are out of order."""
+
+    def sequence(one: QueueEvent) -> Hashable:
+        if "key" in one.details:
+            return one.details["key"] or None
+        return None if one.details["redelivered"] else (one.details["worker"], one.details["priority"])
+
+    for deliveries in _deliveries(evidence, sequence):
+        for before, one in pairwise(deliveries):
+            if one.details["offset"] < before.details["offset"]:
+                yield anomaly(evidence, "Q6", one.queue, f"{before.value} overtakes {one.value}", before, one)
+
+
+def _by_message(evidence: Evidence, action: str) -> dict[tuple[str, str], QueueEvent]:
+    """For each message, the event of this kind that completed first."""
+    events = (one for one in evidence.history.queue_events if one.action == action)
+    return {one.message: one for one in sorted(events, key=lambda one: -one.completed)}
+
+
+def _sends(evidence: Evidence) -> dict[tuple[str, str], Operation]:
+    """An attached queue has the name of its topic."""
+    queues = {one.queue for one in evidence.history.queue_events}
+    produced = {(topic, value): one for value, one in evidence.writers.items() if (topic := topic_of(one.tp)) in queues}
+    return {**produced, **_by_message(evidence, "send")}
+
+
+def _deliveries(evidence: Evidence, group: Callable[[QueueEvent], Hashable]) -> list[list[QueueEvent]]:
+    """In token order, for each group within a partition. The group None is left out."""
+    groups = defaultdict(list)
+    for one in evidence.history.queue_events:
+        if one.action == "deliver" and (key := group(one)) is not None:
+            groups[one.queue, one.details["partition"], key].append(one)
+    return [sorted(events, key=lambda one: one.details["token"]) for events in groups.values()]

@@ -1,0 +1,186 @@
+"""The invariants of work queues and timers, checked at every commit and at every delivery that a leader decides.
+
+no loss       a message is settled only after an ack, or after its dead letter is committed; no trim passes it before
+no phantom    only what was sent is delivered, unchanged; nothing cancelled, unresolved or filtered out
+acks          a confirmed ack is committed, and neither that leader nor a later one delivers the message again
+leases        one holder within a term; tokens rise; no worker exceeds its prefetch
+attempts      they never fall or exceed the limit, and only the first delivery lacks `redelivered`
+order         first deliveries keep the order of their priority; with keys, the predecessor is settled
+timers        each fires once or is cancelled, never early, and keeps its record in the log until then
+
+`Invariants` compares the state of replicas, and `Run` waits for the queues to drain.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from functools import partial
+
+from quorumlog.chaos.sim.cluster.failures import Violation
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.core.queues.job import Job
+from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.handlers.partition_reader import entry_to_wire
+from quorumlog.node.queues.state import QueueState
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.scheduling.table import ENTRY
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import queue_headers as names
+from quorumlog.proto.rows import batch_to_rows
+from quorumlog.raft import Entry, EntryKind
+
+TOPIC = "jobs"
+DEAD = "jobs.dead"
+CRON = b"cron"
+
+
+@dataclass(slots=True)
+class Sent:
+    """What the sender knows about a record."""
+
+    record: pb.Record
+    due_ms: int = 0
+    unresolved: bool = False
+    cancelled: bool = False
+    appended: bool = False
+
+
+@dataclass(slots=True)
+class _Message:
+    record: pb.Record
+    priority: int
+    expires: bool
+    acked: bool = False
+    dead: bool = False
+    settled_term: int = 0
+    job: Job | None = None
+    deliveries: list[tuple[int, int, int, bool]] = field(default_factory=list)
+    """Term, serial, attempt and `redelivered`."""
+
+
+class QueueChecks:
+    """Follows the one partition of `TOPIC`. Raises Violation."""
+
+    def __init__(self, world: World, queues: list[pb.Queue]) -> None:
+        self.sent: dict[bytes, Sent] = {}
+        self._world = world
+        self._queues = {queue.name: queue for queue in queues}
+        self._messages: dict[str, dict[int, _Message]] = defaultdict(dict)
+        self._unsettled: dict[str, dict[int, _Message]] = defaultdict(dict)
+        self._next_serial: dict[tuple[str, int], int] = {}
+        self._group_id = self._cron_due_ms = self._cron_fired_ms = self._timers = 0
+
+    def require(self, holds: bool, what: str) -> None:
+        """Fail the run unless it holds."""
+        if not holds:
+            raise Violation(f"seed {self._world.seed}: {what}", self._group_id)
+
+    @property
+    def drained(self) -> bool:
+        """Whether every record was cancelled, or appended and settled."""
+        waiting = self._timers or any(self._unsettled.values())
+        return not waiting and all(one.appended or one.cancelled for one in self.sent.values())
+
+    def on_committed(self, replica: Replica, entry: Entry) -> None:
+        """An entry of a partition was applied for the first time."""
+        topic, machine = replica.descriptor.topic, replica.partition
+        if topic in (TOPIC, DEAD) and entry.kind is EntryKind.RECORDS:
+            batch = entry_to_wire(entry)
+            for record in batch_to_rows(batch, OPEN_LIMITS):
+                if topic == DEAD:
+                    self._on_dead_letter(record)
+                else:
+                    self._on_appended(record, batch.append_time_ms)
+        if topic != TOPIC or machine is None:
+            return
+        self._group_id, timers = replica.group_id, machine.timers
+        self._timers = len(timers.table)
+        self._cron_due_ms = next((one.due_ms for one in map(timers.table.get, timers.schedules) if one), 0)
+        self.require(timers.table.minimum(ENTRY) >= replica.log.first_index(), "a trim has passed a pending timer")
+        for name, queue in self._queues.items():
+            if (state := machine.queues.by_id.get(queue.queue_id)) is not None:
+                self._on_state(name, state, entry.term)
+            first = next(iter(self._unsettled[name]), machine.next_offset)
+            self.require(machine.log_start_offset <= first, f"a trim has passed the unsettled message {name}@{first}")
+
+    def _on_appended(self, record: pb.Record, append_ms: int) -> None:
+        if record.value == CRON:
+            self.require(self._cron_fired_ms < self._cron_due_ms <= append_ms, "a schedule fires twice, or early")
+            self._cron_fired_ms = self._cron_due_ms
+            self._world.count("schedules_fired")
+        else:
+            self.require(record.value in self.sent, f"nobody sent {record.value!r}")
+            sent, what = self.sent[record.value], f"{record.value!r} is appended"
+            self.require((record.key, record.headers) == (sent.record.key, sent.record.headers), f"{what} changed")
+            self.require(not sent.appended, f"{what} twice")
+            self.require(not (sent.cancelled or sent.unresolved), f"{what}, but is cancelled or unresolved")
+            self.require(append_ms >= sent.due_ms, f"{what} {sent.due_ms - append_ms} ms early")
+            sent.appended = True
+            self._world.count("timers_fired", bool(sent.due_ms))
+        headers = {header.name: header.value for header in record.headers}
+        for name, queue in self._queues.items():
+            if not queue.policy.tags or headers.get(names.TAG, b"").decode() in queue.policy.tags:
+                priority = min(int(headers.get(names.PRIORITY, 0)), queue.policy.max_priority)
+                message = _Message(record, priority, names.TTL in headers)
+                self._messages[name][record.offset] = self._unsettled[name][record.offset] = message
+
+    def _on_dead_letter(self, letter: pb.Record) -> None:
+        headers = {header.name: header.value for header in letter.headers}
+        message = self._messages[headers[names.DEAD_QUEUE].decode()][int(headers[names.DEAD_OFFSET])]
+        self.require(letter.value == message.record.value, f"the dead letter {letter.value!r} names another message")
+        self.require(message.expires or headers[names.DEAD_REASON] != b"expired", f"{letter.value!r} has no TTL")
+        message.dead = True
+        self._world.count("dead_letters")
+
+    def _on_state(self, name: str, state: QueueState, term: int) -> None:
+        cursors = {priority: backlog.cursor for priority, backlog in state.backlogs.items() if backlog.count}
+        for offset, message in list(self._unsettled[name].items()):
+            if offset < cursors.get(message.priority, state.scanned) and offset not in state.open:
+                self.require(message.acked or message.dead, f"{name}@{offset} is settled without ack or dead letter")
+                message.settled_term = term
+                del self._unsettled[name][offset]
+
+    def on_decided(self, name: str, new: pb.Deliveries) -> None:
+        """A leader sends deliveries, which may never arrive."""
+        term, policy = new.leader_epoch, self._queues[name].policy
+        self.require(new.first_serial >= self._next_serial.get((name, term), 0), f"tokens of {name} fall")
+        self._next_serial[name, term] = new.first_serial + len(new.records)
+        rows = zip(new.records, new.attempts, new.redelivered, strict=True)
+        for serial, (record, attempt, redelivered) in enumerate(rows, new.first_serial):
+            what = f"{name}@{record.offset} is delivered in term {term}"
+            self.require(record.offset in self._messages[name], f"{what}, but is uncommitted or filtered out")
+            message = self._messages[name][record.offset]
+            self.require(record == message.record, f"{what}, changed")
+            self.require(not 0 < message.settled_term <= term, f"{what}, but was settled in {message.settled_term}")
+            # By token, because a deposed leader may still deliver.
+            message.deliveries = sorted([*message.deliveries, (term, serial, attempt, redelivered)])
+            _, _, attempts, marks = zip(*message.deliveries, strict=True)
+            self.require(all(marks[1:]), f"{what}, and a redelivery is not marked: {message.deliveries}")
+            in_order = list(attempts) == sorted(attempts)
+            self.require(in_order and attempt <= policy.max_attempts, f"{what}, with attempts {attempts}")
+            earlier = [one for offset, one in self._unsettled[name].items() if offset < record.offset]
+            if policy.ordered_by_key and record.key:
+                self.require(all(one.record.key != record.key for one in earlier), f"{what}, ahead of its key")
+            elif not (policy.ordered_by_key or redelivered):  # the same step may go on to other workers
+                self._world.after(0, partial(self._check_order, message, earlier, what))
+
+    def _check_order(self, message: _Message, earlier: list[_Message], what: str) -> None:
+        same = (one for one in earlier if one.priority == message.priority)
+        self.require(all(one.deliveries or one.expires for one in same), f"{what}, ahead of an older message")
+
+    def on_received(self, job: Job) -> None:
+        """A worker has a job. Taking it from another one costs an attempt."""
+        message = self._messages[job.queue][job.offset]
+        other, message.job = message.job, job
+        if other is not None and other._future is None and other.token[0] == job.token[0]:
+            self.require(other.attempt != job.attempt, f"{job} has two holders")
+
+    def on_ack(self, job: Job) -> None:
+        """A worker is about to send an ack."""
+        self._messages[job.queue][job.offset].acked = True
+
+    def on_ack_confirmed(self, job: Job) -> None:
+        """It has the answer."""
+        self.require(job.offset not in self._unsettled[job.queue], f"the ack of {job} is confirmed but not committed")
+        self._world.count("jobs_acked")

@@ -1,0 +1,161 @@
+"""Two queues on one topic, their workers, and a sender of plain, delayed, scheduled and half messages."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from quorumlog.chaos.sim.checks.work_queues import CRON, DEAD, TOPIC, QueueChecks, Sent
+from quorumlog.chaos.sim.clients.workers import LEASE_SECONDS, SimWorker
+from quorumlog.chaos.sim.cluster.channel import Channel, Send
+from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.api.scheduling import SchedulingApi
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import queue_headers as names
+from quorumlog.proto.batch import header_of, seal
+from quorumlog.proto.rows import rows_to_batch
+
+TAGGED: Final = "tagged"
+WORKERS: Final = (TOPIC, TOPIC, TAGGED)
+BATCHES_PER_SECOND: Final = 2.0
+
+
+class QueueLoad:
+    """Without `steady_clocks` there is no backoff: a retry time from a clock that is a day ahead lasts a day."""
+
+    def __init__(self, world: World, replicas: int, *, steady_clocks: bool) -> None:
+        self._world = world
+        self._rng = rng = random.Random(world.rng.getrandbits(64))
+        self._channel = Channel(world)
+        self._leader = ""
+        self._calls = self._sequence = 0
+        self._sending = False
+        self._workers: list[SimWorker] = []
+        common = partial(
+            pb.QueuePolicy,
+            lease_ms=round(LEASE_SECONDS * 1000),
+            max_attempts=3,
+            backoff_min_ms=200 if steady_clocks else 0,
+            dead_letters=DEAD,
+        )
+        own, tagged = rng.sample([common(), common(max_priority=2), common(ordered_by_key=True)], 2)
+        tagged.tags.append("eu")
+        queues = [
+            self._create(pb.CreateQueueRequest(name=TOPIC, policy=own, replicas=replicas)),
+            self._create(pb.CreateQueueRequest(name=TAGGED, policy=tagged, topic=TOPIC)),
+        ]
+        self.checks = QueueChecks(world, queues)
+        self._producer = self._wait(lambda api, reply: api.init_producer(CALLER, pb.InitProducerRequest(), reply))
+
+    def _create(self, request: pb.CreateQueueRequest) -> pb.Queue:
+        response: pb.QueueResponse = self._wait(lambda api, reply: QueuesApi(api).change_queue(CALLER, request, reply))
+        return response.queue
+
+    def _wait(self, send: Send) -> Any:
+        responses: list[Any] = []
+        self._call(send, responses.append)
+        self._world.run_until(lambda: bool(responses), 20.0, "the queues are not set up")
+        return responses[0]
+
+    def _call(self, send: Send, done: Callable[[Any], None]) -> None:
+        """Repeat a request until it succeeds."""
+
+        def attempt() -> None:
+            self._channel.ask(self._leader or self._channel.anyone(), send, on_response, retry)
+
+        def retry(leader: str = "") -> None:
+            self._leader = leader
+            self._world.after(self._rng.uniform(0.0, 0.05 if leader else 0.4), attempt)
+
+        def on_response(response: Any) -> None:
+            if response.HasField("error"):
+                assert response.error.retriable, response.error
+                retry(response.error.leader.address)
+            else:
+                self._calls -= 1
+                done(response)
+
+        self._calls += 1
+        attempt()
+
+    def begin(self) -> None:
+        """Begin to send and work."""
+        self._sending = True
+        self._workers = [SimWorker(self._world, self.checks, queue, self._rng) for queue in WORKERS]
+        self._produce([pb.Record(value=CRON)], pb.DelayedBatch(schedule=pb.Schedule(name="tick", cron="*/4 * * * * *")))
+
+    def end(self) -> None:
+        """Send no more, and fail no more jobs."""
+        self._sending = False
+        for worker in self._workers:
+            worker.faulty = False
+
+    @property
+    def drained(self) -> bool:
+        """Whether nothing is left to do."""
+        return not self._calls and self.checks.drained
+
+    def _send(self) -> None:
+        rng = self._rng
+        if not self._sending:
+            self._resolve(pb.ResolveRequest(topic=TOPIC, delete_schedule="tick"), lambda _: None)
+            return
+        if rng.random() < 0.03:
+            position = rng.randrange(len(WORKERS))
+            self._workers[position].die()
+            self._workers[position] = SimWorker(self._world, self.checks, WORKERS[position], rng)
+        kind, batch = rng.random(), [self._record() for _ in range(rng.choice((1, 1, 2, 6)))]
+        delayed = None if kind < 0.5 else pb.DelayedBatch()
+        for sent in batch:
+            if delayed is not None and kind < 0.65:
+                delayed.checker, sent.unresolved = "sim", True
+            elif delayed is not None:
+                sent.due_ms = self._world.clock.wall_ms() + rng.randrange(rng.choice((1000, 1000, 15_000)))
+                delayed.at_ms.append(sent.due_ms)
+        self._produce([sent.record for sent in batch], delayed)
+
+    def _record(self) -> Sent:
+        rng = self._rng
+        record = pb.Record(value=b"job %d" % len(self.checks.sent), key=b"%d" % rng.randrange(8))
+        record.headers.add(name=names.PRIORITY, value=b"%d" % rng.randrange(3))
+        record.headers.add(name=names.TAG, value=rng.choice((b"eu", b"us", b"asia")))
+        if rng.random() < 0.1:
+            record.headers.add(name=names.TTL, value=b"200")
+        return self.checks.sent.setdefault(record.value, Sent(record))
+
+    def _produce(self, records: list[pb.Record], delayed: pb.DelayedBatch | None) -> None:
+        plain, request = rows_to_batch(pb.Rows(records=records), 1), pb.PartitionBatch(topic=TOPIC, delayed=delayed)
+        header = header_of(plain)._replace(producer_id=self._producer.producer_id, base_sequence=self._sequence)
+        (request if delayed is None else request.delayed).batch.CopyFrom(seal(header, plain.payload))
+        self._sequence += len(records)
+
+        def on_stored(result: pb.ProduceResult) -> None:
+            for timer_id, record in enumerate(records, result.base_offset):
+                sent = self.checks.sent.get(record.value)
+                if sent is not None and (sent.unresolved or (sent.due_ms and self._rng.random() < 0.4)):
+                    self._world.after(self._rng.random(), partial(self._decide, sent, timer_id))
+            self._world.after(self._rng.expovariate(BATCHES_PER_SECOND), self._send)
+
+        self._call(lambda api, reply: api.produce(CALLER, pb.ProduceRequest(batches=[request]), reply), on_stored)
+
+    def _decide(self, sent: Sent, timer_id: int) -> None:
+        request, possible = pb.ResolveRequest(topic=TOPIC, cancel=timer_id), [pb.ResolveResponse.CANCELLED]
+        if not sent.unresolved:
+            possible.append(pb.ResolveResponse.SENT)
+        elif self._rng.random() < 0.6:
+            request.commit, sent.unresolved, possible = timer_id, False, [pb.ResolveResponse.SENT]
+
+        def on_resolved(response: pb.ResolveResponse) -> None:
+            sent.cancelled = response.resolution == pb.ResolveResponse.CANCELLED
+            self.checks.require(response.resolution in possible, f"{sent.record.value!r} is resolved as {response}")
+            self.checks.require(not (sent.cancelled and sent.appended), f"{sent.record.value!r} is sent and cancelled")
+            self._world.count("timers_cancelled", sent.cancelled)
+
+        self._resolve(request, on_resolved)
+
+    def _resolve(self, request: pb.ResolveRequest, done: Callable[[pb.ResolveResponse], None]) -> None:
+        self._call(lambda api, reply: SchedulingApi(api).resolve(CALLER, request, reply), done)

@@ -1,0 +1,115 @@
+"""A queue worker under virtual time: the client's own session, on streams that may break."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from quorumlog.chaos.sim.checks.work_queues import QueueChecks
+from quorumlog.chaos.sim.cluster.channel import Channel, Stream
+from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.core.queues.job import Job, SettleFuture
+from quorumlog.core.queues.session import WorkSession
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.queues import QueuesApi, WorkStream
+from quorumlog.proto import client_pb2 as pb
+
+LEASE_SECONDS: Final = 2.0
+RENEW_SECONDS: Final = 0.6
+SILENCE_SECONDS: Final = 3.0
+
+
+class SimWorker:
+    """Acks most jobs. While it is `faulty` it also fails some, and freezes for longer than its lease."""
+
+    def __init__(self, world: World, checks: QueueChecks, queue: str, rng: random.Random) -> None:
+        self.faulty = True
+        self._world = world
+        self._checks = checks
+        self._rng = rng
+        self._channel = Channel(world)
+        source, prefetch = pb.QueuePartition(queue=queue), rng.choice((1, 3, 10))
+        self._session = WorkSession(source, rng.getrandbits(63) + 1, prefetch, lambda: None)
+        self._acks: dict[Job, SettleFuture] = {}
+        self._leader = ""
+        self._dead = False
+        self._frozen_until = 0.0
+        self._connect()
+        self._tick()
+
+    def die(self) -> None:
+        """End without settling anything."""
+        self._dead = True
+        self._stream.break_off()
+
+    def _connect(self) -> None:
+        if self._dead:
+            return
+        node, self._leader = self._world.node_at(self._leader or self._channel.anyone()), ""
+        self._heard_at, self._opened = self._world.clock.now(), False
+        self._stream: Stream = Stream(self._world, node, self._serve, self._on_response, self._on_end)
+        self._stream.write(self._session.open_request())
+        if node.broker is None:
+            self._stream.lose()
+
+    def _on_end(self) -> None:
+        self._world.after(self._rng.uniform(0.0, 0.3), self._connect)
+
+    def _serve(self, api: ClientApi, send: Callable[[pb.WorkResponse], None], _: object) -> WorkStream:
+        """The node's end. A run sends too little to need `on_written`."""
+
+        def watched(response: pb.WorkResponse) -> None:
+            if response.HasField("deliveries"):
+                self._checks.on_decided(self._session.source.queue, response.deliveries)
+            send(response)
+
+        return QueuesApi(api).work(CALLER, watched)
+
+    def _on_response(self, response: pb.WorkResponse) -> None:
+        if response.HasField("error"):
+            self._checks.require(response.error.retriable, f"a worker is refused: {response.error.message}")
+            self._leader = response.error.leader.address
+            self._stream.lose()
+            return
+        self._heard_at, self._opened = self._world.clock.now(), True
+        self._world.count("leases_lost", len(response.lost))
+        for job in self._session.on_response(response):
+            self._checks.on_received(job)
+            slow = self.faulty and self._rng.random() < 0.1
+            self._world.after(self._rng.uniform(0.0, 4.0 if slow else 0.03), partial(self._settle, job))
+        self._checks.require(len(self._session.held) <= self._session.prefetch, "a worker exceeds its prefetch")
+        for job in [job for job, future in self._acks.items() if future.done]:
+            del self._acks[job]
+            self._checks.on_ack_confirmed(job)
+        self._flush()
+
+    def _settle(self, job: Job) -> None:
+        if self._dead:
+            return
+        if self.faulty and self._rng.random() < 0.3:
+            failures: list[Callable[[], object]] = [job.nack, job.nack, job.release, job.reject]
+            self._rng.choice(failures)()
+        else:
+            self._checks.on_ack(job)
+            self._acks[job] = job.ack()
+        self._flush()
+
+    def _flush(self, *, renew: bool = False) -> None:
+        if self._opened and self._stream.open and self._world.clock.now() >= self._frozen_until:
+            while (request := self._session.next_request(renew=renew)) is not None:
+                self._stream.write(request)
+                renew = False
+
+    def _tick(self) -> None:
+        if self._dead:
+            return
+        now = self._world.clock.now()
+        if now > max(self._heard_at, self._frozen_until) + SILENCE_SECONDS:
+            self._stream.break_off()
+        if self.faulty and self._rng.random() < 0.02:
+            self._frozen_until = now + 1.5 * LEASE_SECONDS
+        self._flush(renew=True)
+        self._world.after(RENEW_SECONDS, self._tick)
