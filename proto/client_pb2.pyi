@@ -4093,6 +4093,7 @@ class WorkRequest(_message.Message):
     RENEW_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     RELEASE_ALL_FIELD_NUMBER: _builtins.int
+    LINGER_FIELD_NUMBER: _builtins.int
     credit: _builtins.int
     """so many more messages may be sent; negative takes credit back"""
     renew: _builtins.bool
@@ -4101,6 +4102,8 @@ class WorkRequest(_message.Message):
     """if set, answered in `committed`"""
     release_all: _builtins.bool
     """before closing: RELEASE what is still held, and take all credit back"""
+    linger: _builtins.bool
+    """nobody waits for `committed`: the commit may wait 20 ms for more acks"""
     @_builtins.property
     def open(self) -> Global___WorkOpen:
         """in the first request only"""
@@ -4121,10 +4124,11 @@ class WorkRequest(_message.Message):
         renew: _builtins.bool = ...,
         sequence: _builtins.int = ...,
         release_all: _builtins.bool = ...,
+        linger: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["open", b"open"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acks", b"acks", "credit", b"credit", "open", b"open", "release_all", b"release_all", "renew", b"renew", "sequence", b"sequence", "settlements", b"settlements"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acks", b"acks", "credit", b"credit", "linger", b"linger", "open", b"open", "release_all", b"release_all", "renew", b"renew", "sequence", b"sequence", "settlements", b"settlements"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,8 @@ RECONNECT_SECONDS: Final = 2.0
 """How long a new leader waits for the workers of the previous one."""
 LAZY_COMMIT_SECONDS: Final = 1.0
 """For progress that nobody waits for."""
+LINGER_SECONDS: Final = 0.02
+"""Between commits of acks that nobody waits for. A commit costs far more than a delivery."""
 RETRY_SECONDS: Final = 0.05
 TIMER_SECONDS_MAX: Final = 60.0
 """Due times are looked at this often, because the wall clock may jump."""
@@ -97,6 +99,7 @@ class Dispatcher:
         self._inherited_end = self._seen_end = log.end
         self._inherited: dict[int, int] = defaultdict(int)
         self._awaited_until = self._commit_at = inf
+        self._proposed_at = -inf
         self._admitted: deque[tuple[int, int]] = deque()
         """End offset and size of the batches that are not scanned yet, under `max_bytes`."""
         self.configure(queue, route)
@@ -282,10 +285,13 @@ class Dispatcher:
         now = self.clock.now()
         if self.backlogs.scanned != self._state.scanned or self.backlogs.taken != self._committed_taken:
             self._commit_at = min(self._commit_at, now + LAZY_COMMIT_SECONDS)
-        if not (self.table.needs_commit or self.workers.changes or self._commit_at <= now):
+        urgent, uncommitted = self.table.needs_commit, self.backlogs.taken - self._committed_taken
+        if 0 < self.table.lingering == len(self.table.after_commit) and uncommitted < self._window // 2:
+            urgent, self._commit_at = False, min(self._commit_at, self._proposed_at + LINGER_SECONDS)
+        if not (urgent or self.workers.changes or self._commit_at <= now):
             self.wake(self._commit_at - now)
             return
-        demand = self.workers.demand()
+        self._proposed_at, demand = now, self.workers.demand()
         window = min(WINDOW_MIN + 4 * demand, WINDOW_MAX) if demand else 0
         update = internal_pb2.QueueUpdate(queue_id=self.queue.queue_id, window=window)
         self.workers.write_changes(update)

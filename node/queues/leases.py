@@ -134,7 +134,8 @@ class Leases:
         if 0 < self.policy.max_attempts <= message.failures:
             self._table.kill(message, "max_attempts", error)
         else:
-            self._table.retry(message, self._clock.wall_ms() + delay_ms if delay_ms else 0)
+            # By the clock that releases it: the later one may be far ahead.
+            self._table.retry(message, self._clock.earlier_wall_ms() + delay_ms if delay_ms else 0)
 
     def release_all(self, holder: Holder) -> None:
         """Requeue what a holder has, without counting an attempt."""

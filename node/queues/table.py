@@ -34,6 +34,8 @@ class MessageTable:
         """Since the last update."""
         self.after_commit: list[Callable[[], None]] = []
         """Run once the next update is committed."""
+        self.lingering = 0
+        """How many of those are in no hurry."""
         self._changed: dict[int, Message] = {}
         self._settled: list[int] = []
         self._delayed: list[tuple[int, int]] = []
@@ -202,6 +204,6 @@ class MessageTable:
             message.stored = True
         update.settled.extend(self._settled)
         update.totals.update(self.totals)
-        actions = self.after_commit
+        actions, self.lingering = self.after_commit, 0
         self._changed, self._settled, self.totals, self.after_commit = {}, [], Counter(), []
         return actions

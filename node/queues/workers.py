@@ -117,6 +117,7 @@ class Workers:
         if request.sequence:
             response = pb.WorkResponse(committed=request.sequence, refused=refused)
             self._table.after_commit.append(partial(worker.send, response))
+            self._table.lingering += request.linger
         self.watch_leases()
         self._review(worker)
 

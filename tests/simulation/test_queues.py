@@ -266,3 +266,35 @@ def test_every_message_ends_acked_or_dead_across_failovers(seed):
     assert sorted([*dead, *acks]) == list(range(120))
     assert all(future.exception(0) is None for future in acks.values())
     assert len({replica_of(node).partition.snapshot() for node in world.nodes.values()}) == 1
+
+
+def test_acks_share_commits_until_the_program_waits_for_one(monkeypatch):
+    monkeypatch.setattr(dispatcher, "WINDOW_MAX", 100)
+    world, commits = with_queue(founded()), []
+    acked(world, produce(leader(world), batch([b"x"] * 30)))
+    work(world, worker := Worker(world, 1))
+    for _ in range(2):
+        before = replica_of(leader(world)).applied
+        for _ in range(12):
+            future = worker.jobs.pop().ack()
+            worker.step()
+            world.run(0.008)
+            worker.step()
+        work(world, worker)
+        future.result(0)
+        commits.append(replica_of(leader(world)).applied - before)
+    assert commits[0] < 9 < commits[1]
+
+
+def test_a_backoff_is_not_stretched_by_one_clock_that_is_ahead():
+    send(world := with_queue(founded(), backoff_min_ms=100), b"a")
+    down, ahead, right = world.nodes.values()
+    down.crash()
+    ahead.clock.set_wall_offset(3600)
+    for node in (ahead, right):
+        restart(world, node)
+    leader(world)
+    work(world, worker := Worker(world, 1), seconds=1)
+    worker.jobs[0].nack()
+    work(world, worker)
+    assert [job.attempt for job in worker.jobs] == [1, 2]

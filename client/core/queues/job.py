@@ -30,7 +30,8 @@ class Reject(Exception):
 class SettleFuture(Completion):
     """Done when an ack, nack, reject or release is committed: `result(timeout)` in threads, `await` in asyncio."""
 
-    __slots__ = ()
+    __slots__ = ("_session",)
+    _session: "WorkSession"
 
     def result(self, timeout: Timeout = None) -> None:
         """Wait for the commit.
@@ -45,10 +46,12 @@ class SettleFuture(Completion):
 
     def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does, and return the error instead of raising it."""
+        self._session.waited = True
         self.wait(timeout, "settling a job")
         return self.error
 
     def __await__(self) -> Generator[Any, None, None]:
+        self._session.waited = True
         yield from self.wait_async().__await__()
         self.result()
 

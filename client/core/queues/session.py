@@ -20,6 +20,8 @@ from quorumlog.util.process import PROCESS, check_process
 PREFETCH_MAX = 4096
 SETTLEMENTS_MAX = 1024
 """In one request."""
+LINGER_SETTLEMENTS_MAX = 64
+"""More are worth a commit of their own."""
 UNCONFIRMED_MAX = 4096
 """Settlements awaiting their commit; beyond it no credit is given."""
 
@@ -41,6 +43,8 @@ class WorkSession:
         self.decode_key: Callable[[bytes], Any] | None = None
         self.send_reply: Callable[[int, pb.ReplyRequest], ReplyFuture] | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.waited = False
+        """The program has waited for a settlement, so it probably will again."""
         self.drained = False
         """After `drain`: the node has confirmed that nothing is held any more."""
         self._worker_id = worker_id
@@ -57,7 +61,7 @@ class WorkSession:
         """Queue a settlement; None is an ack."""
         check_process(self._process, "job")
         future = SettleFuture()
-        future.loop = self.loop
+        future.loop, future._session = self.loop, self
         job._future, job._settlement = future, settlement
         self._outbox.append(job)
         if self._error is not None:
@@ -107,6 +111,7 @@ class WorkSession:
         if jobs or request.release_all:
             self._sequence = request.sequence = self._sequence + 1
             self._unconfirmed[self._sequence] = jobs
+            request.linger = not (self.waited or self._draining) and len(jobs) <= LINGER_SETTLEMENTS_MAX
         if request.release_all:
             self._last_sequence = self._sequence
             self.held.clear()
