@@ -255,7 +255,8 @@ class History:
     @property
     def appends(self) -> list[int]:
         """When batches and records were acknowledged, in order."""
-        return sorted(produce.completed for produce in self.produces if produce.ok)
+        sends = (one for one in self.queue_events if one.action == "send")
+        return sorted(one.completed for one in (*self.produces, *sends) if one.ok)
 
     @property
     def records_acked(self) -> int:

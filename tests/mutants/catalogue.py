@@ -30,7 +30,7 @@ SIMULATED: Final = (
 )
 """Classes whose mutants one of `CLUSTERS` has to kill, each one of them, whatever else kills it."""
 
-OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D8", "D9", "L4", "X1", "X2", "X5")
+OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D8", "D9", "L4", "X1", "X2", "X5", "Q1", "Q2", "Q3", "Q4", "Q5")
 """Classes that any test may kill."""
 
 
@@ -55,7 +55,7 @@ def read_mutant(path: Path) -> Mutant:
 
 def all_mutants() -> list[Mutant]:
     """All of them, class by class."""
-    order = {name: place for place, name in enumerate((*_sorted("R"), *_sorted("D"), *_sorted("L"), *_sorted("X")))}
+    order = {name: place for place, name in enumerate(one for letter in "RDLQX" for one in _sorted(letter))}
     return sorted(
         (read_mutant(path) for path in PATCHES.glob("*.patch")), key=lambda one: (order[one.bug_class], one.name)
     )
