@@ -13,6 +13,7 @@ from quorumlog.node.amqp.topology import TOPICS_EXCHANGE
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
+from quorumlog.node.broker.amqp.publisher import FAN_OUT_BYTES_MAX
 from quorumlog.node.broker.amqp.subscription import Action, Delivery, Subscription
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
@@ -21,7 +22,7 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import AmqpRequest
 from quorumlog.proto.relay_pb2 import Request
 
-__all__ = ["Action", "AmqpAdminApi", "AmqpSession", "Delivery", "Subscription"]
+__all__ = ["FAN_OUT_BYTES_MAX", "Action", "AmqpAdminApi", "AmqpSession", "Delivery", "Subscription"]
 
 OWNER_WAIT_SECONDS: Final = 3.0
 """How long a declaration waits for the silent node of a transient queue, before it replaces the queue."""
@@ -146,9 +147,9 @@ class AmqpSession:
         """A client whose node has died reconnects elsewhere, and declares its transient queues again."""
         cluster = self._cluster
         deadline = cluster.clock.now() + OWNER_WAIT_SECONDS
-        while (queue := cluster.routes.queue(self.vhost, name)) and not cluster.is_alive(
-            queue.node_id or cluster.node_id
-        ):
+        while (queue := cluster.routes.queue(self.vhost, name)) and queue.node_id:
+            if cluster.is_alive(queue.node_id) and not cluster.liveness.is_stopping(queue.node_id):
+                return
             if cluster.clock.now() >= deadline:
                 await cluster.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=[queue.definition])))
                 return

@@ -66,7 +66,7 @@ def other_protocol(first_bytes: bytes) -> str | None:
     if first_bytes.startswith(b"\x16\x03"):
         return "the client speaks TLS, but this port is plain text: turn TLS off in the client, or set tls on the node"
     if first_bytes == b"AMQP":
-        return "the client speaks AMQP: connect it to amqp_address, with protocol version 0-9-1"
+        return "the client speaks AMQP: connect it to amqp_address"
     if first_bytes == b"PRI ":
         return "the client speaks gRPC or HTTP/2: connect it to client_address"
     if first_bytes in (b"GET ", b"POST", b"PUT ", b"HEAD", b"OPTI", b"DELE", b"CONN", b"PATC"):

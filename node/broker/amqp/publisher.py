@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from quorumlog.node.amqp.dead_letters import make_dead_letter
 from quorumlog.node.amqp.message import KEYS_BYTES_MAX, from_record
 from quorumlog.node.amqp.routing import Queue, Target
+from quorumlog.node.amqp.tasks import Callback
 from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
 from quorumlog.node.broker.handlers.internal_producer import Done, InternalProducer
 from quorumlog.node.queues.dead_letters import Route
@@ -16,6 +18,9 @@ from quorumlog.proto.amqp_fields import to_text
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.proto.relay_pb2 import Request, Response
+
+FAN_OUT_BYTES_MAX: Final = 16 << 20
+"""Copies of one message that are in memory at a time."""
 
 
 class Publisher:
@@ -28,9 +33,14 @@ class Publisher:
     def publish(self, targets: list[Target], record: pb.Record, sender: int, done: Done) -> None:
         """Call `done` when all targets have answered, with the worst error. There must be a target.
 
-        Records without a key go to one partition for each `sender`, which keeps their order.
+        Records without a key go to one partition for each `sender`, which keeps their order. Copies beyond
+        FAN_OUT_BYTES_MAX are sent later, so the sender of such a message must wait for it.
         """
         if len(targets) > 1:
+            if (step := max(1, FAN_OUT_BYTES_MAX // record.ByteSize())) < len(targets):
+                steps = [targets[start : start + step] for start in range(0, len(targets), step)]
+                self._cluster.spawn(self._publish_in_steps(steps, record, sender, _after_all(len(steps), done)))
+                return
             done = _after_all(len(targets), done)
         for target in targets:
             stored = partial(self._on_stored, target, record, done)
@@ -45,6 +55,10 @@ class Publisher:
             else:
                 request.reply_to = target.name
             self._cluster.relay.call(target.node_id, request, partial(_on_relayed, stored))
+
+    async def _publish_in_steps(self, steps: list[list[Target]], record: pb.Record, sender: int, done: Done) -> None:
+        for targets in steps:
+            done(await Callback[pb.Error | None](partial(self.publish, targets, record, sender)))
 
     def _on_stored(self, target: Target, record: pb.Record, done: Done, error: pb.Error | None) -> None:
         if error is None or not isinstance(target, Queue):

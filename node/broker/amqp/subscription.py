@@ -71,6 +71,7 @@ class Subscription:
         self._exclusive = exclusive
         self._worker_id = cluster.new_id()
         self._refusal = ""
+        self._failing_since = 0.0
         self._session: Session | None = None
         self._stream_id = self._attempt = 0
         self._held: dict[Delivery, None] = {}
@@ -217,6 +218,8 @@ class Subscription:
             self._refusal = error.message
             self.end()
         else:
+            if not self._attempt:
+                self._failing_since = self._cluster.clock.now()
             self._attempt += 1
             self._send_soon(retry_seconds(self._attempt))
 
@@ -235,6 +238,12 @@ class Subscription:
         if self._cancelled:
             self._release_inbox()
         self._notify()
+
+    def check_available(self) -> None:
+        """Raise AmqpError after a long time without a leader. Otherwise a node that is cut off would starve clients."""
+        if self._attempt and not self.ended and self._cluster.clock.now() > self._failing_since + TIMEOUT_SECONDS:
+            self.end(orderly=False)
+            raise unavailable(f"queue {self.queue.name!r}")
 
     def check_leader(self) -> None:
         """A node that has died or is cut off cannot say that it no longer leads."""

@@ -193,7 +193,8 @@ class Connection:
             self._handshake.start()
         elif len(header) == len(PROTOCOL_HEADER):
             self._link.write(PROTOCOL_HEADER)
-            self._link.close(other_protocol(header[:4]) or f"the client sent {header!r}; this port speaks AMQP 0-9-1")
+            other = None if header.startswith(b"AMQP") else other_protocol(header[:4])
+            self._link.close(other or f"the client sent {header!r}; this port speaks AMQP 0-9-1")
             self._failed = True
             self._finish()
 

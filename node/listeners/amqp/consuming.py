@@ -283,6 +283,7 @@ class Consuming:
         for consumer in self._consumers.values():
             self._subscribe(consumer)
         for subscription, consumer in list(self._subscriptions.items()):
+            subscription.check_available()
             timeout_ms = consumer.queue.arguments.get("x-consumer-timeout", CONSUMER_TIMEOUT_MS)
             if subscription.ended:
                 self._forget(subscription)

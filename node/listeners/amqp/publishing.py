@@ -12,6 +12,7 @@ from quorumlog.node.amqp.errors import AmqpError, Code, from_error
 from quorumlog.node.amqp.message import KEYS_BYTES_MAX, Message
 from quorumlog.node.amqp.routing import REPLY_TO, Target
 from quorumlog.node.amqp.tasks import Callback, Task
+from quorumlog.node.api.amqp import FAN_OUT_BYTES_MAX
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import Method, add_content
 from quorumlog.proto import client_pb2 as pb
@@ -47,8 +48,7 @@ class Publishing:
             self._check_properties(message, keys)
         if (targets := self._client.session.route(message, keys, received_at)) is None:
             return self._publish_after_sync(message, keys, mandatory, received_at)
-        self._accept(message, targets, mandatory)
-        return None
+        return self.flush() if self._accept(message, targets, mandatory) else None
 
     async def _publish_after_sync(self, message: Message, keys: list[bytes], mandatory: bool, since: float) -> None:
         self._client.add_pending(size_bytes := len(message.body))
@@ -57,7 +57,8 @@ class Publishing:
                 await self._client.session.sync()
         finally:
             self._client.add_pending(-size_bytes)
-        self._accept(message, targets, mandatory)
+        if self._accept(message, targets, mandatory):
+            await self.flush()
 
     def _check_properties(self, message: Message, keys: list[bytes]) -> None:
         properties, principal = message.properties, self._client.principal
@@ -75,15 +76,17 @@ class Publishing:
                 raise _refused(f"the routing keys in CC and BCC have more than {KEYS_BYTES_MAX} bytes")
             message.change_headers({}, removed="BCC")
 
-    def _accept(self, message: Message, targets: list[Target], mandatory: bool) -> None:
+    def _accept(self, message: Message, targets: list[Target], mandatory: bool) -> bool:
+        """Returns whether the next message could overtake this one, and so must wait."""
         if self.transaction is None:
             self._store(message, targets, mandatory)
-        else:
-            self.transaction.append((message, targets, mandatory))
-            self._client.keep(_size_of(message) + 8 * len(targets))
+            return len(targets) > 1 and _size_of(message) * len(targets) > FAN_OUT_BYTES_MAX
+        self.transaction.append((message, targets, mandatory))
+        self._client.keep(_size_of(message) + 8 * len(targets))
+        return False
 
     def _store(self, message: Message, targets: list[Target], mandatory: bool) -> None:
-        client, size_bytes = self._client, _size_of(message) * len(targets)
+        client, size_bytes = self._client, min(_size_of(message) * len(targets), FAN_OUT_BYTES_MAX)
         self._last_tag += self.confirming
         if targets:
             done = partial(self._on_stored, self._last_tag, size_bytes)
@@ -166,7 +169,7 @@ class Publishing:
 
 
 def _size_of(message: Message) -> int:
-    return len(message.body) + len(message.encoded) + MESSAGE_OVERHEAD_BYTES
+    return len(message.body) + 2 * len(message.encoded) + MESSAGE_OVERHEAD_BYTES
 
 
 def _refused(message: str) -> AmqpError:

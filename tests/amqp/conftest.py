@@ -1,0 +1,20 @@
+"""One three-node cluster for the tests of this folder. They share it, so they use fresh names."""
+
+import pytest
+
+from tests.amqp.site import Site
+from tests.kafka.cluster import KafkaCluster
+
+
+@pytest.fixture(scope="package")
+def cluster():
+    with KafkaCluster() as started:
+        yield started
+        assert "Traceback" not in started.logs()
+
+
+@pytest.fixture
+def site(cluster):
+    made = Site([("127.0.0.1", int(address.split(":")[1])) for address in cluster.dev.amqp_addresses])
+    yield made
+    made.clean()

@@ -1,0 +1,67 @@
+"""The codec against pamqp, and topic matching against a plain recursive definition."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pamqp import commands, decode, encode, frame
+
+from quorumlog.node.amqp.matching import Binding, BindingIndex
+from quorumlog.node.listeners.amqp.codec import Method, decode_method, method_frame
+from quorumlog.proto.amqp_fields import Malformed, check_table, decode_table, encode_table, long_string
+
+TYPES = {"B": "octet", "H": "short", "-": "short", "I": "long", "Q": "longlong", "b": "bit", "n": "shortstr"}
+TYPES |= {"s": "shortstr", "L": "longstr", "T": "table"}
+NAMES = st.text(max_size=4)
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers(-(2**63), 2**63 - 1) | NAMES,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(NAMES, inner, max_size=3),
+    max_leaves=6,
+)
+
+
+def test_methods_have_the_layouts_of_the_specification():
+    for method in Method:
+        theirs = commands.INDEX_MAPPING[int.from_bytes(method.prefix)]
+        assert theirs.name.lower() == str(method).replace("-", "")
+        assert [TYPES[kind] for kind in method.layout] == [theirs.amqp_type(name) for name in theirs.attributes()]
+    data = frame.marshal(commands.Queue.Declare(queue="q", durable=True, nowait=True), 7)
+    method, arguments = decode_method(data[7:-1])
+    assert (arguments, method_frame(7, method, *arguments)) == (["q", False, True, False, False, True, b""], data)
+
+
+@given(st.dictionaries(NAMES, VALUES, min_size=1, max_size=3))
+def test_tables_agree_with_pamqp(table):
+    check_table(theirs := encode.field_table(table)[4:])
+    assert decode_table(theirs) == table == decode.field_table(long_string(encode_table(table)))[1]
+    with pytest.raises(Malformed):
+        check_table(theirs[:-1])
+
+
+def matches(pattern, key):
+    if pattern[:1] == ["#"]:
+        return any(matches(pattern[1:], key[skipped:]) for skipped in range(len(key) + 1))
+    return pattern[0] in ("*", key[0]) and matches(pattern[1:], key[1:]) if pattern and key else pattern == key
+
+
+def binding(words, name="q"):
+    return Binding("/", "x", str(name), False, ".".join(words).encode(), b"")
+
+
+KEYS = st.lists(st.lists(st.sampled_from("ab*#"), max_size=5), min_size=1, max_size=6)
+
+
+@given(KEYS, KEYS)
+def test_topic_patterns(patterns, keys):
+    index, bindings = BindingIndex("topic"), {binding(words, n): words for n, words in enumerate(patterns)}
+    for one in bindings:
+        index.add(one)
+    while bindings:
+        wanted = [one for one, words in bindings.items() if any(matches(words, key) for key in keys)]
+        assert sorted(index.match([".".join(key).encode() for key in keys], {})) == wanted
+        index.remove(bindings.popitem()[0])
+    assert not index._root.children
+
+
+def test_a_pattern_that_would_make_backtracking_endless():
+    (index := BindingIndex("topic")).add(binding("#a" * 63 + "b"))
+    assert [len(list(index.match([b"a." * 127 + last], {}))) for last in (b"a", b"b")] == [0, 1]

@@ -1,0 +1,98 @@
+"""An AMQP client on a simulated node. It is the `Link` of a real `Connection`, and reads the frames with pamqp."""
+
+from pamqp import frame as their_frame
+
+from quorumlog.node.amqp.message import Message
+from quorumlog.node.broker.core.request_memory import Account
+from quorumlog.node.listeners.amqp.codec import PROTOCOL_HEADER, Method, add_content, method_frame
+from quorumlog.node.listeners.amqp.connection import Connection
+from quorumlog.proto.amqp_fields import encode_table
+
+
+def publish_frames(body, key=b"t", exchange=b"", properties=b"\0\0", channel=1):
+    frames = [method_frame(channel, Method.BASIC_PUBLISH, exchange, key, False, False)]
+    add_content(frames, channel, Message(b"", b"", properties, {}, body), 131072)
+    return frames
+
+
+class AmqpClient:
+    listener, principal, writable, throttled, reading, closed = "amqp", None, True, False, True, False
+
+    def __init__(self, world, node, host="127.0.0.1"):
+        self.world, self.node, self.broker, self.host, self.account = world, node, node.broker, host, Account()
+        self.methods, self.deliveries, self.confirmed, self.warnings, self.heartbeats = [], [], set(), [], 0
+        self.connection = Connection(node.api, self.broker.config, self.broker.clock, self)
+
+    def write(self, data):
+        while data and not self.closed:
+            size, _, one = their_frame.unmarshal(data)
+            data = data[size:]
+            if one.name == "Basic.Deliver":
+                self.deliveries.append([one.delivery_tag, one.redelivered, b""])
+            elif one.name == "ContentBody":
+                self.deliveries[-1][2] += one.value
+            elif one.name == "Basic.Ack":
+                assert one.delivery_tag not in self.confirmed
+                self.confirmed.update(range(1 if one.multiple else one.delivery_tag, one.delivery_tag + 1))
+            elif one.name == "Heartbeat":
+                self.heartbeats += 1
+            elif one.name != "ContentHeader":
+                self.methods.append(one)
+
+    def set_reading(self, reading):
+        self.reading = reading
+
+    def call_later(self, seconds, action):
+        self.broker.timers.at(self.broker.clock.now() + seconds, action)
+
+    def warn(self, message):
+        self.warnings.append(message)
+
+    def close(self, reason=None):
+        if not self.closed:
+            self.closed = True
+            self.warn(reason)
+            self.call_later(0, self.connection.on_closed)
+
+    def feed(self, *frames):
+        self.connection.on_data(b"".join(frames))
+        self.node.pump()
+
+    def send(self, method, *arguments):
+        self.feed(method_frame(int(method.ids[0] != 10), method, *arguments))
+
+    def next(self):
+        self.world.run_until(lambda: bool(self.methods), 45, "no answer")
+        return self.methods.pop(0)
+
+    def call(self, method, *arguments):
+        self.send(method, *arguments)
+        return self.next()
+
+    def log_in(self):
+        self.feed(PROTOCOL_HEADER)
+        self.next()
+        properties = encode_table({"capabilities": {"connection.blocked": True, "consumer_cancel_notify": True}})
+        return self.call(Method.CONNECTION_START_OK, properties, "PLAIN", b"\0guest\0guest", b"")
+
+    def open(self, heartbeat=0):
+        self.log_in()
+        self.send(Method.CONNECTION_TUNE_OK, 0, 0, heartbeat)
+        self.call(Method.CONNECTION_OPEN, "/", b"", False)
+        assert self.call(Method.CHANNEL_OPEN, b"").name == "Channel.OpenOk"
+        return self
+
+    def declare(self, name="t", *, passive=False, exclusive=False, auto_delete=False, arguments=None):
+        flags = passive, True, exclusive, auto_delete, False
+        return self.call(Method.QUEUE_DECLARE, name, *flags, encode_table(arguments or {}))
+
+    def consume(self, name="t", prefetch=0):
+        self.call(Method.BASIC_QOS, 0, prefetch, False)
+        assert self.call(Method.BASIC_CONSUME, name, b"", False, False, False, False, b"").name == "Basic.ConsumeOk"
+
+    def publish(self, *bodies, **options):
+        self.feed(*(one for body in bodies for one in publish_frames(body, **options)))
+
+    def bodies(self, count):
+        self.world.run_until(lambda: len(self.deliveries) >= count, 45, "too few deliveries")
+        return [body for _, _, body in self.deliveries]

@@ -1,0 +1,231 @@
+"""AMQP on a simulated cluster: commits before answers, failover, lossy links, backpressure and bad input."""
+
+import random
+from dataclasses import replace
+from functools import reduce
+
+import pytest
+
+from quorumlog.node.broker.amqp import publisher
+from quorumlog.node.listeners.amqp import publishing
+from quorumlog.node.listeners.amqp.codec import CONTENT_HEADER, Method, frame, method_frame
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.proto.amqp_fields import encode_properties, encode_table, long_string
+from tests.simulation.amqp_client import AmqpClient, publish_frames
+from tests.simulation.scenes import founded, isolate, leader, others, replica_of, restart, values_on
+from tests.simulation.test_queues import transfer
+
+NUMBERS = [b"%d" % number for number in range(60)]
+CLOSE = Method.CONNECTION_CLOSE, 200, b"", 0, 0
+
+
+def with_queue(seed=1, **options):
+    """A cluster with the queue `t`, and a client on each node that does not lead it."""
+    world = founded(seed)
+    assert AmqpClient(world, world.nodes[1]).open().declare(**options).queue == "t"
+    return world, *(AmqpClient(world, node).open() for node in others(world, leader(world)))
+
+
+def test_confirms_and_close_ok_wait_for_the_commit_and_connections_share_a_batch():
+    world, careful, _ = with_queue()
+    hasty, silent = (AmqpClient(world, careful.node).open() for _ in range(2))
+    careful.call(Method.CONFIRM_SELECT, False)
+    careful.publish(NUMBERS[0])
+    world.run(1.5)
+    before = replica_of(leader(world)).raft.last_index
+    for node in world.nodes.values():
+        node.hold_syncs()
+    for client, bodies in (careful, NUMBERS[1:20]), (hasty, NUMBERS[20:40]), (silent, NUMBERS[40:]):
+        client.connection.on_data(b"".join(one for body in bodies for one in publish_frames(body)))
+    silent.close()
+    hasty.send(*CLOSE)
+    world.run(0.1)
+    assert (careful.confirmed, hasty.methods, replica_of(leader(world)).raft.last_index) == ({1}, [], before + 1)
+    for node in world.nodes.values():
+        node.release_syncs()
+    assert hasty.next().name == "Connection.CloseOk"
+    world.run(0.1)
+    assert (len(careful.confirmed), hasty.account.held_bytes, silent.account.held_bytes) == (20, 0, 0)
+    for node in world.nodes.values():
+        restart(world, node)
+    assert values_on(world, leader(world)) == NUMBERS
+
+
+def lose_relay_packets(world, rng):
+    send = world.send
+
+    def lossy(sender, peer, lane, packet):
+        segments = [one for one in packet.relay for _ in range(rng.choice((0, 1, 1, 1, 2)))]
+        send(sender, peer, lane, replace(packet, relay=segments))
+
+    world.send = lossy
+
+
+FAULTS = {
+    "crash": lambda world, _: leader(world).crash(),
+    "restart": lambda world, _: restart(world, leader(world)),
+    "isolate": lambda world, _: isolate(world, leader(world)),
+    "pause": lambda world, _: leader(world).pause(),
+    "transfer": lambda world, _: transfer(world, "t"),
+    "loss": lose_relay_packets,
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_clients_on_other_nodes_notice_nothing(fault, seed=1):
+    (world, writer, reader), rng = with_queue(seed), random.Random(seed)
+    writer.call(Method.CONFIRM_SELECT, False)
+    reader.consume(prefetch=8)
+    acked, fault_at = 1, rng.randrange(20, 40)  # the first delivery is held throughout
+    for step in range(2000):
+        writer.publish(*NUMBERS[step : step + 1])
+        while acked < len(reader.deliveries):
+            reader.send(Method.BASIC_ACK, acked := acked + 1, False)
+        world.run(rng.random() * (0.01 if step < 60 else 0.05))
+        if step == fault_at:
+            FAULTS[fault](world, rng)
+        if acked >= len(writer.confirmed) == 60:
+            break
+    reader.send(Method.BASIC_ACK, 1, False)
+    assert reader.call(*CLOSE).name == "Connection.CloseOk"
+    assert (reader.bodies(60), len(writer.confirmed), writer.declare().message_count) == (NUMBERS, 60, 0)
+
+
+def test_a_dead_node_gives_up_its_messages_and_transient_queues():
+    world, lost, other = with_queue(auto_delete=True)
+    for name in "mine", "forgotten":
+        lost.declare(name, exclusive=True)
+        lost.call(Method.QUEUE_BIND, name, "amq.topic", b"#", False, b"")
+    lost.consume()
+    other.publish(b"held")
+    lost.bodies(1)
+    (restored := Catalogue()).restore(other.broker.catalogue.snapshot())
+    assert restored.amqp.describe() == (topology := other.broker.catalogue.amqp).describe()
+    lost.node.crash()
+    world.run(1.5)
+    assert other.declare("mine", exclusive=True).queue == "mine"
+    other.consume()
+    assert (other.bodies(1), other.deliveries[0][1]) == ([b"held"], True)
+    other.close()
+    world.run_until(lambda: not topology.queues, 20, "queues are left")
+    assert not topology.describe().bindings
+
+
+@pytest.mark.slow
+def test_a_node_that_is_cut_off_tells_its_clients():
+    world, careful, _ = with_queue()
+    hasty, reader = (AmqpClient(world, careful.node).open() for _ in range(2))
+    careful.call(Method.CONFIRM_SELECT, False)
+    reader.consume()
+    isolate(world, careful.node)
+    careful.publish(b"a")
+    hasty.publish(b"b")
+    assert (hasty.call(*CLOSE).reply_code, careful.next().name, reader.next().reply_code) == (541, "Basic.Nack", 541)
+
+
+def test_backpressure_heartbeats_and_the_consumer_timeout():
+    world, writer, reader = with_queue(arguments={"x-consumer-timeout": 1000})
+    idle, reader.writable = AmqpClient(world, writer.node).open(heartbeat=1), False
+    reader.consume()
+    for owner, name, value in (writer.broker.gate, "disk_full", "full"), (writer.node.api.pool, "size_bytes_max", 0):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(owner, name, value)
+            writer.publish(b"x")
+            assert writer.next().name == "Connection.Blocked"
+        assert writer.next().name == "Connection.Unblocked"
+    assert (writer.declare(passive=True).message_count, reader.deliveries) == (2, [])
+    reader.writable = True
+    reader.connection.on_writable()
+    assert (reader.bodies(2), reader.next().reply_code) == ([b"x", b"x"], 406)
+    assert writer.declare(passive=True).message_count == 2
+    world.run_until(lambda: idle.closed, 5, "a silent client stays")
+    assert idle.heartbeats
+
+
+def test_a_wide_fan_out_keeps_its_order_and_transient_memory_is_bounded(monkeypatch):
+    for module in publisher, publishing:
+        monkeypatch.setattr(module, "FAN_OUT_BYTES_MAX", 10_000)
+    world, writer, reader = with_queue()
+    (transient := reader.broker.amqp._transient)._size_bytes_max = 30_000
+    reader.declare("small", exclusive=True)
+    for name in "t", "small":
+        reader.call(Method.QUEUE_BIND, name, "amq.fanout", b"", False, b"")
+    writer.call(Method.CONFIRM_SELECT, False)
+    writer.publish(*(bodies := [bytes(9000), b"x", bytes(9000), b"refused"]), exchange=b"amq.fanout")
+    assert (writer.next().delivery_tag, writer.confirmed) == (4, {1, 2, 3})
+    reader.consume("small")
+    assert reader.bodies(3) == bodies[:3]
+    reader.send(Method.BASIC_ACK, 0, True)
+    world.run_until(lambda: transient.size_bytes == 0, 5, "memory is not freed")
+
+
+@pytest.fixture(scope="module")
+def shared():
+    return with_queue()
+
+
+def header(size, channel=1):
+    return frame(2, channel, CONTENT_HEADER.pack(60, 0, size) + b"\0\0")
+
+
+def with_headers(table):
+    return publish_frames(b"", properties=encode_properties({"headers": table}))
+
+
+PUBLISH, _, BODY = publish_frames(b"xx")
+DEEP = reduce(lambda inner, _: b"\1aF" + long_string(inner), range(5000), b"")
+BAD = {
+    "huge frame": (501, [b"\1\0\1\xff\xff\xff\xff"]),
+    "frame end": (501, [PUBLISH[:-1], b"\0"]),
+    "frame type": (501, [frame(9, 1, b"")]),
+    "truncated method": (501, [frame(1, 1, PUBLISH[7:-3])]),
+    "truncated header": (501, [PUBLISH, frame(2, 1, b"\0")]),
+    "long body": (501, [PUBLISH, header(1), BODY]),
+    "deep arguments": (501, [method_frame(1, Method.QUEUE_UNBIND, "t", "x", b"", DEEP)]),
+    "deep headers": (501, with_headers(DEEP)),
+    "name": (502, [frame(1, 1, Method.BASIC_GET.prefix + b"\0\0\1\xff\0")]),
+    "a server's method": (503, [method_frame(1, Method.TX_COMMIT_OK)]),
+    "closed channel": (504, [method_frame(2, Method.TX_SELECT)]),
+    "second open": (504, [method_frame(1, Method.CHANNEL_OPEN, b"")]),
+    "body first": (505, [BODY]),
+    "no header": (505, [PUBLISH, BODY]),
+    "no body": (505, [PUBLISH, header(1), PUBLISH]),
+    "heartbeat on a channel": (505, [frame(8, 1, b"")]),
+    "endless transaction": (506, [method_frame(1, Method.TX_SELECT), *publish_frames(bytes(100_000)) * 12]),
+    "channel number": (530, [method_frame(2048, Method.CHANNEL_OPEN, b"")]),
+    "unknown method": (540, [frame(1, 1, b"\0\1\0\1")]),
+    "huge message": (406, [PUBLISH, header(2**63), BODY]),
+    "many routing keys": (406, with_headers(encode_table({"CC": ["." * 20_000]}))),
+}
+
+
+@pytest.mark.parametrize("case", BAD)
+def test_bad_frames_end_only_their_sender(shared, case):
+    (world, bystander, _), (code, frames) = shared, BAD[case]
+    client = AmqpClient(world, bystander.node).open()
+    client.connection._client.kept_bytes_max = 1 << 20
+    client.feed(*frames)
+    world.run(0.02)
+    closing = client.methods[-1]
+    assert (closing.name, closing.reply_code) == ("Channel.Close" if code < 500 else "Connection.Close", code)
+    client.close()
+    world.run_until(lambda: client.account.held_bytes == 0, 1, "memory is not freed")
+    assert bystander.declare().message_count == 0
+
+
+def test_refused_connections(shared, monkeypatch):
+    world, node = shared[0], shared[1].node
+    assert "only connect from localhost" in AmqpClient(world, node, "192.0.2.1").log_in().reply_text
+    monkeypatch.setattr(
+        node.broker, "config", replace(node.broker.config, amqp_remote_guest=True, handshake_timeout_seconds=1)
+    )
+    early, old, browser, mute = (AmqpClient(world, node, "192.0.2.1") for _ in range(4))
+    assert (early.log_in().name, early.call(Method.CHANNEL_OPEN, b"").reply_code) == ("Connection.Tune", 505)
+    old.log_in()
+    old.send(Method.CONNECTION_TUNE_OK, 0, 0, 0)
+    with monkeypatch.context() as patch:
+        patch.setattr(node.broker.catalogue, "feature_level", 3)
+        assert "quorumlog cluster upgrade" in old.call(Method.CONNECTION_OPEN, "/", b"", False).reply_text
+    browser.feed(b"GET / HTTP/1.1\r\n")
+    assert (browser.next().name, "speaks HTTP" in browser.warnings[0]) == ("ProtocolHeader", True)
+    world.run_until(lambda: mute.closed and early.closed, 5, "connections stay open")
