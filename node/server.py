@@ -28,6 +28,7 @@ from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.errors import PortTaken, StorageFailed
 from quorumlog.node.listeners.amqp.connection import Connection as AmqpConnection
+from quorumlog.node.listeners.amqp.overdraft import Overdraft
 from quorumlog.node.listeners.grpc.servers import Servers
 from quorumlog.node.listeners.kafka.listener import listen_for_kafka
 from quorumlog.node.metadata.features import NEWEST
@@ -145,7 +146,7 @@ class NodeServer:
         await self._servers.answer_clients()
         self._servers.listen_for_peers()
         await listen_for_kafka(self._tcp)
-        await self._tcp.listen("amqp", partial(AmqpConnection, self.api, config, self._clock))
+        await self._tcp.listen("amqp", partial(AmqpConnection, self.api, config, self._clock, Overdraft(self.api.pool)))
         descriptor = self._describe(opened.identity.incarnation)
         self._handshake = Handshake(descriptor, self._session_id, opened.lineage)
         self._bootstrap = ClusterBootstrap(

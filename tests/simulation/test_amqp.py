@@ -72,7 +72,8 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_clients_on_other_nodes_notice_nothing(fault, seed=1):
+@pytest.mark.parametrize("seed", [1])
+def test_clients_on_other_nodes_notice_nothing(fault, seed):
     (world, writer, reader), rng = with_queue(seed), random.Random(seed)
     writer.call(Method.CONFIRM_SELECT, False)
     reader.consume(prefetch=8)
@@ -100,7 +101,8 @@ def test_a_dead_node_gives_up_its_messages_and_transient_queues():
     other.publish(b"held")
     lost.bodies(1)
     (restored := Catalogue()).restore(other.broker.catalogue.snapshot())
-    assert restored.amqp.describe() == (topology := other.broker.catalogue.amqp).describe()
+    topology = other.broker.catalogue.amqp
+    assert restored.amqp.describe() == topology.describe()
     lost.node.crash()
     world.run(1.5)
     assert other.declare("mine", exclusive=True).queue == "mine"
@@ -157,6 +159,19 @@ def test_a_wide_fan_out_keeps_its_order_and_transient_memory_is_bounded(monkeypa
     assert reader.bodies(3) == bodies[:3]
     reader.send(Method.BASIC_ACK, 0, True)
     world.run_until(lambda: transient.size_bytes == 0, 5, "memory is not freed")
+
+
+def test_half_read_messages_that_fill_the_pool_do_not_block_each_other():
+    world, first, _ = with_queue()
+    first.node.api.pool.size_bytes_max = 8 << 20
+    unsent = {AmqpClient(world, first.node).open(): publish_frames(bytes(1 << 20)) for _ in range(6)}
+    for _ in range(100):
+        for client, frames in unsent.items():
+            if frames and client.reading:
+                client.feed(frames.pop(0))
+        world.run(0.01)
+    assert any(one.name == "Connection.Blocked" for client in unsent for one in client.methods)
+    assert first.declare().message_count == 6
 
 
 @pytest.fixture(scope="module")

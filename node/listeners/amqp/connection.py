@@ -21,6 +21,7 @@ from quorumlog.node.listeners.amqp.channel import Channel, as_amqp_error
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import FRAME_HEADER, PROTOCOL_HEADER, Method
 from quorumlog.node.listeners.amqp.handshake import Handshake
+from quorumlog.node.listeners.amqp.overdraft import Overdraft
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.net.link import Link, other_protocol
 from quorumlog.proto.amqp_headers import ENVELOPE_BYTES_MAX
@@ -51,12 +52,13 @@ class _State(IntEnum):
 class Connection:
     """The `StreamHandler` for AMQP clients."""
 
-    def __init__(self, api: ClientApi, config: NodeConfig, clock: Clock, link: Link) -> None:
+    def __init__(self, api: ClientApi, config: NodeConfig, clock: Clock, overdraft: Overdraft, link: Link) -> None:
         budgets, memory = budgets_of(config), Reservation(api.pool, link.account, BASE_BYTES)
         body_bytes_max = min(BODY_BYTES_MAX, budgets.request_bytes)
         kept_bytes_max = max(budgets.clients_bytes // 4, 2 * body_bytes_max)
         self._client = Client(link, clock, memory, self._defer, self._fail, body_bytes_max, kept_bytes_max)
         self._api = api
+        self._overdraft = overdraft
         self._link = link
         self._clock = clock
         self._context = RequestContext(link.listener, link.principal, memory)
@@ -131,7 +133,7 @@ class Connection:
             self._write()
         self._scheduled = scheduled
         unread_bytes = len(self._buffer) - self._position
-        self._paused = self._state < _State.CLOSING and (unread_bytes > READ_AHEAD_BYTES or self._short_of_memory)
+        self._paused = self._state < _State.CLOSING and (unread_bytes > READ_AHEAD_BYTES or self._short_of_memory())
         self._link.set_reading(not self._paused)
         if (throttled := self._link.throttled) or self._blocked or self._paused:
             self._retry_later()
@@ -143,9 +145,13 @@ class Connection:
             self._retrying = True
             self._link.call_later(RETRY_SECONDS, self._retry)
 
-    @property
     def _short_of_memory(self) -> bool:
-        return not self._client.memory.has_room and not self._disconnected
+        client = self._client
+        short = not client.memory.has_room and not self._disconnected
+        if short and self._link.writable and not client.pending_bytes:  # only reading on can free what it holds
+            return not self._overdraft.allows(self, self._clock.now())
+        self._overdraft.release(self)
+        return short
 
     def _work(self) -> bool:
         """Work for one time slice. Returns whether work is left."""
@@ -167,7 +173,7 @@ class Connection:
         return self._client.pending_bytes >= PENDING_BYTES_MAX or self._state is _State.OPENING
 
     def _read_frames(self, deadline: float) -> bool:
-        if self._short_of_memory:
+        if self._short_of_memory():
             self._set_blocked("low on memory")
             return False
         disk_full = self._session is not None and self._session.disk_full and not self._disconnected
