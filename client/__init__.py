@@ -27,6 +27,7 @@ from quorumlog.util import process as _process  # noqa: F401 - notices forks fro
 
 if TYPE_CHECKING:
     from quorumlog import aio
+    from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpQueue, AmqpTopology
     from quorumlog.codecs import JSON, Codec
     from quorumlog.core.queues.job import Job, Reject, SettleFuture
     from quorumlog.core.queues.settings import QueueDescription, QueueInfo
@@ -97,6 +98,7 @@ if TYPE_CHECKING:
     from quorumlog.waiting import Wait
 
 _HOMES = {
+    "aio.amqp": ("AmqpBinding", "AmqpExchange", "AmqpQueue", "AmqpTopology"),
     "codecs": ("JSON", "Codec"),
     "core.queues.job": ("Job", "Reject", "SettleFuture"),
     "core.queues.settings": ("QueueDescription", "QueueInfo"),
@@ -193,6 +195,10 @@ def __dir__() -> list[str]:
 __all__ = [
     "JSON",
     "AlreadyResolved",
+    "AmqpBinding",
+    "AmqpExchange",
+    "AmqpQueue",
+    "AmqpTopology",
     "AppendedRange",
     "BatchCorrupt",
     "BulkFuture",

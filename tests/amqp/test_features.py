@@ -146,7 +146,8 @@ def test_virtual_hosts_and_the_command_line(site, cluster):
 @pytest.mark.slow
 def test_a_certificate_names_the_user_and_a_stopping_node_says_so(tmp_path):
     (port,), pki = free_ports(1), tmp_path / "pki"
-    with contextlib.closing(LocalCluster(tmp_path / "nodes", 1)) as nodes:
+    with contextlib.ExitStack() as stack:
+        stack.callback((nodes := LocalCluster(tmp_path, 1)).clean_up)
         node, program, own = nodes.node(1), Program(nodes.bootstrap), pki / "client-app"
         program.run("cert", pki, "--node=1=127.0.0.1", "--client=app")
         node.configure(tls=pki / "node-1", amqp_address=f"127.0.0.1:{port}")

@@ -123,11 +123,7 @@ def test_queued_celery_tasks_finish_when_the_node_of_queue_and_worker_is_killed(
     (done := tmp_path / "done").touch()
     with LocalCluster() as nodes:
         urls = nodes.amqp_urls
-        run(
-            tmp_path,
-            urls[0],
-            "from tasks import *\nwith app.connection() as c:\n for n in range(1000): note.apply_async((n,), connection=c)",
-        )
+        run(tmp_path, urls[0], "from tasks import *\nfor n in range(1000): note.delay(n)")
         first = nodes.leader("celery") - 1
         with celery_worker(tmp_path, ";".join(urls[first:] + urls[:first])):
             until(lambda: len(done.read_text().split()) >= 250, "the first tasks")

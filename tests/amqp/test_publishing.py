@@ -201,10 +201,21 @@ def test_properties_and_tables(site):
         "time": dt.datetime(2020, 1, 2, 3, 4, 5, tzinfo=dt.UTC),
     }  # fmt: skip
     sent = {
-        "content_type": "text/plain", "content_encoding": "utf-8", "headers": table, "delivery_mode": 2, "priority": 3,
-        "correlation_id": "c", "reply_to": "r", "expiration": "600000", "message_id": "m", "timestamp": 1577934245, "type": "t",
-        "user_id": "guest", "app_id": "a", "cluster_id": "x",
-    }  # fmt: skip
+        "content_type": "text/plain",
+        "content_encoding": "utf-8",
+        "headers": table,
+        "delivery_mode": 2,
+        "priority": 3,
+        "correlation_id": "c",
+        "reply_to": "r",
+        "expiration": "600000",
+        "message_id": "m",
+        "timestamp": 1577934245,
+        "type": "t",
+        "user_id": "guest",
+        "app_id": "a",
+        "cluster_id": "x",
+    }
     channel.basic_publish("", queue, b"full", Props(**sent))
     channel.basic_publish("", queue, b"bare")
     full, bare = take(channel, queue)[1], take(channel, queue)[1]

@@ -19,7 +19,7 @@ from quorumlog.testing.cluster import DevCluster
 from tests.docs.markdown import FENCE, ROOT, files
 
 # The first node's port in `quorumlog dev`, by the setting that holds the address.
-DEV_PORTS = {"client_address": 7070, "kafka_address": 9092}
+DEV_PORTS = {"client_address": 7070, "kafka_address": 9092, "amqp_address": 5672}
 END_OF_BLOCK = "--- end of block ---"
 
 
@@ -50,6 +50,7 @@ def with_addresses(code, addresses):
         assert int(found[1]) in addresses, f"the test cluster has nothing for {found[0]}: see DEV_PORTS"
         return addresses[int(found[1])]
 
+    code = code.replace('ConnectionParameters("localhost")', 'URLParameters("amqp://localhost:5672")')  # pika's default
     return re.sub(r"(?:localhost|127\.0\.0\.1):(\d+)", replace, code)
 
 

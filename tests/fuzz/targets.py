@@ -13,6 +13,11 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from quorumlog.node.amqp.arguments import checked_arguments, policy_of
+from quorumlog.node.amqp.dead_letters import make_dead_letter
+from quorumlog.node.amqp.errors import AmqpError
+from quorumlog.node.amqp.message import from_record
+from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.broker.handlers.down_conversion import down_convert
 from quorumlog.node.config.settings import ConfigError
@@ -20,6 +25,7 @@ from quorumlog.node.config.sources import load_config
 from quorumlog.node.coordination import commands, wire
 from quorumlog.node.errors import EntryCorrupt, StorageCorrupt
 from quorumlog.node.groups.state import GroupsState
+from quorumlog.node.listeners.amqp.codec import decode_method, method_frame
 from quorumlog.node.listeners.kafka.batches import parse_batch, to_kafka
 from quorumlog.node.listeners.kafka.codec import ProtocolError, Reader, decoder, encoder
 from quorumlog.node.listeners.kafka.registry import APIS
@@ -30,6 +36,8 @@ from quorumlog.node.state_machine import UnknownCommand
 from quorumlog.node.storage.datadir import identity, votes, watermark
 from quorumlog.node.storage.log import entry
 from quorumlog.proto import client_pb2, peer_pb2
+from quorumlog.proto.amqp_fields import decode_table
+from quorumlog.proto.amqp_headers import ENVELOPE, set_plain_headers
 from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, seal, unpack_stored
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, inflate
 from quorumlog.proto.crc32c import crc32c
@@ -195,6 +203,27 @@ def kafka_batch(data: bytes) -> None:
         assert sum(parse_batch(b"".join(one), OPEN_LIMITS)[0].count for one in to_kafka(either, 0, 99)) == header.count
 
 
+def amqp_method(data: bytes) -> None:
+    """What can be read can be written, and read again. Its tables make a queue's policy, or are refused."""
+    try:
+        method, arguments = decode_method(data)
+    except AmqpError:
+        return
+    assert decode_method(method_frame(1, method, *arguments)[7:-1]) == (method, arguments)
+    if method.layout.endswith("T"):
+        with suppress(AmqpError):
+            policy_of(client_pb2.AmqpQueue(arguments=checked_arguments(decode_table(arguments[-1]))))
+
+
+def amqp_message(data: bytes) -> None:
+    """Whatever a record's AMQP header holds, every protocol can read it, and it can be dead-lettered."""
+    record = client_pb2.Record(headers=[client_pb2.Header(name=ENVELOPE, value=data)])
+    message = from_record(record, b"q")
+    make_dead_letter(message, Queue("q", arguments={"x-dead-letter-exchange": "x"}), "expired", 0)
+    assert from_record(message.to_record(), b"q") == message
+    set_plain_headers(record)
+
+
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     target.__name__: target
     for target in (
@@ -212,5 +241,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
         settings,
         kafka_request,
         kafka_batch,
+        amqp_method,
+        amqp_message,
     )
 }

@@ -14,6 +14,7 @@ spec:
   ports:
     - { name: client, port: 7070, targetPort: client }
     - { name: kafka, port: 9092, targetPort: kafka }
+    - { name: amqp, port: 5671, targetPort: amqp }
     - { name: peer, port: 7170, targetPort: peer }
 ---
 {{- end }}
@@ -30,6 +31,7 @@ spec:
   ports:
     - { name: client, port: 7070, targetPort: client }
     - { name: kafka, port: 9092, targetPort: kafka }
+    - { name: amqp, port: 5671, targetPort: amqp }
     - { name: peer, port: 7170, targetPort: peer }
     - { name: http, port: 7270, targetPort: http }
 ---
@@ -44,3 +46,4 @@ spec:
   ports:
     - { name: client, port: 7070, targetPort: client }
     - { name: kafka, port: 9092, targetPort: kafka }
+    - { name: amqp, port: 5671, targetPort: amqp }

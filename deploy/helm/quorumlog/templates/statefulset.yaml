@@ -93,6 +93,7 @@ spec:
             - { name: QUORUMLOG_HOST, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: QUORUMLOG_CLIENT_ADVERTISED, value: "$(POD).{{ $domain }}:7070" }
             - { name: QUORUMLOG_PEER_ADVERTISED, value: "$(POD).{{ $domain }}:7170" }
+            - { name: QUORUMLOG_AMQP_ADDRESS, value: "0.0.0.0:5671" }
             - { name: QUORUMLOG_KAFKA_ADDRESS, value: "0.0.0.0:9092" }
             - { name: QUORUMLOG_KAFKA_ADVERTISED, value: "$(POD).{{ $domain }}:9092" }
             - { name: QUORUMLOG_PEERS, value: "{{ $name }}-nodes.{{ $domain }}:7170" }
@@ -101,7 +102,7 @@ spec:
             - { name: QUORUMLOG_MEMORY_BYTES, valueFrom: { resourceFieldRef: { resource: limits.memory } } }
             {{- end }}
             {{- range $key, $value := .Values.settings }}
-            {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "kafka_address" "kafka_advertised" "peers" "tls") }}
+            {{- if has $key (list "node_id" "data" "host" "rack" "client_advertised" "peer_advertised" "kafka_address" "kafka_advertised" "amqp_address" "peers" "tls") }}
             {{- fail (printf "settings.%s is set by the chart, for each pod: leave it out" $key) }}
             {{- end }}
             {{- /* By JSON, or a large whole number would be written with an exponent. */}}
@@ -111,6 +112,7 @@ spec:
           ports:
             - { name: client, containerPort: 7070 }
             - { name: kafka, containerPort: 9092 }
+            - { name: amqp, containerPort: 5671 }
             - { name: peer, containerPort: 7170 }
             - { name: http, containerPort: 7270 }
           # The peer port opens when the start is over. /livez answers earlier, and then falls silent while RocksDB
