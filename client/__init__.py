@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from quorumlog.core.queues.settings import QueueDescription, QueueInfo
     from quorumlog.descriptions import (
         ClusterStatus,
+        CompactionStatus,
         ConfigEntry,
         Finding,
         GroupDescription,
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
         NotCoordinator,
         NotLeader,
         NotYetAvailable,
+        OffsetConflict,
         OffsetOutOfRange,
         Outcome,
         QueueExists,
@@ -94,7 +96,7 @@ if TYPE_CHECKING:
         TopicPartition,
         UnresolvedMessage,
     )
-    from quorumlog.sync import Checker, Client, Consumer, HalfMessage, Producer, Worker, connect
+    from quorumlog.sync import Checker, Client, Consumer, HalfMessage, Producer, Table, Worker, connect
     from quorumlog.waiting import Wait
 
 _HOMES = {
@@ -104,6 +106,7 @@ _HOMES = {
     "core.queues.settings": ("QueueDescription", "QueueInfo"),
     "descriptions": (
         "ClusterStatus",
+        "CompactionStatus",
         "ConfigEntry",
         "Finding",
         "GroupDescription",
@@ -139,6 +142,7 @@ _HOMES = {
         "NotCoordinator",
         "NotLeader",
         "NotYetAvailable",
+        "OffsetConflict",
         "OffsetOutOfRange",
         "Outcome",
         "QueueExists",
@@ -166,7 +170,7 @@ _HOMES = {
         "TopicPartition",
         "UnresolvedMessage",
     ),
-    "sync": ("Checker", "Client", "Consumer", "HalfMessage", "Producer", "Worker", "connect"),
+    "sync": ("Checker", "Client", "Consumer", "HalfMessage", "Producer", "Table", "Worker", "connect"),
     "waiting": ("Wait",),
 }
 # gRPC reads this when it is loaded. Its fork handlers sometimes crash the child, which uses `aio.http2` anyway.
@@ -207,6 +211,7 @@ __all__ = [
     "Closed",
     "ClusterStatus",
     "Codec",
+    "CompactionStatus",
     "ConfigEntry",
     "ConnectionFailed",
     "Consumer",
@@ -235,6 +240,7 @@ __all__ = [
     "NotLeader",
     "NotYetAvailable",
     "Offset",
+    "OffsetConflict",
     "OffsetOutOfRange",
     "Outcome",
     "PartitionDescription",
@@ -256,6 +262,7 @@ __all__ = [
     "Schedule",
     "SendFuture",
     "SettleFuture",
+    "Table",
     "Throttled",
     "TimedOut",
     "TopicDescription",

@@ -102,6 +102,20 @@ class PeerDescription:
 
 
 @dataclass(frozen=True, slots=True)
+class CompactionStatus:
+    """How far a partition is compacted. The records below `offset` take `size_bytes`.
+
+    On the leader, `progress` goes from 0 to 1 during a pass, and `problem` says why none can run.
+    """
+
+    offset: int
+    size_bytes: int
+    passes: int
+    progress: float | None
+    problem: str
+
+
+@dataclass(frozen=True, slots=True)
 class ReplicaDescription:
     """One replica, as its node sees it. `leader` is None if unknown. `counting` is False during repair.
 
@@ -130,6 +144,7 @@ class ReplicaDescription:
     wanted: tuple[int, ...] = ()
     damaged_entries: int = 0
     last_term: int = 0
+    compaction: CompactionStatus | None = None
 
 
 @dataclass(frozen=True, slots=True)

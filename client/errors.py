@@ -162,6 +162,12 @@ class QueueFull(Fatal):
     room = 0
 
 
+class OffsetConflict(Fatal):
+    """A send with `expected_offset` was refused, because the partition ends at `.end_offset`."""
+
+    end_offset = 0
+
+
 class LeaseLost(Fatal):
     """The job's lease had ended before it was settled, so another worker may run it too."""
 
@@ -361,6 +367,10 @@ def from_wire(error: client_pb2.Error) -> QuorumlogError:
         full = QueueFull(error.message, hint=error.hint, code=code, outcome=outcome_of(error))
         full.room = error.room
         return full
+    if error.code == client_pb2.OFFSET_CONFLICT:
+        conflict = OffsetConflict(error.message, hint=error.hint, code=code, outcome=outcome_of(error))
+        conflict.end_offset = error.log_end_offset
+        return conflict
     base: type[QuorumlogError] = Retriable if error.retriable else Fatal
     cls = _CLASSES.get(code, base)
     if not issubclass(cls, base):

@@ -39,9 +39,9 @@ from quorumlog.proto.columns import (
 )
 from quorumlog.proto.compression import inflate
 from quorumlog.proto.crc32c import crc32c
-from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.invalid import BatchInvalid, key_missing
 from quorumlog.proto.items import count_items
-from quorumlog.proto.kafka_records import decode_records, inflate_records
+from quorumlog.proto.kafka_records import decode_offsets, decode_records, inflate_records
 
 __all__ = [
     "APPEND_TIME",
@@ -62,6 +62,7 @@ __all__ = [
     "encode_columns",
     "header_for",
     "header_of",
+    "offsets_of",
     "open_batch",
     "open_headers_apart",
     "pack_stored",
@@ -116,6 +117,7 @@ class BatchLimits(NamedTuple):
     records_max: int = 1 << 32
     headers_max: int = 1 << 32
     items_max: int = 1 << 32
+    keys_required: bool = False
 
 
 def header_for(
@@ -252,6 +254,8 @@ def check_batch(
     CodecUnavailable where the library of a codec is missing.
     """
     header, columns = _checked(batch, limits, flags_allowed)
+    if limits.keys_required and (not columns.keys or any(columns.null_keys)):
+        raise key_missing(read_columns(columns, 0).keys.index(None))
     return header, bool(columns.headers)
 
 
@@ -265,6 +269,14 @@ def open_batch(
         return _stamped(batch, decode_records(data, header.count, header.first_timestamp_ms, limits.headers_max))
     header, columns = _checked(batch, limits, flags_allowed)
     return _records(batch, header, columns)
+
+
+def offsets_of(batch: pb.RecordBatch, limits: BatchLimits) -> Sequence[int]:
+    """Return the offset of each record of a batch that `open_batch` accepts. Compaction leaves gaps."""
+    if batch.count == batch.last_offset_delta + 1:
+        return range(batch.base_offset, batch.base_offset + batch.count)
+    data = inflate_records(batch.compression, batch.payload, limits.inflated_size_bytes_max)
+    return decode_offsets(data, batch.base_offset)
 
 
 def open_headers_apart(batch: pb.RecordBatch, limits: BatchLimits) -> tuple[RecordColumns, Sequence[pb.RecordHeaders]]:
@@ -369,7 +381,8 @@ def _check_header(header: BatchHeader, flags_allowed: int, format_allowed: int) 
         )
     if header.count == 0:
         raise BatchInvalid(pb.BATCH_INVALID, "the batch has no records", "do not send empty batches")
-    if header.last_offset_delta != header.count - 1:
+    gaps = header.last_offset_delta + 1 - header.count
+    if gaps < 0 or (gaps and header.format != pb.KAFKA):
         message = f"last_offset_delta {header.last_offset_delta} of a batch of {header.count} records"
         raise BatchInvalid(pb.BATCH_INVALID, message, f"it must be {header.count - 1}")
     if header.producer_id < 0 or header.base_sequence >= SEQUENCES:

@@ -2024,21 +2024,25 @@ class ControlRecord(_message.Message):
 
     LOG_START_FIELD_NUMBER: _builtins.int
     RECOVERED_FIELD_NUMBER: _builtins.int
+    COMPACTED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def log_start(self) -> Global___LogStart: ...
     @_builtins.property
     def recovered(self) -> Global___Recovered: ...
+    @_builtins.property
+    def compacted(self) -> Global___Compacted: ...
     def __init__(
         self,
         *,
         log_start: Global___LogStart | None = ...,
         recovered: Global___Recovered | None = ...,
+        compacted: Global___Compacted | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["control", b"control", "log_start", b"log_start", "recovered", b"recovered"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "log_start", b"log_start", "recovered", b"recovered"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["control", b"control", "log_start", b"log_start", "recovered", b"recovered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "log_start", b"log_start", "recovered", b"recovered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered"]  # noqa: Y015
+    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted"]  # noqa: Y015
     _WhichOneofArgType_control: _TypeAlias = _typing.Literal["control", b"control"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_control) -> _WhichOneofReturnType_control | None: ...
 
@@ -2093,6 +2097,162 @@ class Recovered(_message.Message):
 Global___Recovered: _TypeAlias = Recovered  # noqa: Y015
 
 @_typing.final
+class Compacted(_message.Message):
+    """Ends a compaction pass. Ignored if a queue has an unsettled message below `offset`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    SEGMENTS_FIELD_NUMBER: _builtins.int
+    PASSES_FIELD_NUMBER: _builtins.int
+    LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
+    TOMBSTONES_REMOVED_BELOW_FIELD_NUMBER: _builtins.int
+    HAS_NEW_TOMBSTONES_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    """from now on, the records below it are read from `segments`"""
+    passes: _builtins.int
+    """including this one"""
+    log_start_offset: _builtins.int
+    """where the pass began to read"""
+    tombstones_removed_below: _builtins.int
+    has_new_tombstones: _builtins.bool
+    @_builtins.property
+    def segments(self) -> _containers.RepeatedCompositeFieldContainer[Global___CompactedSegment]: ...
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        segments: _abc.Iterable[Global___CompactedSegment] | None = ...,
+        passes: _builtins.int = ...,
+        log_start_offset: _builtins.int = ...,
+        tombstones_removed_below: _builtins.int = ...,
+        has_new_tombstones: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_new_tombstones", b"has_new_tombstones", "log_start_offset", b"log_start_offset", "offset", b"offset", "passes", b"passes", "segments", b"segments", "tombstones_removed_below", b"tombstones_removed_below"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Compacted: _TypeAlias = Compacted  # noqa: Y015
+
+@_typing.final
+class CompactedSegment(_message.Message):
+    """An entry of kind SEGMENT."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MAX_TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
+    APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    end_offset: _builtins.int
+    """after its last record"""
+    size_bytes: _builtins.int
+    max_timestamp_ms: _builtins.int
+    append_time_ms: _builtins.int
+    """when its last record was first appended"""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        end_offset: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        max_timestamp_ms: _builtins.int = ...,
+        append_time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "end_offset", b"end_offset", "index", b"index", "max_timestamp_ms", b"max_timestamp_ms", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompactedSegment: _TypeAlias = CompactedSegment  # noqa: Y015
+
+@_typing.final
+class CompactionSnapshot(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TombstonesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class CopiesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    SEGMENTS_FIELD_NUMBER: _builtins.int
+    PASSES_FIELD_NUMBER: _builtins.int
+    TOMBSTONES_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    TOMBSTONES_REMOVED_BELOW_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    passes: _builtins.int
+    tombstones_removed_below: _builtins.int
+    @_builtins.property
+    def segments(self) -> _containers.RepeatedCompositeFieldContainer[Global___CompactedSegment]: ...
+    @_builtins.property
+    def tombstones(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """offset: the time by which all tombstones below it had been compacted once"""
+
+    @_builtins.property
+    def copies(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """uncompacted offset: bytes of SEGMENT entries directly before it"""
+
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        segments: _abc.Iterable[Global___CompactedSegment] | None = ...,
+        passes: _builtins.int = ...,
+        tombstones: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        copies: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        tombstones_removed_below: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "offset", b"offset", "passes", b"passes", "segments", b"segments", "tombstones", b"tombstones", "tombstones_removed_below", b"tombstones_removed_below"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompactionSnapshot: _TypeAlias = CompactionSnapshot  # noqa: Y015
+
+@_typing.final
 class PartitionSnapshot(_message.Message):
     """The state of a user partition."""
 
@@ -2105,6 +2265,7 @@ class PartitionSnapshot(_message.Message):
     PRODUCER_TIME_MS_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
     TIMERS_FIELD_NUMBER: _builtins.int
+    COMPACTION_FIELD_NUMBER: _builtins.int
     FORGOTTEN_PRODUCER_ID_MAX_FIELD_NUMBER: _builtins.int
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
@@ -2123,6 +2284,8 @@ class PartitionSnapshot(_message.Message):
     @_builtins.property
     def timers(self) -> Global___TimersSnapshot: ...
     @_builtins.property
+    def compaction(self) -> Global___CompactionSnapshot: ...
+    @_builtins.property
     def transactions(self) -> Global___PartitionTransactions: ...
     def __init__(
         self,
@@ -2134,12 +2297,13 @@ class PartitionSnapshot(_message.Message):
         producer_time_ms: _builtins.int = ...,
         queues: Global___QueuesSnapshot | None = ...,
         timers: Global___TimersSnapshot | None = ...,
+        compaction: Global___CompactionSnapshot | None = ...,
         forgotten_producer_id_max: _builtins.int | None = ...,
         transactions: Global___PartitionTransactions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
     _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015

@@ -14,3 +14,9 @@ class BatchInvalid(ValueError):
         self.code = code
         self.message = message
         self.hint = hint
+
+
+def key_missing(record: int) -> BatchInvalid:
+    """The error for a record without a key on a compacted topic."""
+    message = f"record {record} has no key, but the topic is compacted"
+    return BatchInvalid(pb.BATCH_INVALID, message, "give every record a key, or set cleanup.policy=delete")

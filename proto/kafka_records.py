@@ -12,7 +12,7 @@ from typing import Final
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.columns import RecordColumns, RecordHeaders, check_header_name
 from quorumlog.proto.compression import inflate
-from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.invalid import BatchInvalid, key_missing
 
 SLICE_RECORDS: Final = 2048
 _XERIAL_MAGIC: Final = b"\x82SNAPPY\0"
@@ -37,7 +37,9 @@ def inflate_records(codec: int, payload: bytes, size_bytes_max: int) -> bytes:
     return b"".join(blocks)
 
 
-def validate_records(data: bytes, count: int, first_timestamp_ms: int, headers_max: int) -> Generator[None, None, int]:
+def validate_records(
+    data: bytes, count: int, first_timestamp_ms: int, headers_max: int, keys_required: bool = False
+) -> Generator[None, None, int]:
     """Check all records, yielding between slices. Returns the largest timestamp. Raises BatchInvalid."""
     at = 0
     deltas: set[int] = set()
@@ -46,7 +48,7 @@ def validate_records(data: bytes, count: int, first_timestamp_ms: int, headers_m
         for first in range(0, count, SLICE_RECORDS):
             if first:
                 yield
-            at = _validate_slice(data, at, first, min(count, first + SLICE_RECORDS), deltas, headers)
+            at = _validate_slice(data, at, first, min(count, first + SLICE_RECORDS), deltas, headers, keys_required)
     except IndexError:
         raise _malformed(f"the data ends before the {count} records that the batch announces") from None
     if at != len(data) or count < 1:
@@ -57,7 +59,9 @@ def validate_records(data: bytes, count: int, first_timestamp_ms: int, headers_m
     return max(timestamps)
 
 
-def _validate_slice(data: bytes, at: int, first: int, stop: int, deltas: set[int], headers: "_HeaderReader") -> int:
+def _validate_slice(
+    data: bytes, at: int, first: int, stop: int, deltas: set[int], headers: "_HeaderReader", keys_required: bool
+) -> int:
     previous_delta = -1
     for offset in range(2 * first, 2 * stop, 2):
         if (size := data[at]) < 128:
@@ -84,6 +88,8 @@ def _validate_slice(data: bytes, at: int, first: int, stop: int, deltas: set[int
             raise _malformed(f"record {offset // 2} has the wrong offset delta")
 
         if (n := data[at]) == 1:  # key
+            if keys_required:
+                raise key_missing(offset // 2)
             at += 1
         elif not n & 129:
             at += 1 + (n >> 1)
@@ -135,20 +141,36 @@ def encode_records(records: RecordColumns, start: int, size_bytes: int) -> list[
     """Encode up to a slice of records, until `size_bytes` are reached. Deltas are relative to the record `start`."""
     encoded, first_timestamp_ms = [], records.timestamps_ms[start]
     for offset, index in enumerate(range(start, min(start + SLICE_RECORDS, len(records.values)))):
-        key, value, headers = records.keys[index], records.values[index], records.headers[index]
-        parts = [b"\0", _VARINTS[records.timestamps_ms[index] - first_timestamp_ms], _VARINTS[offset]]
-        parts += _NULL if key is None else (_VARINTS[len(key)], key)
-        parts += _NULL if value is None else (_VARINTS[len(value)], value)
-        parts.append(_VARINTS[len(headers)])
-        for text, content in headers:
-            name = text.encode()
-            parts += (_VARINTS[len(name)], name)
-            parts += _NULL if content is None else (_VARINTS[len(content)], content)
-        record = b"".join(parts)
-        encoded.append(_VARINTS[len(record)] + record)
+        encoded.append(record := encode_record(records, index, offset, first_timestamp_ms))
         if (size_bytes := size_bytes - len(record)) <= 0:
             break
     return encoded
+
+
+def encode_record(records: RecordColumns, index: int, offset_delta: int, first_timestamp_ms: int) -> bytes:
+    """Encode the record at `index`."""
+    key, value, headers = records.keys[index], records.values[index], records.headers[index]
+    parts = [b"\0", _VARINTS[records.timestamps_ms[index] - first_timestamp_ms], _VARINTS[offset_delta]]
+    parts += _NULL if key is None else (_VARINTS[len(key)], key)
+    parts += _NULL if value is None else (_VARINTS[len(value)], value)
+    parts.append(_VARINTS[len(headers)])
+    for text, content in headers:
+        name = text.encode()
+        parts += (_VARINTS[len(name)], name)
+        parts += _NULL if content is None else (_VARINTS[len(content)], content)
+    record = b"".join(parts)
+    return _VARINTS[len(record)] + record
+
+
+def decode_offsets(data: bytes, base_offset: int) -> list[int]:
+    """Return the offset of each record. Raises BatchInvalid."""
+    offsets, at = [], 0
+    while at < len(data):
+        size, start = _varint(data, at)
+        delta, _ = _varint(data, _varint(data, start + 1, 10)[1])
+        offsets.append(base_offset + (delta >> 1))
+        at = start + (size >> 1)
+    return offsets
 
 
 class _HeaderReader:

@@ -1,12 +1,22 @@
 """Plain rows, for clients that have nothing but generated code: the node packs them into a batch, and unpacks one."""
 
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import TRANSACTIONAL, BatchLimits, encode_columns, header_for, open_headers_apart, seal
+from quorumlog.proto.batch import (
+    TRANSACTIONAL,
+    BatchLimits,
+    encode_columns,
+    header_for,
+    offsets_of,
+    open_headers_apart,
+    seal,
+)
 from quorumlog.proto.invalid import BatchInvalid
 
 
-def records_of(request: pb.PartitionBatch) -> pb.PartitionBatch | pb.DelayedBatch:
+def records_of(request: pb.PartitionBatch) -> pb.PartitionBatch | pb.DelayedBatch | pb.ConditionalBatch:
     """Return the message that holds the `batch` or `rows` of a request."""
+    if request.HasField("conditional"):
+        return request.conditional
     return request.delayed if request.HasField("delayed") else request
 
 
@@ -58,7 +68,7 @@ def batch_to_rows(batch: pb.RecordBatch, limits: BatchLimits) -> list[pb.Record]
     """Return the records of a fetched batch with their offsets. Raises what `open_batch` raises."""
     columns, headers = open_headers_apart(batch, limits)
     rows = pb.Rows().records  # a message that is made by itself takes far more memory
-    for offset, (value, key, timestamp_ms, _) in enumerate(zip(*columns, strict=True), batch.base_offset):
+    for offset, value, key, timestamp_ms, _ in zip(offsets_of(batch, limits), *columns, strict=True):
         rows.add(key=key, value=value, timestamp_ms=timestamp_ms, offset=offset, leader_epoch=batch.leader_epoch)
     for one in headers:
         for header in one.headers:

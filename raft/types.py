@@ -36,6 +36,7 @@ class EntryKind(IntEnum):
     CONTROL = 4
     COMMAND = 5
     QUEUE = 6
+    SEGMENT = 8
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,19 @@ from quorumlog.aio.client import Client, Connecting, connect
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.schedules import Schedules
+from quorumlog.aio.table import Table
 from quorumlog.aio.timers import Checker, HalfMessage
 from quorumlog.aio.worker import Worker
 
-__all__ = ["Checker", "Client", "Connecting", "Consumer", "HalfMessage", "Producer", "Schedules", "Worker", "connect"]
+__all__ = [
+    "Checker",
+    "Client",
+    "Connecting",
+    "Consumer",
+    "HalfMessage",
+    "Producer",
+    "Schedules",
+    "Table",
+    "Worker",
+    "connect",
+]

@@ -25,6 +25,7 @@ from quorumlog.aio.queues import Queues
 from quorumlog.aio.replies import REPLY_SECONDS, Requester, send_reply
 from quorumlog.aio.schedules import Schedules
 from quorumlog.aio.subscription import Commit, ConsumerSettings
+from quorumlog.aio.table import Table, TableFollower
 from quorumlog.aio.telemetry.switch import make_consumer, make_producer
 from quorumlog.aio.timers import Check, Checker, cancel
 from quorumlog.aio.tls import VARIABLE, ClientTls, TlsFolder
@@ -77,7 +78,7 @@ class Client:
         self._cluster = self._new_cluster(random.Random())
         self._lifetime = Lifetime(self._cluster)
         self._process = PROCESS.generation
-        self._open: dict[Worker | Consumer | Checker | Requester, None] = {}
+        self._open: dict[Worker | Consumer | Checker | Requester | TableFollower, None] = {}
         self._requester: Requester | None = None
         self._lost: list[FailedBatch] = []
         """What producers could not deliver, until a close has told it: one that is cancelled tells nothing."""
@@ -250,6 +251,32 @@ class Client:
         self._remember(consumer)
         return cast("Consumer[V, K]", consumer)
 
+    def table(
+        self,
+        topic: str,
+        *,
+        value_codec: CodecLike[V] | None = None,
+        key_codec: CodecLike[K] | None = None,
+        on_decode_error: OnDecodeError = "raise",
+        timeout: Timeout = None,
+    ) -> Table[K, V]:
+        """Return a compacted topic as a live, read-only dict. `await` it or use `async with` to load it.
+
+        Args:
+            topic: its name. A tombstone removes its key, and records without a key are ignored.
+            value_codec: decodes values, as for `consumer`.
+            key_codec: decodes keys. Without one, keys are bytes, and a str finds its UTF-8 form.
+            on_decode_error: as for `consumer`. A skipped record leaves its key unchanged.
+            timeout: for loading the records that exist now.
+        """
+        self._check_usable()
+        fetch = FetchSettings(new_chunk=Deserializer(value_codec, key_codec, on_decode_error).chunk)
+        follower = TableFollower(
+            self._cluster, topic, partial(Consumer[Any, Any], self._cluster, ConsumerSettings((topic,), fetch))
+        )
+        self._remember(follower)
+        return Table(follower, key_codec is None, timeout)
+
     def worker(
         self,
         queue: str,
@@ -325,7 +352,7 @@ class Client:
         self._check_usable()
         return await send_reply(self._cluster, *reply_to(request.headers, value, headers), limit("timeout", timeout))
 
-    def _remember(self, part: Worker | Consumer | Checker | Requester) -> None:
+    def _remember(self, part: Worker | Consumer | Checker | Requester | TableFollower) -> None:
         # Others may do the same just now: the face without asyncio makes them in any thread.
         self._open[part] = None
         for other in list(self._open):

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 from typing import Any, Protocol, Self
 
-from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
+from quorumlog.aio.conditional import Append, ConditionalWriter, behind_earlier_sends, init_producer
 from quorumlog.aio.dispatch import Dispatcher
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.timers import HalfMessage, Preparing
@@ -40,7 +40,6 @@ from quorumlog.errors import (
     leaving,
 )
 from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
-from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import SentK, SentV, Typed
 from quorumlog.util.clock import monotonic, wall_ms
 from quorumlog.util.durations import Duration, Timeout, When, limit, timestamp_ms
@@ -81,9 +80,10 @@ class SendTracer(Protocol):
 class _Route:
     """What sending to one topic needs at hand."""
 
-    __slots__ = ("limit_asked_at", "limit_doubted", "partitioner", "sticky_bytes", "topic_id")
+    __slots__ = ("compacted", "limit_asked_at", "limit_doubted", "partitioner", "sticky_bytes", "topic_id")
 
-    def __init__(self, topic_id: bytes, partitioner: StickyPartitioner) -> None:
+    def __init__(self, topic_id: bytes, partitioner: StickyPartitioner, compacted: bool) -> None:
+        self.compacted = compacted
         self.topic_id = topic_id
         self.partitioner = partitioner
         self.sticky_bytes = 0
@@ -96,6 +96,12 @@ class _Route:
             return False
         self.limit_doubted = True
         return True
+
+    def refuse_keyless(self, topic: str) -> None:
+        """Raise here, or the node would refuse the whole batch. Returns if the policy must be looked up again first."""
+        if not self.doubt_limit():
+            message, hint = f"a record has no key, but topic {topic} is compacted", "give every record a key"
+            raise InvalidRequest(message, hint=hint, code="BATCH_INVALID", outcome=Outcome.NOT_APPENDED)
 
 
 class Producer(Typed[SentV, SentK]):
@@ -116,6 +122,7 @@ class Producer(Typed[SentV, SentK]):
         self._core: ProducerCore | None = None
         self._dispatcher: Dispatcher | None = None
         self._opening = asyncio.Lock()
+        self._conditional = ConditionalWriter(cluster, settings.compression)
         self._lookups: dict[str, asyncio.Task[QuorumlogError | None]] = {}
         self._failures: dict[str, tuple[float, QuorumlogError]] = {}
         """Per topic when a look-up failed, and why, until somebody is told."""
@@ -137,6 +144,7 @@ class Producer(Typed[SentV, SentK]):
         priority: int | None = None,
         ttl: Duration | None = None,
         tag: str | None = None,
+        expected_offset: int | None = None,
         timeout: Timeout = None,
     ) -> SendFuture:
         """Put one record into the buffer and return its future; waits while the buffer is full.
@@ -156,12 +164,15 @@ class Producer(Typed[SentV, SentK]):
             priority: 0 to 255; a queue with `priorities` delivers higher ones first.
             ttl: a queue dead-letters the message once it has waited this long.
             tag: for queues that filter by `tags`.
+            expected_offset: append only if the partition ends at this offset. The call then waits for the result, up to
+                `timeout` or else `delivery_timeout`.
             timeout: how long to wait for room in the buffer and for the topic lookup; the delivery itself has
                 `delivery_timeout`.
 
         Raises:
             UnknownTopic: there is no such topic; also UnknownPartition, RecordTooLarge, InvalidRequest.
             TimedOut: no room within `timeout`.
+            OffsetConflict: the partition does not end at `expected_offset`.
         """
         deadline = Deadline(limit("timeout", timeout))
         pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
@@ -170,6 +181,9 @@ class Producer(Typed[SentV, SentK]):
         timing = None if delay is None and at is None else timing_of(delay, at, timestamp)
         if self._serializer.has_codec:
             value, key = self._serializer.record(value, key)
+        if expected_offset is not None:
+            append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)
+            return SendFuture(await self._append(append, timeout), 0)
         if self._dispatcher is not None and self._dispatcher.starved(deadline.began):
             await asyncio.sleep(LEAVING_SECONDS)
         while True:
@@ -238,6 +252,9 @@ class Producer(Typed[SentV, SentK]):
             return None
         if type(value) is not bytes or (key is not None and type(key) is not bytes):
             value, key = check_record(value, key)
+        if key is None and route.compacted:
+            route.refuse_keyless(topic)
+            return None
         if partition is not None:
             if not _has_partition(topic, route, partition):
                 return None
@@ -276,6 +293,7 @@ class Producer(Typed[SentV, SentK]):
         keys: Iterable[SentK | None] | None = None,
         partition: int | None = None,
         timestamp: When | None = None,
+        expected_offset: int | None = None,
         timeout: Timeout = None,
     ) -> BulkFuture:
         """Buffer many records and return one future for all of them. This is the fastest way to send.
@@ -287,6 +305,7 @@ class Producer(Typed[SentV, SentK]):
                 runs.
             partition: sends all records to this partition.
             timestamp: the time of all records; by default now.
+            expected_offset: as for `send`. All records or none are appended, so they must fit `max.message.bytes`.
             timeout: as for `send`.
 
         Raises:
@@ -294,6 +313,9 @@ class Producer(Typed[SentV, SentK]):
         """
         deadline = Deadline(limit("timeout", timeout))
         columns = self._serializer.columns(values, keys)
+        if expected_offset is not None:
+            append = Append(topic, partition, expected_offset, *columns, timestamp)
+            return BulkFuture([(await self._append(append, timeout), 0, len(append.values))])
         if self._dispatcher is not None and self._dispatcher.starved(deadline.began):
             await asyncio.sleep(LEAVING_SECONDS)
         seen = self.progress(topic)
@@ -309,6 +331,17 @@ class Producer(Typed[SentV, SentK]):
             parts.append(part)
         return BulkFuture(parts)
 
+    async def _append(self, append: Append, timeout: Timeout) -> BatchCompletion:
+        """Append conditionally, after the records that are already buffered."""
+        self._check_usable()
+        deadline = Deadline(limit("timeout", self._settings.delivery_timeout if timeout is None else timeout))
+        try:
+            async with within(deadline.left()):
+                await self._drain()
+        except TimeoutError:
+            raise behind_earlier_sends(append.topic) from None
+        return await self._conditional.append(append, deadline)
+
     def try_plan(
         self, topic: str, values: Column, keys: Column | None, partition: int | None
     ) -> Iterator[Chunk] | None:
@@ -319,6 +352,9 @@ class Producer(Typed[SentV, SentK]):
             self._check_usable()
             return None
         if partition is not None and not _has_partition(topic, route, partition):
+            return None
+        if route.compacted and values and (keys is None or None in keys):
+            route.refuse_keyless(topic)
             return None
         try:
             return plan_chunks(
@@ -452,7 +488,7 @@ class Producer(Typed[SentV, SentK]):
             known = await self._cluster.topic(topic, deadline.left())
             self._core.limit_topic(topic, known.max_message_bytes)
             partitioner = StickyPartitioner(len(known.leaders), self._cluster.rng)
-            self._routes[topic] = _Route(known.topic_id, partitioner)
+            self._routes[topic] = _Route(known.topic_id, partitioner, known.compacted)
             self._cluster.cache.listeners.add(self)
         except QuorumlogError as error:
             self._failures[topic] = monotonic(), error
@@ -474,13 +510,11 @@ class Producer(Typed[SentV, SentK]):
             route.limit_asked_at = monotonic()
         known = self._cluster.cache.topics.get(topic)
         if known is not None and self._core is not None:
+            route.compacted = known.compacted
             self._core.limit_topic(topic, known.max_message_bytes)
 
     async def _open(self, deadline: Deadline) -> ProducerCore:
-        async def call(connection: Connection, seconds: float) -> pb.InitProducerResponse:
-            return await connection.log.InitProducer(pb.InitProducerRequest(), timeout=seconds)
-
-        answer = await self._cluster.ask_anyone(call, deadline.left())
+        answer = await self._cluster.ask_anyone(init_producer, deadline.left())
         core = ProducerCore(self._settings, answer.producer_id, answer.producer_epoch, self._cluster.rng)
         self._dispatcher = Dispatcher(self._cluster, core)
         routes = self._routes  # the core must not keep a dropped producer alive

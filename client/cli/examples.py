@@ -11,6 +11,7 @@ EXAMPLES = (
     *QUICK_START,
     "quorumlog dev --nodes 1 --data ./dev-data",
     "quorumlog topic create clicks -c retention.ms=12h -c retention.bytes=10GiB",
+    "quorumlog topic create users -c cleanup.policy=compact",
     "quorumlog topic list --output json",
     "quorumlog topic describe orders",
     "quorumlog topic alter orders -c retention.ms=30d --dry-run",

@@ -3,12 +3,13 @@
 import argparse
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from quorumlog.cli.arguments import add_common, open_client, pair, pairs, position, positive_32, whole_32
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.group import resolve_offsets
 from quorumlog.cli.output import plain, print_json, print_table
-from quorumlog.descriptions import TopicDescription
+from quorumlog.descriptions import ClusterStatus, TopicDescription
 from quorumlog.util.clock import monotonic
 
 CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
@@ -123,8 +124,10 @@ def run_describe(arguments: argparse.Namespace) -> int:
     """Describe a topic."""
     with open_client(arguments) as client:
         described = client.topics.describe(arguments.name, timeout=arguments.timeout)
+        compacted = "compact" in described.configs.get("cleanup.policy", "")
+        compaction = _compaction(described.name, client.cluster.status(timeout=arguments.timeout)) if compacted else []
     if arguments.output == "json":
-        print_json(topic_json(described))
+        print_json(topic_json(described) | ({"compaction": compaction} if compacted else {}))
         return 0
     print(f"topic {described.name}, id {described.topic_id.hex()}\n")
     print_table(
@@ -134,6 +137,9 @@ def run_describe(arguments: argparse.Namespace) -> int:
             for part in described.partitions
         ],
     )
+    if compaction:
+        print()
+        print_table([key.replace("_", " ") for key in compaction[0]], [list(row.values()) for row in compaction])
     print()
     print_table(
         ("config", "value", "default", "meaning"),
@@ -143,6 +149,24 @@ def run_describe(arguments: argparse.Namespace) -> int:
         ],
     )
     return 0
+
+
+def _compaction(name: str, status: ClusterStatus) -> list[dict[str, Any]]:
+    """A row for each partition whose leader has answered."""
+    leaders = [one for node in status.nodes for one in node.replicas if one.topic == name and one.role == "leader"]
+    return [
+        {
+            "partition": one.partition,
+            "compacted_offset": told.offset,
+            "end_offset": one.high_watermark,
+            "compacted_bytes": told.size_bytes,
+            "log_bytes": one.size_bytes,
+            "passes": told.passes,
+            "state": told.problem or ("idle" if told.progress is None else f"compacting, {told.progress:.0%}"),
+        }
+        for one in sorted(leaders, key=lambda one: one.partition)
+        if (told := one.compaction) is not None
+    ]
 
 
 def run_alter(arguments: argparse.Namespace) -> int:

@@ -22,6 +22,11 @@ class Topic:
     catalogue_version: int = 0
 
     @property
+    def compacted(self) -> bool:
+        """Whether its cleanup.policy includes compact."""
+        return "compact" in self.description.configs.get("cleanup.policy", "")
+
+    @property
     def max_message_bytes(self) -> int | None:
         """The topic's own limit of a batch in bytes; None where it has none of its own."""
         own = self.description.configs.get("max.message.bytes", "")

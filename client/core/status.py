@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from quorumlog.descriptions import (
+    CompactionStatus,
     Finding,
     MovingPartition,
     NodeStatus,
@@ -95,7 +96,13 @@ def _replica(replica: pb.ReplicaStatus) -> ReplicaDescription:
         wanted=tuple(replica.wanted),
         damaged_entries=replica.damaged_entries,
         last_term=replica.last_term,
+        compaction=_compaction(replica.compaction) if replica.HasField("compaction") else None,
     )
+
+
+def _compaction(status: pb.CompactionStatus) -> CompactionStatus:
+    progress = status.progress if status.HasField("progress") else None
+    return CompactionStatus(status.offset, status.size_bytes, status.passes, progress, status.problem)
 
 
 def moving_partitions(answer: pb.StatusResponse) -> tuple[MovingPartition, ...]:

@@ -32,6 +32,7 @@ from quorumlog.sync.producer import Producer
 from quorumlog.sync.queues import Queues, Worker
 from quorumlog.sync.scheduling import Checker, Schedules
 from quorumlog.sync.session import Session
+from quorumlog.sync.table import Table
 from quorumlog.util.durations import Duration, Size, Timeout
 from quorumlog.waiting import OnWaiting
 
@@ -143,6 +144,23 @@ class Client:
             on_decode_error=on_decode_error,
         )
         return Consumer(self._session, consumer)
+
+    def table(
+        self,
+        topic: str,
+        *,
+        value_codec: CodecLike[V] | None = None,
+        key_codec: CodecLike[K] | None = None,
+        on_decode_error: OnDecodeError = "raise",
+        timeout: Timeout = None,
+    ) -> Table[K, V]:
+        """Load a compacted topic, and return it as a live, read-only dict; see `quorumlog.aio.Client.table`."""
+        return Table(
+            self._session,
+            lambda client: client.table(
+                topic, value_codec=value_codec, key_codec=key_codec, on_decode_error=on_decode_error, timeout=timeout
+            ),
+        )
 
     def worker(
         self,

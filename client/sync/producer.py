@@ -7,6 +7,7 @@ from typing import Self, TypeVar
 
 from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.conditional import Append
 from quorumlog.aio.producer import Producer as AsyncProducer
 from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.send_plan import HeadersLike, headers_of
@@ -61,6 +62,7 @@ class Producer(Typed[SentV, SentK]):
         priority: int | None = None,
         ttl: Duration | None = None,
         tag: str | None = None,
+        expected_offset: int | None = None,
         timeout: Timeout = None,
     ) -> SendFuture:
         """Put one record into the buffer and return its future; see `quorumlog.aio.Producer.send`."""
@@ -70,6 +72,9 @@ class Producer(Typed[SentV, SentK]):
         timing = None if delay is None and at is None else timing_of(delay, at, timestamp)
         if self._serializer.has_codec:
             value, key = self._serializer.record(value, key)
+        if expected_offset is not None:
+            append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)
+            return SendFuture(self._session.call(self._producer._append(append, timeout), timeout), 0)
         try:
             future = self._try_send(
                 topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp, timing=timing
@@ -123,11 +128,17 @@ class Producer(Typed[SentV, SentK]):
         keys: Iterable[SentK | None] | None = None,
         partition: int | None = None,
         timestamp: When | None = None,
+        expected_offset: int | None = None,
         timeout: Timeout = None,
     ) -> BulkFuture:
         """Buffer many records and return one future; see `quorumlog.aio.Producer.send_many`."""
         deadline = Deadline(limit("timeout", timeout))
         columns = self._serializer.columns(values, keys)
+        if expected_offset is not None:
+            append = Append(topic, partition, expected_offset, *columns, timestamp)
+            return BulkFuture(
+                [(self._session.call(self._producer._append(append, timeout), timeout), 0, len(append.values))]
+            )
         producer = self._producer
         chunks = self._retry(partial(producer.try_plan, topic, *columns, partition), topic, deadline)
         return BulkFuture(

@@ -7,15 +7,22 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS, produce_limits
 from quorumlog.node.broker.handlers.partition_reader import epoch_end
 from quorumlog.node.broker.handlers.produce import PRESSURE_MAX
+from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.replica.leader_epochs import kafka_epoch, term_of
 from quorumlog.proto import client_pb2 as pb
 
-__all__ = ["OPEN_LIMITS", "is_throttling", "kafka_epoch_end", "produce_limits"]
+__all__ = ["OPEN_LIMITS", "is_throttling", "kafka_epoch_end", "produce_limits", "requires_keys"]
 
 
 def is_throttling(api: ClientApi, context: RequestContext) -> bool:
     """Whether a produce would now be THROTTLED, because the database is behind."""
     return api.admit(context, "produce").gate.pressure > PRESSURE_MAX
+
+
+def requires_keys(api: ClientApi, context: RequestContext, topic: str) -> bool:
+    """Whether a topic is compacted, and so refuses records without a key."""
+    found = api.admit(context, "produce").catalogue.topic(topic)
+    return found is not None and is_compacted(found.configs)
 
 
 def kafka_epoch_end(

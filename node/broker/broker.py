@@ -17,6 +17,7 @@ from quorumlog.node.broker.amqp.admin import TopologyAdmin
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.relay import Relay
 from quorumlog.node.broker.amqp.service import AmqpService
+from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
 from quorumlog.node.broker.controller.reassignment import Reassigner
@@ -33,7 +34,7 @@ from quorumlog.node.broker.core.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.broker.core.ticker import Ticker
 from quorumlog.node.broker.handlers.admin import AdminHandler
-from quorumlog.node.broker.handlers.batch_limits import produce_limits
+from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS, produce_limits
 from quorumlog.node.broker.handlers.delete_records import DeleteRecordsHandler
 from quorumlog.node.broker.handlers.fetch import FetchHandler
 from quorumlog.node.broker.handlers.forwarding import TopicForwarder
@@ -190,7 +191,7 @@ class Broker(ReplicaHooks):
         self._build_transactions()
         self._build_amqp(session_id)
         self._build_controller(opened)
-        self._build_cleanup()
+        self._build_cleanup(cold_reader)
         self._build_health(opened)
         self._internal_topics = {
             CLUSTER_TOPIC: InternalTopic(self._cluster_machine, self._on_cluster_applied, self._on_cluster_installed),
@@ -459,7 +460,18 @@ class Broker(ReplicaHooks):
             full=self.admin.full,
         )
 
-    def _build_cleanup(self) -> None:
+    def _build_cleanup(self, cold_reader: ColdReader) -> None:
+        self.compactor = Compactor(
+            config=self.config,
+            multi=self.multi,
+            catalogue=self.catalogue,
+            cold=cold_reader,
+            clock=self.clock,
+            timers=self.timers,
+            catch_up=self.cluster.catch_up,
+            full_disks=self.admin.full,
+            limits=OPEN_LIMITS,
+        )
         self.retention = Retention(
             snapshots=self.snapshots,
             multi=self.multi,
@@ -469,6 +481,7 @@ class Broker(ReplicaHooks):
             catch_up=self.cluster.catch_up,
             check_seconds=self.config.retention_check_seconds,
             move_timers=self.scheduling.release_log,
+            compactor=self.compactor,
         )
 
     def _build_health(self, opened: Opened) -> None:
@@ -500,6 +513,7 @@ class Broker(ReplicaHooks):
             queues=self.queues,
             snapshots=self.snapshots,
             scrubber=self.scrubber,
+            compactor=self.compactor,
             entry_repair=self.entry_repair,
             clock=self.clock,
         )
@@ -648,6 +662,7 @@ class Broker(ReplicaHooks):
         self.reassigner.tick(now)
         self.scheduler.tick(now)
         self.retention.tick(now)
+        self.compactor.tick(now)
         if not self.gate.stopping:
             self.balance.tick(now)
         others = [node_id for node_id in self.catalogue.nodes or self._founders if node_id != self.node_id]

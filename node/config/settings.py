@@ -171,10 +171,20 @@ class NodeConfig:
         between=(0.001, 86_400),
     )
     retention_check_seconds: float = _setting(
-        "How often logs are checked for records that retention can delete.",
+        "How often logs are checked for records that retention or compaction can delete.",
         5.0,
         unit="seconds",
         between=(0.001, 86_400),
+    )
+    compaction_time_share: float = _setting(
+        "The share of its time that a node may spend on compacting topics; 1: no throttling.",
+        0.2,
+        between=(0.01, 1),
+    )
+    compaction_keys_max: int = _setting(
+        "How many keys a compaction holds in memory. With more distinct keys, it reads the partition several times.",
+        300_000,
+        between=(1, 1 << 30),
     )
     group_retention_seconds: float = _setting(
         "A consumer group and its offsets are deleted after this long without members or commits. Use the same value "

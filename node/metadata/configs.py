@@ -18,6 +18,8 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
 
 NO_LIMIT: Final = -1
+HEAD_MS: Final = 60_000
+"""Newer records are not compacted, like Kafka's active segment: a consumer that keeps up sees every update."""
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 """The largest `max.message.bytes`: a batch must fit into one message between nodes with room to spare."""
 
@@ -31,6 +33,19 @@ class TopicConfig:
     max_message_bytes: int
     durability: str
     append_time: bool
+    compact: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CompactionConfig:
+    """When and how a topic is compacted."""
+
+    min_lag_ms: int
+    max_lag_ms: int
+    dirty_ratio: float
+    tombstone_ms: int
+    segment_span_ms: int | None
+    """By how much a compacted record may outlive retention.ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +67,7 @@ class _Config:
         if self.choices:
             if value in self.choices:
                 return None
-            return f"{self.name}={value} is not a valid value for {self.name}", f"use one of: {', '.join(self.choices)}"
+            return f"{self.name}={value} is not a valid value for {self.name}", f"use one of: {self._choices()}"
         if self.ratio:
             if re.fullmatch(r"[0-9]?\.?[0-9]{1,20}([eE]-[0-9]{1,2})?", value) and float(value) <= 1:
                 return None
@@ -78,6 +93,9 @@ class _Config:
         if self.name.endswith(".ms"):
             return parse_milliseconds(value)
         return parse_size(value) if self.name.endswith(".bytes") else None
+
+    def _choices(self) -> str:
+        return ", ".join(f'"{choice}"' if "," in choice else choice for choice in self.choices)
 
     def _range(self) -> str:
         limitless = f", or {NO_LIMIT} for no limit" if self.limitless else ""
@@ -126,29 +144,41 @@ _ROWS: Final = (
 _NEVER: Final = str(2**63 - 1)
 _NO_SEGMENTS: Final = "No effect: logs are stored in RocksDB, not in segment files."
 _ALWAYS_SYNCED: Final = "No effect: every write is synced before it is acknowledged."
-_NO_COMPACTION: Final = "No effect: logs are not compacted."
+_COMPACTION_ROWS: Final = (
+    _Config(
+        "cleanup.policy",
+        "delete",
+        "delete: old records go by age or size. compact: the latest record of each key stays. compact,delete: both.",
+        choices=("delete", "compact", "compact,delete", "delete,compact"),
+    ),
+    _Config("delete.retention.ms", "86400000", "How long a tombstone stays after it was first compacted.", minimum=0),
+    _Config("max.compaction.lag.ms", _NEVER, "A record of this age starts a compaction, whatever the dirty ratio."),
+    _Config(
+        "min.cleanable.dirty.ratio",
+        "0.5",
+        "Compaction starts when this share of a partition is uncompacted.",
+        ratio=True,
+    ),
+    _Config("min.compaction.lag.ms", "0", "Younger records are never compacted.", minimum=0),
+    _Config("segment.ms", "604800000", "Compaction skips the records of the last minute; a lower value shortens that."),
+)
 _KAFKA_ROWS: Final = (
-    _Config("cleanup.policy", "delete", "Old records are deleted by age or size.", choices=("delete",)),
+    *_COMPACTION_ROWS,
     _Config(
         "compression.type",
         "producer",
         "No effect: batches are stored as the producer compressed them.",
         choices=("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"),
     ),
-    _Config("delete.retention.ms", "86400000", _NO_COMPACTION, minimum=0),
     _Config("file.delete.delay.ms", "60000", _NO_SEGMENTS, minimum=0),
     _Config("flush.messages", "1", _ALWAYS_SYNCED),
     _Config("flush.ms", "0", _ALWAYS_SYNCED, minimum=0),
     _Config("index.interval.bytes", "4096", _NO_SEGMENTS, minimum=0),
-    _Config("max.compaction.lag.ms", _NEVER, _NO_COMPACTION),
-    _Config("min.cleanable.dirty.ratio", "0.5", _NO_COMPACTION, ratio=True),
-    _Config("min.compaction.lag.ms", "0", _NO_COMPACTION, minimum=0),
     _Config("min.insync.replicas", "1", "No effect: every write waits for a majority. A higher value is refused."),
     _Config("preallocate", "false", _NO_SEGMENTS, choices=("true", "false")),
     _Config("segment.bytes", "1073741824", _NO_SEGMENTS),
     _Config("segment.index.bytes", "10485760", _NO_SEGMENTS),
     _Config("segment.jitter.ms", "0", _NO_SEGMENTS, minimum=0),
-    _Config("segment.ms", "604800000", _NO_SEGMENTS),
     _Config(
         "unclean.leader.election.enable",
         "false",
@@ -180,9 +210,8 @@ def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:
                 f"durability={REPLICATED} is not supported",
                 hint=f"leave durability at {DURABLE}; {REPLICATED} is reserved for a later version",
             )
-        if name == "cleanup.policy" and "compact" in value:
-            hint = "use cleanup.policy=delete, with retention.ms=-1 to keep every record"
-            return make_error(pb.INVALID_CONFIG, "cleanup.policy=compact is not supported", hint=hint)
+        if name == "cleanup.policy":
+            value = ",".join(dict.fromkeys(word.strip() for word in value.split(",")))
         if (problem := row.problem(value)) is not None:
             message, hint = problem
             return make_error(pb.INVALID_CONFIG, message, hint=hint)
@@ -192,6 +221,8 @@ def validate_configs(configs: Mapping[str, str]) -> dict[str, str] | pb.Error:
 
 def check_for_cluster(configs: Mapping[str, str], feature_level: int, replicas: int) -> pb.Error | None:
     """Return why valid configs cannot be set at this feature level, or on a topic with this many replicas."""
+    if is_compacted(configs) and (error := require_level(feature_level, FeatureLevel.COMPACTION, "compaction")):
+        return error
     for name, value in configs.items():
         new = CONFIGS[name] in _KAFKA_ROWS or (name, value) == ("retention.ms", "0")
         if new and (error := require_level(feature_level, FeatureLevel.KAFKA, f"{name}={value}")):
@@ -214,6 +245,9 @@ def unknown_config(name: str) -> pb.Error:
 
 def _contradiction(configs: Mapping[str, str]) -> pb.Error | None:
     values = effective(configs)
+    if (compaction := compaction_config(configs)) is not None and compaction.min_lag_ms > compaction.max_lag_ms:
+        message = "min.compaction.lag.ms is larger than max.compaction.lag.ms"
+        return make_error(pb.INVALID_CONFIG, message, hint="lower the first, or raise the second")
     if values.retention_bytes is not None and values.max_message_bytes > values.retention_bytes:
         return make_error(
             pb.INVALID_CONFIG,
@@ -232,7 +266,7 @@ def effective(configs: Mapping[str, str]) -> TopicConfig:
 
     def limit(name: str) -> int | None:
         value = number(name)
-        return None if value == NO_LIMIT else value
+        return None if value == NO_LIMIT or configs.get("cleanup.policy") == "compact" else value
 
     return TopicConfig(
         retention_ms=limit("retention.ms"),
@@ -240,6 +274,27 @@ def effective(configs: Mapping[str, str]) -> TopicConfig:
         max_message_bytes=number("max.message.bytes"),
         durability=configs.get("durability", DURABLE),
         append_time=configs.get("message.timestamp.type", CREATE_TIME) == APPEND_TIME,
+        compact=is_compacted(configs),
+    )
+
+
+def is_compacted(configs: Mapping[str, str]) -> bool:
+    """Whether cleanup.policy includes compact."""
+    return "compact" in configs.get("cleanup.policy", "")
+
+
+def compaction_config(configs: Mapping[str, str]) -> CompactionConfig | None:
+    """Return None unless the topic is compacted."""
+    if not is_compacted(configs):
+        return None
+    values = {row.name: configs.get(row.name, row.default) for row in _COMPACTION_ROWS}
+    max_lag_ms, retention_ms = int(values["max.compaction.lag.ms"]), effective(configs).retention_ms
+    return CompactionConfig(
+        min_lag_ms=max(int(values["min.compaction.lag.ms"]), min(HEAD_MS, int(values["segment.ms"]), max_lag_ms)),
+        max_lag_ms=max_lag_ms,
+        dirty_ratio=float(values["min.cleanable.dirty.ratio"]),
+        tombstone_ms=int(values["delete.retention.ms"]),
+        segment_span_ms=None if retention_ms is None else max(1000, retention_ms // 16),
     )
 
 
@@ -253,7 +308,7 @@ def describe_configs(configs: Mapping[str, str], *, for_kafka: bool = False) -> 
             help=row.help,
         )
         for row in (*_ROWS, *_KAFKA_ROWS)
-        if for_kafka or row in _ROWS or row.name in configs
+        if for_kafka or row in _ROWS or row.name in configs or (row in _COMPACTION_ROWS and is_compacted(configs))
     ]
 
 

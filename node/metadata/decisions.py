@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
-from quorumlog.node.metadata.configs import altered, check_for_cluster, validate_configs
+from quorumlog.node.metadata.configs import altered, check_for_cluster, is_compacted, validate_configs
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC, ID_BYTES, TRANSACTIONS_TOPIC, Node, Topic
@@ -176,6 +176,9 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
     configs = altered(topic.configs, request.set, request.reset)
     if isinstance(configs, pb.Error):
         return configs
+    if is_compacted(configs) and any(queue.owns_topic for queue in catalogue.queues_of(topic.topic_id)):
+        message = f"topic {topic.name!r} belongs to a queue, which deletes each message once it is settled"
+        return make_error(pb.INVALID_CONFIG, message, hint="create a compacted topic, and a queue on it with --topic")
     changed = {name: configs[name] for name in request.set}
     if refusal := check_for_cluster(changed, catalogue.feature_level, topic.partitions[0].replicas_wanted):
         return refusal

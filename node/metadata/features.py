@@ -27,6 +27,8 @@ class FeatureLevel(IntEnum):
     """The AMQP protocol."""
     TRANSACTIONS = 5
     """Transactions."""
+    COMPACTION = 6
+    """Compacted topics."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -80,10 +80,14 @@ class Backlogs:
 
     def scan(self, count_max: int) -> None:
         """Count new records. Raises NotLoaded."""
-        for offset in range(self.scanned, min(self._log.end, self.scanned + count_max)):
+        end = self._log.end
+        for _ in range(count_max):
+            if (offset := self.scanned) >= end:
+                return
             message = self.message_at(offset)
             self.scanned = offset + 1
             if message is None:
+                self.scanned = max(self.scanned, self._log.skip_gap(offset))
                 continue
             backlog = self.of(message.priority)
             if not backlog.count:
@@ -114,7 +118,7 @@ class Backlogs:
             if message is not None and message.priority == backlog.priority:
                 backlog.head = message
             else:
-                backlog.cursor += 1
+                backlog.cursor = max(backlog.cursor + 1, self._log.skip_gap(backlog.cursor))
         return backlog.head
 
     def take(self, head: Message) -> None:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.clock import Clock
-from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.message import Message, Status
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.proto import client_pb2 as pb
@@ -65,6 +65,9 @@ class DeadLetterMover:
                 self._on_stored(dying.popleft(), 0, None)
                 continue
             record, _ = self._log.read(dying[0].offset)
+            if record is NO_RECORD:  # compacted away while it was being reopened
+                self._on_stored(dying.popleft(), 0, None)
+                continue
             message, size_bytes = dying.popleft(), record.ByteSize() + RECORD_OVERHEAD_BYTES
             self._in_flight_bytes += size_bytes
             self.route(record, message, partial(self._on_stored, message, size_bytes))

@@ -19,7 +19,7 @@ from quorumlog.node.clock import ClusterClock
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
 from quorumlog.node.queues.leases import Leases
-from quorumlog.node.queues.log import NotLoaded, QueueLog
+from quorumlog.node.queues.log import NO_RECORD, NotLoaded, QueueLog
 from quorumlog.node.queues.message import NO_TTL, Message, Status
 from quorumlog.node.queues.state import QueueState
 from quorumlog.node.queues.table import MessageTable
@@ -241,6 +241,9 @@ class Dispatcher:
                     return False
                 record, _ = self.log.read(message.offset)
                 if not table.take(message):
+                    continue
+                if record is NO_RECORD:  # compacted away while it was being reopened
+                    table.settle(message)
                     continue
                 table.move(message, Status.LEASED)
                 worker = next(iter(waiting))

@@ -46,6 +46,9 @@ class QueueLog(Protocol):
     def read(self, offset: int) -> tuple[pb.Record, int]:
         """The record, and its append time in milliseconds. Raises NotLoaded."""
 
+    def skip_gap(self, offset: int) -> int:
+        """Advance past offsets that have NO_RECORD, as far as they are loaded. Raises NotLoaded."""
+
     def commit(self, update: internal_pb2.QueueUpdate, done: Callable[[], None]) -> None:
         """Replicate an update, then call `done`; never, if the term ends first."""
 
@@ -74,6 +77,10 @@ class MemoryLog:
     def read(self, offset: int) -> tuple[pb.Record, int]:
         """See QueueLog."""
         return self._records[offset]
+
+    def skip_gap(self, offset: int) -> int:
+        """See QueueLog."""
+        return offset
 
     def commit(self, update: internal_pb2.QueueUpdate, done: Callable[[], None]) -> None:
         """Apply the update at once, and free the settled prefix."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from quorumlog.node.compaction.state import CompactionState
 from quorumlog.node.queues.state import PartitionQueues
 from quorumlog.node.replica.producers import (
     PURGE_PERIOD_MS,
@@ -55,6 +56,7 @@ class PartitionMachine:
         self.producer_time_ms = 0
         self.queues = PartitionQueues()
         self.timers = PartitionTimers()
+        self.compaction = CompactionState()
         self.transactions = PartitionTransactions()
         self._producers = Producers()
         self._forgotten_id_max: int | None = None
@@ -83,6 +85,8 @@ class PartitionMachine:
             self.next_offset = header.next_offset
         elif header.kind is EntryKind.CONTROL:
             result = self._apply_control(internal_pb2.ControlRecord.FromString(payload_of(data)))
+        elif header.kind is EntryKind.SEGMENT:
+            self.compaction.note_copy(self.next_offset, len(data))
         elif header.kind is EntryKind.QUEUE:
             result = self._apply_queue(header, data)
         elif header.kind is EntryKind.COMMAND:
@@ -98,6 +102,11 @@ class PartitionMachine:
     def last_stable_offset(self) -> int:
         """Where the oldest open transaction begins; otherwise the next offset."""
         return self.transactions.clamp(self.next_offset)
+
+    @property
+    def dirty_offset(self) -> int:
+        """The first offset that is read from its own entry, and not from a compacted segment."""
+        return max(self.log_start_offset, self.compaction.offset)
 
     def _apply_transactional(self, header: EntryHeader, batch: BatchHeader, data: bytes) -> None:
         if batch.flags & CONTROL:
@@ -125,13 +134,21 @@ class PartitionMachine:
         return self.timers.apply(header, command.timers)
 
     def _apply_control(self, control: internal_pb2.ControlRecord) -> Trimmed | None:
+        compacted = control.compacted
+        if control.HasField("compacted") and self.queues.clamp(compacted.offset) == compacted.offset:
+            self.compaction.apply(compacted, self.last_append_time_ms)
+            self._advance_start(compacted.log_start_offset)
         if control.WhichOneof("control") != "log_start":
             return None
         trim = control.log_start
         allowed = self.queues.clamp(min(trim.log_start_offset, self.last_stable_offset))
-        self.log_start_offset = max(self.log_start_offset, allowed)
-        self.transactions.forget_below(self.log_start_offset)
-        return Trimmed(self.log_start_offset, self.timers.clamp(trim.upto_index))
+        self._advance_start(allowed)
+        return Trimmed(self.log_start_offset, self.timers.clamp(self.compaction.clamp(trim.upto_index)))
+
+    def _advance_start(self, offset: int) -> None:
+        self.log_start_offset = max(self.log_start_offset, offset)
+        self.compaction.trim(self.log_start_offset)
+        self.transactions.forget_below(self.dirty_offset)
 
     def _pass_time(self, append_time_ms: int) -> None:
         if append_time_ms > self.last_append_time_ms:
@@ -183,6 +200,7 @@ class PartitionMachine:
             forgotten_producer_id_max=self._forgotten_id_max,
             queues=self.queues.stored(),
             timers=self.timers.stored(),
+            compaction=self.compaction.stored(),
             transactions=self.transactions.stored(),
         )
         return snapshot.SerializeToString(deterministic=True)
@@ -201,6 +219,7 @@ class PartitionMachine:
         self._producers = Producers(state.producers)
         self.queues = PartitionQueues(state.queues)
         self.timers = PartitionTimers(state.timers)
+        self.compaction = CompactionState(state.compaction)
         self.transactions = PartitionTransactions(state.transactions)
 
 

@@ -246,9 +246,9 @@ class Replica:
         snapshot = self.log.snapshot_at(LogIndex(index))
         before = [row.configuration for row in rows if row.index <= index]
         snapshot.configuration.CopyFrom(configurations.to_stored(before[-1]))
+        # Without a log start, which may lie lower: the last trim and the last compaction are still in the log.
         snapshot.state = internal_pb2.PartitionSnapshot(
             next_offset=snapshot.next_offset,
-            log_start_offset=snapshot.next_offset,
             last_append_time_ms=snapshot.append_time_ms,
         ).SerializeToString(deterministic=True)
         return snapshot
@@ -330,7 +330,7 @@ class Replica:
         upto = min(trim.upto_index, self.raft.applied)
         if self.partition is not None:
             try:
-                first_readable = self.log.locate(trim.log_start_offset)
+                first_readable = self.log.locate(self.partition.dirty_offset)
             except EntryDamaged as damage:
                 self.note_damage(damage.index)
                 first_readable = LogIndex(damage.index)  # it may be that one; those before it are not
@@ -426,7 +426,16 @@ class Replica:
         one than the log has.
         """
         assert self.partition is not None
+        if self.partition.compaction.segments and self._may_begin_after(
+            self.log.first_index() - 1, self.log.first_offset
+        ):
+            return self.partition.log_start_offset
         return max(self.partition.log_start_offset, self.log.first_offset)
+
+    def _may_begin_after(self, index: int, next_offset: int) -> bool:
+        """Whether the entries after `index` hold every readable record."""
+        assert self.partition is not None
+        return next_offset <= self.partition.dirty_offset and self.partition.compaction.clamp(index) == index
 
     @property
     def high_watermark(self) -> int:
@@ -593,7 +602,7 @@ class Replica:
                 return 0
             self._applied_to(index)
             self._installed = True
-        elif self.partition is not None and snapshot.next_offset > self.partition.log_start_offset:
+        elif self.partition is not None and not self._may_begin_after(index, snapshot.next_offset):
             return 0
         self.log.begin_behind(batch, snapshot)
         self.raft.learn_configuration(

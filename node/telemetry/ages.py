@@ -10,6 +10,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.cold_reads import ColdReader
 from quorumlog.node.errors import StorageCorrupt
+from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.entry import decode_header
@@ -44,10 +45,10 @@ class AppendTimes:
         place = replica.group_id, offset
         if place in self._earlier_ms:
             self._known_ms[place] = self._earlier_ms[place]
-        elif entries := replica.log.cached_records(offset, replica.high_watermark, 1):
+        elif entries := cached_records(replica, offset, replica.high_watermark, 1):
             self._known_ms[place] = _time_ms(entries)
         elif len(self._plans) < READS_MAX:
-            self._plans[place] = replica.log.plan_read(offset, replica.high_watermark, 1)
+            self._plans[place] = plan_read(replica, offset, replica.high_watermark, 1)
         return place
 
     async def find(self) -> dict[Place, int]:

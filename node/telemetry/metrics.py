@@ -71,6 +71,13 @@ class Metric(Enum):
     PRESSURE = "quorumlog.disk.pressure", "gauge", "", "Write pressure on the database; writes are rejected at 1"
     FREE = "quorumlog.disk.free", "gauge", "By", "Free space on the data disk"
     LOG_SIZE = "quorumlog.log.size", "gauge", "By", "Size of the logs on this node", TOPIC
+    UNCOMPACTED = (
+        "quorumlog.log.uncompacted",
+        "gauge",
+        "{record}",
+        "Records that compaction has not reached, in partitions led by this node",
+        TOPIC,
+    )
 
     LAG_RECORDS = "quorumlog.group.lag.records", "gauge", "{record}", "Consumer group lag in records", GROUP, TOPIC
     LAG_SECONDS = (

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.coordination.plane import CoordinationPlane
+from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Pressure
 from quorumlog.node.storage.kv.rocks_options import PENDING_COMPACTION_SLOWDOWN_BYTES
@@ -44,6 +45,10 @@ def _survey_replica(broker: Broker, replica: Replica, topic: str, sample: Sample
         sample.add(Metric.DELAYED, replica.partition.timers.delayed, topic)
     sample.add(Metric.UNSTABLE, _unstable_bytes(replica))
     sample.add(Metric.LOG_SIZE, max(replica.log.size_bytes, 0), topic)  # an estimate where a cut met damage
+    if replica.leads and replica.partition is not None:
+        known = broker.catalogue.topic_by_id(replica.descriptor.topic_id)
+        if known is not None and is_compacted(known.configs):
+            sample.add(Metric.UNCOMPACTED, replica.high_watermark - replica.partition.dirty_offset, topic)
 
 
 def _unstable_bytes(replica: Replica) -> int:

@@ -42,7 +42,7 @@ def exists(cluster, name):
         ({"replica_assignment": [[1, 9]]}, Code.INVALID_REPLICA_ASSIGNMENT, "[1, 9]"),
         ({"replica_assignment": [[1, 1]]}, Code.INVALID_REPLICA_ASSIGNMENT, "[1, 1]"),
         ({"config": {"no.such.config": "1"}}, Code.INVALID_CONFIG, "no.such.config"),
-        ({"config": {"cleanup.policy": "compact"}}, Code.INVALID_CONFIG, "not supported"),
+        ({"config": {"cleanup.policy": "shrink"}}, Code.INVALID_CONFIG, "use one of"),
         ({"config": {"min.insync.replicas": "3"}}, Code.INVALID_CONFIG, "at most 2"),
         ({"config": {"min.cleanable.dirty.ratio": "nan"}}, Code.INVALID_CONFIG, "from 0 to 1"),
         ({"config": {"unclean.leader.election.enable": "true"}}, Code.INVALID_CONFIG, "false"),
@@ -143,7 +143,7 @@ def test_configs_are_described_updated_and_replaced(cluster):
     assert described()["cleanup.policy"].value == "delete"
     assert overrides() == {"retention.ms": "0", "min.insync.replicas": "2"}
     one(update(("SET", "segment.ms", "600000"), ("DELETE", "retention.ms", None)))
-    for change in (("APPEND", "cleanup.policy", "compact"), ("APPEND", "retention.ms", "1")):
+    for change in (("APPEND", "cleanup.policy", "shrink"), ("APPEND", "retention.ms", "1")):
         assert error_of(update(("SET", "flush.ms", "1"), change)).code() == Code.INVALID_CONFIG
     assert overrides() == {"segment.ms": "600000", "min.insync.replicas": "2"}
 

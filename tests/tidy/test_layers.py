@@ -11,7 +11,7 @@ from tests.tidy.test_code import SOURCES, Source
 LAYERS = {
     "node": "errors clock timers state_machine < config < tls < storage < transactions"
     " < amqp metadata groups queues scheduling"
-    " < replica < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
+    " < compaction < replica < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
     " < server"
     " < dev dev_ports commands __main__",
     "node/storage": "kv < log < datadir < startup",

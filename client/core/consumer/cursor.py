@@ -1,15 +1,17 @@
 """Where a consumer stands in one partition, and the records that are on their way to the user."""
 
 import math
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import repeat
+from operator import attrgetter
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import with_plain_headers
-from quorumlog.proto.batch import CONTROL, BatchInvalid, BatchLimits, RecordColumns, open_batch
+from quorumlog.proto.batch import CONTROL, BatchInvalid, BatchLimits, RecordColumns, offsets_of, open_batch
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import kind_of
 from quorumlog.records import Offset, Record, TopicPartition
@@ -74,6 +76,7 @@ class Cursor:
         "buffered_bytes",
         "committed",
         "committed_epoch",
+        "compacted_offset",
         "error",
         "failures",
         "fetch_epoch",
@@ -83,12 +86,14 @@ class Cursor:
         "high_watermark",
         "in_doubt",
         "in_hand",
+        "missed_tombstones",
         "own_commits",
         "reading",
         "retry_at",
         "start",
         "stop",
         "told",
+        "tombstones_removed_below",
         "topic_id",
         "tp",
         "unreadable",
@@ -107,6 +112,9 @@ class Cursor:
         """What the group's committed offset can be, as long as nobody else commits."""
         self.told: Record | Mark | None = None
         self.high_watermark = -1
+        self.compacted_offset = 0
+        self.tombstones_removed_below: int | None = None
+        self.missed_tombstones = False
         self.error: QuorumlogError | None = None
         self.failures = 0
         self.retry_at = 0.0
@@ -183,6 +191,13 @@ class Cursor:
         self.move(reading.position if handed is None else Offset(handed.offset + 1, handed.leader_epoch))
         self.reading, self.start = reading, start
 
+    def note_compaction(self, part: pb.FetchedPartition) -> None:
+        """Take over what a response says about compaction, before its batches."""
+        self.compacted_offset = part.compacted_offset
+        if (before := self.tombstones_removed_below) is not None:
+            self.missed_tombstones |= part.tombstones_removed_below > max(before, self.fetch_offset)
+        self.tombstones_removed_below = part.tombstones_removed_below
+
     def drop(self) -> None:
         """Give the partition away: nothing more of it is handed out."""
         self.active = False
@@ -239,11 +254,11 @@ class Chunk:
             return [record.value for record in self.next_list()]
         while self.valid and self.batches:
             batch = self.batches[0]
-            columns, first, last = self._open(batch)
+            columns, offsets, first, last = self._open(batch)
             if first < last:
                 whole = first == 0 and last == len(columns.values)
                 values = columns.values if whole else columns.values[first:last]
-                mark = Mark(batch.base_offset + last - 1, batch.leader_epoch)
+                mark = Mark(offsets[last - 1], batch.leader_epoch)
                 # No call from here on, for Python runs signal handlers between calls: as in `_fill`.
                 del self.batches[0]
                 self._reading.handed = mark
@@ -273,8 +288,8 @@ class Chunk:
         """Keep of the opened batch what was not handed out, and return whether that is anything."""
         records = self._records
         if records and self.valid:
-            start = self._reading.next_offset() - records[0].offset
-            self._records = records[max(0, start) :]
+            start = bisect_left(records, self._reading.next_offset(), key=attrgetter("offset"))
+            self._records = records[start:]
             return bool(self._records)
         self._records = []
         return False
@@ -288,9 +303,9 @@ class Chunk:
     def _open_next(self) -> bool:
         while self.valid and self.batches:
             batch = self.batches[0]
-            columns, first, last = self._open(batch)
+            columns, offsets, first, last = self._open(batch)
             if first < last:
-                self._keep(_records(self.cursor.tp, batch, columns, first, last))
+                self._keep(_records(self.cursor.tp, batch, columns, offsets, first, last))
             # Not before its records are kept: a signal handler may raise in the middle, or memory run out, and whoever
             # reads on then would pass over the batch.
             del self.batches[0]
@@ -298,14 +313,15 @@ class Chunk:
                 return True
         return False
 
-    def _open(self, batch: pb.RecordBatch) -> tuple[RecordColumns, int, int]:
-        """Open a batch: its columns, and the range of them between the position and the stop."""
+    def _open(self, batch: pb.RecordBatch) -> tuple[RecordColumns, Sequence[int], int, int]:
+        """Open a batch: its columns and offsets, and the range of them between the position and the stop."""
         cursor = self.cursor
         if batch.flags & CONTROL:
             self._skip(batch)
-            return RecordColumns([], [], [], []), 0, 0
+            return RecordColumns([], [], [], []), (), 0, 0
         try:
             columns = with_plain_headers(open_batch(batch, LIMITS))
+            offsets = offsets_of(batch, LIMITS)
         except BatchInvalid as error:
             self._give_up()
             cls = BatchCorrupt if kind_of(error.code).retriable else Fatal
@@ -318,11 +334,14 @@ class Chunk:
             self._give_up()
             raise Fatal(f"{cursor.tp}: {error}", hint=error.hint) from error
         if not self.valid:  # opening takes long enough for another thread to seek
-            return columns, 0, 0
-        count = len(columns.values)
-        first = max(0, self._reading.next_offset() - batch.base_offset)
-        last = count if cursor.stop is None else min(count, cursor.stop - batch.base_offset)
-        return columns, first, last
+            return columns, offsets, 0, 0
+        position = self._reading.next_offset()
+        first, last = bisect_left(offsets, position), len(offsets)
+        if cursor.stop is not None and offsets[-1] >= cursor.stop:
+            last = bisect_left(offsets, cursor.stop)
+            # After compaction the stop may lie in a gap, which no position would reach.
+            cursor.stop = offsets[last - 1] + 1 if first < last else min(cursor.stop, position)
+        return columns, offsets, first, last
 
     def _skip(self, batch: pb.RecordBatch) -> None:
         """Move past a batch that has nothing to deliver, such as a transaction marker."""
@@ -339,16 +358,17 @@ class Chunk:
         self.cursor.unreadable = True
 
 
-def _records(tp: TopicPartition, batch: pb.RecordBatch, columns: RecordColumns, first: int, last: int) -> list[Record]:
+def _records(
+    tp: TopicPartition, batch: pb.RecordBatch, columns: RecordColumns, offsets: Sequence[int], first: int, last: int
+) -> list[Record]:
     values, keys, timestamps_ms, headers = columns
     if first > 0 or last < len(values):
         values, keys = values[first:last], keys[first:last]
         timestamps_ms, headers = timestamps_ms[first:last], headers[first:last]
-    base = batch.base_offset
     rows = zip(
         repeat(tp.topic),
         repeat(tp.partition),
-        range(base + first, base + last),
+        offsets[first:last],
         [stamp / 1000 for stamp in timestamps_ms],
         keys,
         values,

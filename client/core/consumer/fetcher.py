@@ -398,6 +398,10 @@ class FetchCore:
         cursor.failures = 0
         cursor.in_doubt = False
         cursor.high_watermark = part.high_watermark
+        cursor.note_compaction(part)
+        if self.settings.stop == "latest" and cursor.stop is not None and cursor.fetch_offset < cursor.stop:
+            # Otherwise a key would be missing whose record was replaced and compacted during the read.
+            cursor.stop = max(cursor.stop, part.compacted_offset)
         for batch in part.batches:
             end = batch.base_offset + batch.last_offset_delta + 1
             if end <= cursor.fetch_offset:

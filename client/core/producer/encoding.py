@@ -15,12 +15,7 @@ def encode(batch: PendingBatch, producer_id: int, compression: int) -> pb.Record
     timestamps_ms = batch.timestamps_ms
     if batch.payload is None:
         payload = encode_columns(batch.values, batch.keys, batch.headers, timestamps_ms)
-        if compression != pb.NONE and len(payload) >= COMPRESS_BYTES_MIN:
-            packed = deflate(compression, payload)
-            if len(packed) < len(payload) <= INFLATED_RATIO_MAX * len(packed):
-                payload = packed
-                batch.compression = compression
-        batch.payload = payload
+        batch.compression, batch.payload = compress(payload, compression)
     header = header_for(
         batch.count,
         first_timestamp_ms=timestamps_ms[0],
@@ -31,3 +26,12 @@ def encode(batch: PendingBatch, producer_id: int, compression: int) -> pb.Record
         base_sequence=batch.base_sequence,
     )
     return seal(header, batch.payload)
+
+
+def compress(payload: bytes, compression: int) -> tuple[int, bytes]:
+    """Return the codec and the payload to send: compressed only where that pays."""
+    if compression != pb.NONE and len(payload) >= COMPRESS_BYTES_MIN:
+        packed = deflate(compression, payload)
+        if len(packed) < len(payload) <= INFLATED_RATIO_MAX * len(packed):
+            return compression, packed
+    return pb.NONE, payload

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final, NamedTuple
 
+from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.broker.core.replica_progress import ReplicaProgress
 from quorumlog.node.broker.repair.snapshot_transfer import SnapshotTransfer
@@ -28,6 +29,7 @@ from quorumlog.node.groups.freshness import CatchUp
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.configs import TopicConfig, effective
 from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.records import dirty_bytes
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import EntryKind, LogIndex, NotLeader, ProposalRefused
@@ -62,7 +64,9 @@ class Retention:
         catch_up: CatchUp,
         check_seconds: float,
         move_timers: Callable[[Replica, int], None],
+        compactor: Compactor,
     ) -> None:
+        self._compactor = compactor
         self._snapshots = snapshots
         self._multi = multi
         self._liveness = liveness
@@ -130,8 +134,9 @@ class Retention:
         topic = self._catalogue.topic(group.topic) if group is not None else None
         if topic is None:
             return False
-        upto = min(self._expired_upto(replica, effective(topic.configs)), replica.applied)
-        start, retained = replica.partition.log_start_offset, replica.log.first_offset
+        config, compaction = effective(topic.configs), replica.partition.compaction
+        upto = min(self._expired_upto(replica, config), replica.applied)
+        start, retained = self._start_in_segments(replica, config), replica.log.first_offset
         if upto >= replica.log.first_index():
             retained = replica.log.next_offset_before(LogIndex(upto + 1))
             start = max(start, retained)
@@ -140,9 +145,12 @@ class Retention:
                 return False  # a new queue does not hold the log back yet
             unwanted = replica.high_watermark if any(queue.owns_topic for queue in queues) else start
             start = max(replica.partition.log_start_offset, replica.partition.queues.clamp(unwanted))
-        if start > retained or queues:  # records go before they expire, or a queue keeps them longer
-            first_readable = replica.log.locate(start)
+        if (
+            start > retained or queues or compaction.segments
+        ):  # records go before they expire, or a queue keeps them longer
+            first_readable = replica.log.locate(max(start, compaction.offset))
             upto = replica.applied if first_readable is None else min(first_readable - 1, replica.applied)
+        upto = self._compactor.clamp(replica, compaction.clamp(upto))
         self._note_held(replica, slowest, match_index, upto)
         droppable = replica.partition.timers.clamp(min(match_index, upto))
         cut = replica.snapshots.last_at_or_below(min(match_index, upto)) or 0
@@ -156,12 +164,34 @@ class Retention:
         return False
 
     def _expired_upto(self, replica: Replica, config: TopicConfig) -> int:
-        upto = replica.log.first_index() - 1
-        if config.retention_bytes is not None:
-            upto = max(upto, replica.log.upto_for_size(config.retention_bytes))
-        if config.retention_ms is not None and (self._clock.corroborated or len(self._catalogue.nodes) == 1):
-            upto = max(upto, replica.log.upto_for_time(self._clock.earlier_wall_ms() - config.retention_ms))
+        assert replica.partition is not None
+        upto, compaction = replica.log.first_index() - 1, replica.partition.compaction
+        if config.retention_bytes is not None and not compaction.segments:
+            copied_bytes = compaction.copied_bytes(0, replica.high_watermark)
+            upto = max(upto, replica.log.upto_for_size(config.retention_bytes + copied_bytes))
+        if (oldest_ms := self._oldest_ms(config)) is not None:
+            upto = max(upto, replica.log.upto_for_time(oldest_ms))
         return upto
+
+    def _oldest_ms(self, config: TopicConfig) -> int | None:
+        """Records that were appended before this time have expired."""
+        if config.retention_ms is not None and (self._clock.corroborated or len(self._catalogue.nodes) == 1):
+            return self._clock.earlier_wall_ms() - config.retention_ms
+        return None
+
+    def _start_in_segments(self, replica: Replica, config: TopicConfig) -> int:
+        """The log start offset after deleting the compacted segments that have expired."""
+        assert replica.partition is not None
+        start, compaction, excess_bytes = replica.log_start_offset, replica.partition.compaction, 0
+        if compaction.segments and config.retention_bytes is not None:
+            excess_bytes = compaction.size_bytes + dirty_bytes(replica, replica.high_watermark) - config.retention_bytes
+        oldest_ms = self._oldest_ms(config) or 0
+        for segment in compaction.segments:
+            excess_bytes -= segment.size_bytes
+            if excess_bytes < 0 and segment.append_time_ms >= oldest_ms:
+                break
+            start = max(start, segment.end_offset)
+        return start
 
     def _droppable_snapshot(self, replica: Replica, upto: int) -> bool:
         """Whether there is a snapshot at which a prefix could be cut now."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -12,17 +13,19 @@ from quorumlog.node.broker.core.cold_reads import TimedReads
 from quorumlog.node.broker.core.request_memory import UNLIMITED, Reservation, no_room
 from quorumlog.node.broker.core.routing import Found, Router
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
-from quorumlog.node.broker.handlers.partition_reader import PartitionReader, entry_to_wire, why_unread
+from quorumlog.node.broker.handlers.partition_reader import PartitionReader, why_unread
 from quorumlog.node.broker.handlers.visible_end import find_visible_end
 from quorumlog.node.errors import StorageCorrupt
+from quorumlog.node.replica.records import plan_read, skip_segments_before
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.entry import decode_header
 from quorumlog.node.storage.log.reads import SLICE_BYTES, ReadPlan, read_records
 from quorumlog.node.storage.log.sparse_index import last_row_where
 from quorumlog.node.storage.log.timestamps import max_timestamp_of
 from quorumlog.proto import client_pb2
-from quorumlog.proto.batch import CONTROL, open_headers_apart
+from quorumlog.proto.batch import CONTROL, offsets_of, open_headers_apart
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
@@ -163,7 +166,7 @@ class ListOffsetsHandler:
                 wanted.timestamp_ms, answer.offset = largest_ms, 0
                 self._search(found, replica, wanted, answer, end, reservation, done)
                 return
-            plan = replica.log.plan_read(offset, end, SLICE_BYTES)
+            plan = plan_read(replica, offset, end, SLICE_BYTES)
 
             def on_read(result: tuple[int, int] | StorageCorrupt) -> None:
                 if isinstance(result, StorageCorrupt):
@@ -201,10 +204,11 @@ class ListOffsetsHandler:
         there is none the answer is `end`, and no time.
         """
         answer.offset = max(answer.offset, replica.log_start_offset)
+        answer.offset = skip_segments_before(replica, answer.offset, wanted.timestamp_ms)
         if answer.offset >= end:
             done(answer)
             return
-        plan = replica.log.plan_read(answer.offset, end, SLICE_BYTES)
+        plan = plan_read(replica, answer.offset, end, SLICE_BYTES)
 
         def on_read(result: Searched) -> None:
             if isinstance(result, StorageCorrupt):
@@ -234,7 +238,7 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
     row = last_row_where(
         storage, plan.group_id, plan.first_index, plan.last_index, lambda row: row.max_timestamp_ms < timestamp_ms
     )
-    if row is not None and row.next_offset > plan.offset:
+    if row is not None and row.next_offset > plan.offset and not plan.segments:
         plan = replace(plan, offset=row.next_offset)
     next_offset = plan.limit_offset
     try:
@@ -244,7 +248,7 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
             if max_timestamp_of(header, entry.data) < timestamp_ms or (batch := entry_to_wire(entry)).flags & CONTROL:
                 continue
             times_ms = open_headers_apart(batch, OPEN_LIMITS)[0].timestamps_ms
-            for offset, time_ms in enumerate(times_ms, header.base_offset):
+            for offset, time_ms in zip(offsets_of(batch, OPEN_LIMITS), times_ms, strict=True):
                 if time_ms >= timestamp_ms and offset >= plan.offset:
                     return offset, time_ms
     except (StorageCorrupt, BatchInvalid, CodecUnavailable) as error:
@@ -259,9 +263,10 @@ def _max_in_slice(storage: Storage, plan: ReadPlan) -> tuple[int, int] | Storage
         for entry in read_records(storage, plan):
             header = decode_header(entry.data)
             next_offset, times_ms = header.next_offset, [max_timestamp_of(header, entry.data)]
-            if (deleted := plan.offset - header.base_offset) > 0:
+            if plan.offset > header.base_offset:
                 with suppress(BatchInvalid, CodecUnavailable):
-                    times_ms = open_headers_apart(entry_to_wire(entry), OPEN_LIMITS)[0].timestamps_ms[deleted:]
+                    deleted = bisect_left(offsets_of(batch := entry_to_wire(entry), OPEN_LIMITS), plan.offset)
+                    times_ms = open_headers_apart(batch, OPEN_LIMITS)[0].timestamps_ms[deleted:]
             largest_ms = max([largest_ms, *times_ms])
     except StorageCorrupt as error:
         return error

@@ -13,15 +13,17 @@ from quorumlog.node.broker.core.routing import Found, Router
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.handlers.down_conversion import down_convert
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
+from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
 from quorumlog.node.storage.kv.interface import Storage
-from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header, payload_of, why_unknown
+from quorumlog.node.storage.log.batches import entry_to_wire
+from quorumlog.node.storage.log.entry import decode_header, payload_of
 from quorumlog.node.storage.log.reads import SLICE_BYTES, ReadPlan, read_records
 from quorumlog.node.transactions.markers import placeholder_for
 from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.amqp_headers import set_plain_headers
-from quorumlog.proto.batch import CONTROL, to_wire
+from quorumlog.proto.batch import CONTROL
 from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
@@ -144,7 +146,7 @@ class PartitionReader:
         if not reservation.has_room:
             done(_failed(wanted, no_room()))
             return
-        entries = replica.log.cached_records(wanted.offset, end, limit)
+        entries = cached_records(replica, wanted.offset, end, limit)
         offset: int | None = wanted.offset
         if entries is not None:
             offset = _add(told, entries, wanted, fetch_format, limit, _aborted(replica, wanted))
@@ -170,7 +172,7 @@ class PartitionReader:
         entry_bytes = log.size_bytes // max(1, log.last_index() - log.first_index() + 1)
         useful_bytes = max(SLICE_BYTES, entry_bytes * ITEMS_MAX)
         size_bytes = min(limit, useful_bytes) if offset == wanted.offset else SLICE_BYTES
-        plan = log.plan_read(offset, _readable_end(told, wanted), size_bytes)
+        plan = plan_read(replica, offset, _readable_end(told, wanted), size_bytes)
 
         def on_read(result: Sequence[Entry] | StorageCorrupt) -> None:
             if isinstance(result, StorageCorrupt):
@@ -319,7 +321,8 @@ def _divergence(
     if known is None and (wanted.last_leader_epoch < 1 or replica.log.last_index() < replica.log.first_index()):
         return None  # no epoch at all, or no entry to hold against it
     # Where all entries are of later epochs, as in a partition that went on empty, nothing in the log is the reader's.
-    epoch, end_offset = known or (0, replica.log_start_offset)
+    # Compacted records keep their epochs, which a replica that began with a snapshot does not know.
+    epoch, end_offset = known or (0, max(replica.log_start_offset, replica.log.first_offset))
     here = f"epoch {epoch} ends at offset {end_offset}" if known else "the log has only later epochs"
     if known and wanted.last_leader_epoch - epoch >= RECOVERED_TERMS // 2:
         # The reader has followed a recovery of which this log knows nothing, not even how much that had kept.
@@ -385,6 +388,7 @@ def _log_as_told(found: Found, replica: Replica) -> client_pb2.FetchedPartition:
     """An answer without its records. It is made before these are read from disk: meanwhile the replica may be deposed,
     and hear of a term in which others have written more, and the log may be trimmed.
     """
+    assert replica.partition is not None
     return client_pb2.FetchedPartition(
         topic_id=found.topic.topic_id,
         topic=found.topic.name,
@@ -393,6 +397,8 @@ def _log_as_told(found: Found, replica: Replica) -> client_pb2.FetchedPartition:
         log_start_offset=replica.log_start_offset,
         last_stable_offset=replica.last_stable_offset,
         leader_epoch=replica.raft.term,
+        compacted_offset=replica.partition.compaction.offset,
+        tombstones_removed_below=replica.partition.compaction.tombstones_removed_below,
     )
 
 
@@ -472,17 +478,3 @@ def _add_rows(
             answer.rows.records.append(row)
         if size_bytes >= size_bytes_max or len(answer.rows.records) >= ITEMS_MAX:
             return
-
-
-def entry_to_wire(entry: Entry) -> client_pb2.RecordBatch:
-    """Return the batch that an entry with records holds. Raises BatchInvalid for one of a later release."""
-    header = decode_header(entry.data)
-    if header.kind is EntryKind.UNKNOWN:
-        raise BatchInvalid(client_pb2.UNSUPPORTED_VERSION, why_unknown(entry.data))
-    return to_wire(
-        memoryview(entry.data)[HEADER_BYTES:],
-        base_offset=header.base_offset,
-        leader_epoch=header.term,
-        append_time_ms=header.append_time_ms,
-        crc=header.batch_crc,
-    )

@@ -14,7 +14,7 @@ from quorumlog.node.broker.handlers.scheduling import SchedulingHandler
 from quorumlog.node.broker.leadership.controlled_shutdown import ControlledShutdown
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import ReplicaStopped
-from quorumlog.node.metadata.configs import effective
+from quorumlog.node.metadata.configs import TopicConfig, effective
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.producers import Judgement, ProducedBatch, Verdict
 from quorumlog.node.replica.replica import Committed, Replica
@@ -133,7 +133,7 @@ class ProduceHandler:
             return answer.fail(_storage_full(found, min(full)))
         config = effective(found.topic.configs)
         try:
-            batch, header, answer.may_have_headers = self._check(request, config.max_message_bytes, answer.validated)
+            batch, header, answer.may_have_headers = self._check(request, config, answer.validated)
         except BatchInvalid as error:
             where = f"topic {found.topic.name!r}, partition {request.partition}: "
             return answer.fail(make_error(error.code, where + error.message, hint=error.hint or None))
@@ -162,6 +162,8 @@ class ProduceHandler:
                 found, request.delayed, batch, lambda result: self._on_result(found, result, answer)
             )
             return None if refusal is None else answer.fail(refusal)
+        if request.HasField("conditional") and request.conditional.expected_offset != replica.log_end_offset:
+            return self._refuse_conflict(found, replica, request.conditional.expected_offset, answer)
         if (full_queue := self.queue_refusal(found, batch)) is not None:
             return self._refuse(found, replica, full_queue, answer)
         return self._append(found, replica, header, batch, answer)
@@ -180,7 +182,7 @@ class ProduceHandler:
         self.redirects.after_hand_over(found.replica, refuse)
 
     def _check(
-        self, request: client_pb2.PartitionBatch, size_bytes_max: int, validated: bool
+        self, request: client_pb2.PartitionBatch, config: TopicConfig, validated: bool
     ) -> tuple[client_pb2.RecordBatch, BatchHeader, bool]:
         """The batch, sound, and what `check_batch` tells of it. Raises BatchInvalid or CodecUnavailable."""
         data = records_of(request)
@@ -191,7 +193,7 @@ class ProduceHandler:
                 batch = data.batch
             case _:
                 raise BatchInvalid(client_pb2.BATCH_INVALID, "it holds neither a batch nor rows", "send one of them")
-        limits = self._limits._replace(size_bytes_max=size_bytes_max)
+        limits = self._limits._replace(size_bytes_max=config.max_message_bytes, keys_required=config.compact)
         if validated:
             check_size(header := header_of(batch), len(batch.payload), limits)
             return batch, header, True
@@ -263,6 +265,21 @@ class ProduceHandler:
         except NotLeader:
             return on_confirmed(leads=False)
         return self._multi.touch(replica)
+
+    def _refuse_conflict(self, found: Found, replica: Replica, expected_offset: int, answer: _Answer) -> None:
+        """Wait until the records in the way are committed: the producer will want to read them."""
+        end = replica.log_end_offset
+        where = f"topic {found.topic.name!r} partition {found.partition.partition}"
+        message = f"{where} ends at offset {end}, not at the expected {expected_offset}"
+        conflict = make_error(client_pb2.OFFSET_CONFLICT, message, log_end_offset=end)
+
+        def on_result(result: object) -> None:
+            committed = isinstance(result, Committed)
+            answer.fail(conflict if committed else self._router.not_leader(found, client_pb2.NOT_APPENDED))
+
+        if expected_offset < end and replica.high_watermark < end:
+            return replica.await_entry(replica.raft.last_index, on_result)
+        return self._refuse(found, replica, conflict, answer)
 
     def _on_duplicate(self, found: Found, earlier: ProducedBatch, result: object, answer: _Answer) -> None:
         if result is not None and not isinstance(result, Committed):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,12 +12,13 @@ from quorumlog.node.broker.core.cold_reads import TimedReads
 from quorumlog.node.broker.core.request_memory import UNLIMITED
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
-from quorumlog.node.broker.handlers.partition_reader import entry_to_wire
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import EntryDamaged, ReplicaStopped, StorageCorrupt
 from quorumlog.node.queues.log import NO_RECORD, NotLoaded
+from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Committed, Replica
 from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.reads import ReadPlan, read_records
 from quorumlog.node.timers import Timers
 from quorumlog.proto import client_pb2 as pb
@@ -41,10 +43,12 @@ READ_RETRY_SECONDS: Final = 1.0
 
 @dataclass(slots=True, eq=False)
 class _Segment:
-    """Consecutive decoded records with their append times."""
+    """The decoded records from `base` to `end`, by offset, with their append times."""
 
-    base: int = 0
-    rows: list[tuple[pb.Record, int]] = field(default_factory=list)
+    base: int
+    end: int = 0
+    rows: dict[int, tuple[pb.Record, int]] = field(default_factory=dict)
+    offsets: list[int] = field(default_factory=list)
     size_bytes: int = 0
 
 
@@ -97,6 +101,7 @@ class ReplicaQueueLog:
         self._segments: list[_Segment] = []
         self._loading: set[int] = set()
         self._closed = False
+        self._cached_passes = 0
 
     @property
     def start(self) -> int:
@@ -131,35 +136,56 @@ class ReplicaQueueLog:
     def close(self) -> None:
         """Free the cached records."""
         self._closed = True
+        self._drop_cached()
+
+    def _drop_cached(self) -> None:
         while self._segments:
             self._cache.remove(self._segments[-1])
 
     def read(self, offset: int) -> tuple[pb.Record, int]:
         """See QueueLog."""
+        return self._segment_at(offset).rows.get(offset) or (NO_RECORD, 0)
+
+    def skip_gap(self, offset: int) -> int:
+        """See QueueLog."""
+        segment = self._segment_at(offset)
+        position = bisect_left(segment.offsets, offset)
+        return segment.offsets[position] if position < len(segment.offsets) else segment.end
+
+    @property
+    def _passes(self) -> int:
+        assert self.replica.partition is not None
+        return self.replica.partition.compaction.passes
+
+    def _segment_at(self, offset: int) -> _Segment:
+        if self._cached_passes != self._passes:  # a new queue must not count records that compaction has removed
+            self._cached_passes = self._passes
+            self._drop_cached()
         segments = self._segments
         for segment in segments:
-            if 0 <= (position := offset - segment.base) < len(segment.rows):
+            if segment.base <= offset < segment.end:
                 if segment is not segments[0]:
                     segments.remove(segment)
                     segments.insert(0, segment)
-                return segment.rows[position]
+                return segment
         if offset in self._loading:
             raise NotLoaded
-        entries = self.replica.log.cached_records(offset, self.end, READ_BYTES)
+        entries = cached_records(self.replica, offset, self.end, READ_BYTES)
         if entries is not None and self._decode(offset, entries):
-            return self.read(offset)
+            return self._segment_at(offset)
         if entries is None and len(self._loading) < LOADS_MAX:
             self._loading.add(offset)
-            plan = self.replica.log.plan_read(offset, self.end, READ_BYTES)
-            self._cold.submit(partial(_read, plan), partial(self._on_read, plan), UNLIMITED, self._wake)
+            plan = plan_read(self.replica, offset, self.end, READ_BYTES)
+            self._cold.submit(partial(_read, plan), partial(self._on_read, plan, self._passes), UNLIMITED, self._wake)
         raise NotLoaded
 
-    def _on_read(self, plan: ReadPlan, result: Sequence[Entry] | StorageCorrupt) -> None:
+    def _on_read(self, plan: ReadPlan, passes: int, result: Sequence[Entry] | StorageCorrupt) -> None:
         self._loading.discard(plan.offset)
         if not self.leads:
             return
         if not isinstance(result, StorageCorrupt):
-            self._decode(plan.offset, result)
+            if passes == self._passes:
+                self._decode(plan.offset, result)
         elif self.replica.log.still_holds(plan):
             if isinstance(result, EntryDamaged):
                 self.replica.note_damage(result.index)
@@ -168,26 +194,27 @@ class ReplicaQueueLog:
         self._wake()
 
     def _decode(self, offset: int, entries: Sequence[Entry]) -> bool:
-        segment, why = _Segment(), "it is not in the log"
+        segment, why = _Segment(offset), "it is not in the log"
         assert self.replica.partition is not None
         try:
             for entry in entries:
                 batch = entry_to_wire(entry)
                 hidden = self.replica.partition.transactions.aborted.hides(batch, batch.base_offset)
-                rows = [NO_RECORD] * batch.count if hidden else batch_to_rows(batch, OPEN_LIMITS)
+                rows = [] if hidden else batch_to_rows(batch, OPEN_LIMITS)
                 appended_ms = batch.append_time_ms
-                if not segment.rows:
-                    segment.base = batch.base_offset
-                segment.rows += [(row, appended_ms) for row in rows]
+                segment.base = min(segment.base, batch.base_offset)
+                segment.end = batch.base_offset + batch.last_offset_delta + 1
+                segment.rows |= {row.offset: (row, appended_ms) for row in rows}
                 size_bytes = sum(row.ByteSize() for row in rows) if batch.compression else len(entry.data)
                 segment.size_bytes += size_bytes + RECORD_OVERHEAD_BYTES * len(rows)
                 if segment.size_bytes >= SEGMENT_BYTES:
                     break
         except (BatchInvalid, CodecUnavailable) as error:
             why = str(error)
-        if not 0 <= offset - segment.base < len(segment.rows):
+        if offset >= segment.end:
             self._fail(offset, why)
             return False
+        segment.offsets = list(segment.rows)
         self._cache.add(self._segments, segment)
         return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.broker.core.gate import ProduceGate
 from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.broker.core.replica_manager import ReplicaManager
@@ -43,6 +44,7 @@ class StatusHandler:
         queues: QueuesHandler,
         snapshots: SnapshotTransfer,
         scrubber: Scrubber,
+        compactor: Compactor,
         entry_repair: EntryRepair,
         clock: Clock,
     ) -> None:
@@ -58,6 +60,7 @@ class StatusHandler:
         self._queues = queues
         self._snapshots = snapshots
         self._scrubber = scrubber
+        self._compactor = compactor
         self._entry_repair = entry_repair
         self._clock = clock
 
@@ -165,6 +168,7 @@ class StatusHandler:
             status.log_start_offset = replica.log_start_offset
             status.high_watermark = replica.high_watermark
             status.log_end_offset = replica.log_end_offset
+            self._compactor.describe(replica, status)
         for member in replica.members:
             progress = raft.progress(member) if member != replica.node_id else None
             if progress is not None:

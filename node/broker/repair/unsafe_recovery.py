@@ -20,6 +20,7 @@ from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.broker.repair.quarantine_restore import QuarantineRestore, RestoreJob
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, HostedGroup, hosted_group
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
@@ -72,7 +73,7 @@ class UnsafeRecovery:
         if isinstance(replica, client_pb2.Error):
             reply(client_pb2.RecoverResponse(error=replica))
             return
-        response = _outlook(replica)
+        response = _outlook(replica, self._router.catalogue)
         if not request.accept_loss:
             reply(response)
             return
@@ -97,7 +98,7 @@ class UnsafeRecovery:
                 reply(response)
 
         def on_salvaged(replica: Replica, folder: str) -> client_pb2.Error | None:
-            response.CopyFrom(_outlook(replica))
+            response.CopyFrom(_outlook(replica, self._router.catalogue))
             response.from_folder = folder
             return self._refuse_worse(replica, folder)
 
@@ -245,15 +246,20 @@ class UnsafeRecovery:
         return EntryKind.CONTROL, internal_pb2.ControlRecord(recovered=recovered).SerializeToString()
 
 
-def _outlook(replica: Replica) -> client_pb2.RecoverResponse:
+def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverResponse:
     """What a group has that goes on from this replica."""
     last = replica.last_sound_index()
     # A state machine needs no entry that it has applied; those of a partition are its records.
     damaged = replica.log.damaged if replica.partition is not None else ()
+    in_doubt, topic = _first_offset_in_doubt(replica), catalogue.topic_by_id(replica.descriptor.topic_id)
+    if (partition := replica.partition) is not None and partition.log_start_offset < replica.log_start_offset:
+        # It may have received a snapshot, but not yet the compacted records that come after it in the log.
+        compacted = partition.compaction.segments or (topic is not None and is_compacted(topic.configs))
+        in_doubt = partition.log_start_offset if compacted else in_doubt
     return client_pb2.RecoverResponse(
         from_node_id=replica.node_id,
         last_index=last,
-        first_offset_in_doubt=_first_offset_in_doubt(replica),
+        first_offset_in_doubt=in_doubt,
         damaged_entries=sum(index <= last for index in damaged),
     )
 

@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterator
 from functools import partial
 from typing import Final
 
-from quorumlog.node.api.records import is_throttling
+from quorumlog.node.api.records import is_throttling, requires_keys
 from quorumlog.node.listeners.kafka.batches import parse_batch
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
@@ -61,7 +61,7 @@ class _Produce:
             response["error_code"] = Code.INVALID_REQUIRED_ACKS
             return
         try:
-            header, payload = yield from self._validate(records)
+            header, payload = yield from self._validate(records, requires_keys(call.api, call.context, topic))
         except BatchInvalid as invalid:
             if call.request["acks"]:
                 call.connection.link.warn(f"rejected a batch for topic {topic!r}: {invalid.message:.500}")
@@ -75,11 +75,11 @@ class _Produce:
         self._pending += 1
         call.api.produce(call.context, request, partial(self._on_result, key, header, response), validated=True)
 
-    def _validate(self, records: bytes) -> Generator[None, None, tuple[BatchHeader, bytes]]:
+    def _validate(self, records: bytes, keys_required: bool) -> Generator[None, None, tuple[BatchHeader, bytes]]:
         limits, reservation = self._call.node.limits, self._call.context.reservation
         header, payload = parse_batch(records, limits)
         data = inflate_records(header.compression, payload, limits.inflated_size_bytes_max)
-        slices = validate_records(data, header.count, header.first_timestamp_ms, limits.headers_max)
+        slices = validate_records(data, header.count, header.first_timestamp_ms, limits.headers_max, keys_required)
         try:
             while True:
                 next(slices)

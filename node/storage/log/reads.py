@@ -16,7 +16,7 @@ from typing import Final
 from quorumlog.node.errors import EntryCorrupt, EntryDamaged, StorageCorrupt
 from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import INDEX_MAX, log_key
-from quorumlog.node.storage.log.entry import EntryHeader, check_entry
+from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, check_entry, decode_header
 from quorumlog.node.storage.log.sparse_index import (
     BYTES_PER_ROW,
     ENTRIES_PER_ROW,
@@ -54,6 +54,8 @@ class ReadPlan:
     size_bytes_max: int
     cuts: int
     """How often the log had dropped entries when the plan was made."""
+    segments: tuple[int, ...] = ()
+    """Indexes of the SEGMENT entries to read instead, where `offset` is compacted."""
 
 
 def survey(
@@ -189,6 +191,8 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
     the record at `plan.offset`, also after entries were dropped meanwhile, which `StoredRaftLog.still_holds` tells;
     StorageFailed.
     """
+    if plan.segments:
+        return _read_segments(storage, plan)
     entries: list[Entry] = []
     size_bytes = skipped_bytes = 0
     slice_bytes = min(plan.size_bytes_max, SLICE_BYTES)
@@ -214,6 +218,29 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
         if not entries:
             raise
     return entries
+
+
+def _read_segments(storage: Storage, plan: ReadPlan) -> list[Entry]:
+    entries: list[Entry] = []
+    size_bytes = 0
+    for index in plan.segments:
+        for header, entry in unpack_segment(read_entries(storage, plan.group_id, index, index, 0)[0]):
+            if header.next_offset > plan.offset:
+                size_bytes += len(entry.data)
+                if header.base_offset >= plan.limit_offset or (entries and size_bytes > plan.size_bytes_max):
+                    return entries
+                entries.append(entry)
+    return entries
+
+
+def unpack_segment(segment: Entry) -> Iterator[Found]:
+    """The RECORDS entries that make up the payload of a checked SEGMENT entry."""
+    data, start = segment.data, HEADER_BYTES
+    while start < len(data):
+        header = decode_header(data[start : start + HEADER_BYTES])
+        end = start + HEADER_BYTES + header.payload_length
+        yield header, Entry(segment.index, Term(header.term), header.kind, data[start:end])
+        start = end
 
 
 def walk_from_offset(

@@ -1,0 +1,197 @@
+"""A topic as a live, read-only dict."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Generator
+from typing import Any, Self
+
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.consumer import Consumer
+from quorumlog.aio.offsets import list_offsets
+from quorumlog.aio.timeouts import within
+from quorumlog.core.consumer.cursor import Chunk
+from quorumlog.core.consumer.table_view import TableView
+from quorumlog.errors import (
+    Closed,
+    DecodeFailed,
+    Diverged,
+    InvalidRequest,
+    OffsetOutOfRange,
+    QuorumlogError,
+    TimedOut,
+    unexpected,
+)
+from quorumlog.records import K, V
+from quorumlog.util.durations import Timeout, limit
+from quorumlog.util.process import PROCESS, check_process
+
+POLL_SECONDS = 0.25
+
+_log = logging.getLogger("quorumlog")
+
+
+class Table(TableView[K, V]):
+    """The latest value of each key of a topic, in memory and updated in the background; made by `Client.table`.
+
+    `await` it or use `async with`. Reading never waits. While the cluster is unreachable it shows the last known
+    values; after a permanent failure, such as the topic's deletion, every read raises that error.
+    """
+
+    def __init__(self, follower: "TableFollower", raw_keys: bool, timeout: Timeout) -> None:
+        self._follower = follower
+        self._raw_keys = raw_keys
+        self._timeout = timeout
+
+    def _current(self) -> dict[K, V]:
+        return self._follower.rows()
+
+    async def _open(self) -> Self:
+        try:
+            await self.sync(timeout=self._timeout)
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def sync(self, *, timeout: Timeout = 30.0) -> None:
+        """Wait until the table shows every record that was readable when this call began.
+
+        Raises:
+            TimedOut: it has not caught up within `timeout`.
+        """
+        await self._follower.catch_up(Deadline(limit("timeout", timeout)))
+
+    async def close(self) -> None:
+        """Stop updating, and free the rows. Closing the client does this too."""
+        await self._follower.close()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self._open().__await__()
+
+    async def __aenter__(self) -> Self:
+        return await self._open()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __del__(self) -> None:
+        self._follower.abandoned = True
+
+    def __repr__(self) -> str:
+        return f"<Table {self._follower.topic!r}>"
+
+
+class TableFollower:
+    """Reads a topic into a dict. If it may have missed a deletion, it loads a new dict and then switches over."""
+
+    def __init__(self, cluster: Cluster, topic: str, new_consumer: Callable[[], Consumer[Any, Any]]) -> None:
+        self.topic = topic
+        self.closed = self.abandoned = False
+        self._cluster = cluster
+        self._new_consumer = new_consumer
+        self._process = PROCESS.generation
+        self._rows: dict[Any, Any] | None = None
+        self._positions: dict[int, int] | None = None
+        """By partition, the offset up to which `_rows` is complete; None while loading."""
+        self._error: QuorumlogError | None = None
+        self._advanced = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def rows(self) -> dict[Any, Any]:
+        """Return the live dict."""
+        rows = self._rows
+        self._check()
+        if rows is None:
+            raise InvalidRequest("the table is not loaded", hint="write: table = await client.table(...)")
+        return rows
+
+    async def catch_up(self, deadline: Deadline) -> None:
+        """Start reading if necessary, and wait until the current end of the topic is reached."""
+        self._check()
+        ends = await self._ends(deadline)
+        self._check()
+        self._task = self._task or asyncio.ensure_future(self._run())
+        try:
+            async with within(deadline.left()):
+                while self._error is None and not _reached(self._positions, ends):
+                    self._advanced.clear()
+                    await self._advanced.wait()
+        except TimeoutError:
+            message = f"the table of {self.topic} has not caught up within {deadline.timeout:g} s"
+            raise TimedOut(message, hint="raise the timeout, or run quorumlog doctor") from None
+        self._check()
+
+    async def close(self, *, timeout: Timeout = None) -> None:
+        """Stop reading."""
+        self._end(Closed("the table is closed", hint="open another one: client.table(...)"))
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task], timeout=limit("timeout", timeout))
+
+    def _check(self) -> None:
+        check_process(self._process, "table")
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+
+    def _end(self, error: QuorumlogError) -> None:
+        self._error, self._rows, self.closed = error, None, True
+        self._advanced.set()
+
+    async def _ends(self, deadline: Deadline) -> dict[int, int]:
+        topic = await self._cluster.topic(self.topic, deadline.left())
+        listed = await list_offsets(self._cluster, topic, None, "latest", deadline)
+        return {partition: end.offset for partition, end in listed.items()}
+
+    async def _run(self) -> None:
+        try:
+            while not self.abandoned:
+                try:
+                    async with self._new_consumer() as consumer:
+                        await self._follow(consumer)
+                except (Diverged, OffsetOutOfRange) as error:
+                    _log.warning("reloading the table of %s: %s", self.topic, error.message)
+        except QuorumlogError as error:
+            if isinstance(error, DecodeFailed):
+                error.hint = "check the codec, or set on_decode_error"
+            self._end(error)
+        except Exception as error:  # noqa: BLE001 - raised to whoever reads the table
+            self._end(unexpected(f"updating the table of {self.topic}", error))
+        self._rows, self.closed = None, True
+
+    async def _follow(self, consumer: Consumer[Any, Any]) -> None:
+        self._positions = None
+        rows: dict[Any, Any] = {}
+        positions: dict[int, int] = {}
+        ends = await self._ends(Deadline(None))
+        await consumer.open()
+        while not self.abandoned:
+            if self._rows is rows or _reached(positions, ends):
+                self._rows, self._positions = rows, positions
+                self._advanced.set()
+            chunk = await consumer.next_chunk(Deadline(POLL_SECONDS))
+            cursors = consumer._core.cursors.values()
+            if any(cursor.missed_tombstones for cursor in cursors):
+                return
+            # Below the compacted offset, a key may be missing whose newer record is still to come.
+            complete = [one for one in cursors if not one.buffered and one.fetch_offset >= one.compacted_offset]
+            reached = {cursor.tp.partition: cursor.fetch_offset for cursor in complete}
+            if chunk is not None:
+                await _apply(chunk, rows)
+            positions.update(reached)
+
+
+async def _apply(chunk: Chunk, rows: dict[Any, Any]) -> None:
+    while records := chunk.next_list():
+        try:
+            for record in records:
+                if record.value is None:
+                    rows.pop(record.key, None)
+                elif record.key is not None:
+                    rows[record.key] = record.value
+        except TypeError as error:
+            hint = "use a key_codec that returns str, numbers or a frozen dataclass"
+            raise InvalidRequest(f"a decoded key cannot be a dict key: {error}", hint=hint) from error
+        await asyncio.sleep(0)
+
+
+def _reached(positions: dict[int, int] | None, ends: dict[int, int]) -> bool:
+    return positions is not None and all(positions.get(partition, 0) >= end for partition, end in ends.items())

@@ -1,0 +1,41 @@
+"""The read-only mapping that the blocking and the asyncio table share."""
+
+from abc import abstractmethod
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from typing import Generic
+
+from quorumlog.records import K, V
+
+
+class TableView(Mapping[K, V], Generic[K, V]):
+    """Iterates over copies, because the rows change in the background."""
+
+    _raw_keys: bool
+
+    @abstractmethod
+    def _current(self) -> dict[K, V]:
+        """The live rows. Raises if they are no longer updated."""
+
+    def __getitem__(self, key: K | str) -> V:
+        try:
+            return self._current()[key.encode() if self._raw_keys and isinstance(key, str) else key]  # type: ignore[index] # K is bytes or str
+        except KeyError:
+            raise KeyError(key) from None
+
+    def __len__(self) -> int:
+        return len(self._current())
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self.copy())
+
+    def copy(self) -> dict[K, V]:
+        """Return the rows as a plain dict. Unlike `dict(table)`, this is safe while keys are being deleted."""
+        return self._current().copy()
+
+    def items(self) -> ItemsView[K, V]:
+        """Return the keys and values as they are now."""
+        return self.copy().items()
+
+    def values(self) -> ValuesView[V]:
+        """Return the values as they are now."""
+        return self.copy().values()

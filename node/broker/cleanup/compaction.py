@@ -1,0 +1,284 @@
+"""Schedules compaction for the partitions that this node leads: one pass at a time, throttled.
+
+A pass lives within one term. If it ends early, nobody reads its segments, and a later trim drops them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.clock import ClusterClock
+from quorumlog.node.compaction.cleaner import Cleaner, PassPlan
+from quorumlog.node.compaction.segments import Segment
+from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.errors import EntryDamaged, ReplicaStopped, StorageCorrupt
+from quorumlog.node.groups.freshness import CatchUp
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.configs import CompactionConfig, compaction_config
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.replica.records import dirty_bytes
+from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.storage.log.entry import decode_header
+from quorumlog.node.timers import Timers
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from quorumlog.proto.batch import BatchInvalid, BatchLimits
+from quorumlog.proto.compression import CodecUnavailable
+from quorumlog.raft import EntryKind, LogIndex, NotLeader, ProposalRefused
+
+READ_BYTES: Final = 256 << 10
+CHECKS_PER_TICK_MAX: Final = 8
+"""A check may read a few MiB on the event loop."""
+PAUSE_SECONDS_MAX: Final = 5.0
+PROPOSE_RETRY_SECONDS: Final = 0.1
+FAILURE_RETRY_SECONDS: Final = 600.0
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Checked:
+    """What earlier checks found out about a partition, so that an idle one costs no reads."""
+
+    measured_at: tuple[int, ...] = ()
+    dirty_bytes: int = 0
+    oldest_ms: int = 0
+    empty_below: int = 0
+    """The dirty records below this offset are all markers or aborted."""
+    problem: str = ""
+    retry_at: float = 0.0
+
+
+@dataclass(slots=True)
+class _Pass:
+    replica: Replica
+    term: int
+    config: CompactionConfig
+    plan: PassPlan
+    cleaner: Cleaner
+    segments: list[internal_pb2.CompactedSegment] = field(default_factory=list)
+    steps: Iterator[Segment | None] | None = None
+
+    def step(self, storage: Storage) -> Segment | Exception | None:
+        """Runs in a reader thread."""
+        self.steps = self.steps or self.cleaner.steps(storage)
+        try:
+            return next(self.steps)
+        except (StopIteration, StorageCorrupt, BatchInvalid, CodecUnavailable) as end:
+            return end.with_traceback(None)
+
+
+class Compactor:
+    """Decides when a partition is due, runs its pass, and appends the result."""
+
+    def __init__(
+        self,
+        *,
+        config: NodeConfig,
+        multi: MultiRaft,
+        catalogue: Catalogue,
+        cold: ColdReader,
+        clock: ClusterClock,
+        timers: Timers,
+        catch_up: CatchUp,
+        full_disks: Callable[[], Collection[int]],
+        limits: BatchLimits,
+    ) -> None:
+        self._config = config
+        self._multi = multi
+        self._catalogue = catalogue
+        self._cold = cold
+        self._clock = clock
+        self._timers = timers
+        self._catch_up = catch_up
+        self._full_disks = full_disks
+        self._limits = limits
+        self._next_round = 0.0
+        self._unchecked: deque[int] = deque()
+        self._checked: WeakKeyDictionary[Replica, _Checked] = WeakKeyDictionary()
+        self._running: _Pass | None = None
+        self.keys_max = config.compaction_keys_max
+
+    def clamp(self, replica: Replica, index: int) -> int:
+        """How far a log may be dropped towards `index` without losing what a running pass reads or has written."""
+        if self._running is None or self._running.replica is not replica:
+            return index
+        plan = self._running.plan
+        return min((index + 1, plan.dirty.first_index, *plan.segment_indexes[:1])) - 1
+
+    def describe(self, replica: Replica, status: pb.ReplicaStatus) -> None:
+        """Add the progress of compaction, if the topic has any."""
+        if replica.partition is None or self._config_of(replica) is None:
+            return
+        state, told = replica.partition.compaction, status.compaction
+        told.offset, told.passes, told.size_bytes = state.offset, state.passes, state.size_bytes
+        if self._running is not None and self._running.replica is replica:
+            told.progress = self._running.cleaner.progress
+        elif replica.leads:
+            told.problem = self._checked.get(replica, _Checked()).problem or self._obstacle(replica)
+
+    def tick(self, now: float) -> None:
+        """Check the next partitions, unless a pass is running."""
+        if not self._unchecked and now >= self._next_round:
+            self._next_round = now + self._config.retention_check_seconds
+            self._unchecked += [key for key, one in self._multi.replicas.items() if one.leads and self._config_of(one)]
+        for _ in range(CHECKS_PER_TICK_MAX):
+            if self._running is not None or not self._unchecked:
+                return
+            replica = self._multi.replicas.get(self._unchecked.popleft())
+            if replica is not None and replica.ready_to_decide and (config := self._config_of(replica)) is not None:
+                try:
+                    self._check(replica, config, now)
+                except EntryDamaged as damage:
+                    replica.note_damage(damage.index)
+
+    def _config_of(self, replica: Replica) -> CompactionConfig | None:
+        topic = self._catalogue.topic_by_id(replica.descriptor.topic_id)
+        return None if topic is None else compaction_config(topic.configs)
+
+    def _obstacle(self, replica: Replica) -> str:
+        """Why no pass can run now; empty if one can."""
+        partition = replica.partition
+        assert partition is not None
+        if full := [node_id for node_id in self._full_disks() if node_id in replica.members]:
+            return f"the disk of node {min(full)} is full"
+        queues = self._catalogue.queues_of(replica.descriptor.topic_id)
+        if any(queue.queue_id not in partition.queues.by_id for queue in queues):
+            return "a new queue is starting"
+        if (unsettled := partition.queues.clamp(partition.compaction.offset)) < partition.compaction.offset:
+            return f"a queue has not settled offset {unsettled}"
+        if not self._clock.corroborated and len(self._catalogue.nodes) > 1:
+            return "no other node has confirmed the time"
+        return ""
+
+    def _check(self, replica: Replica, config: CompactionConfig, now: float) -> None:
+        partition, checked = replica.partition, self._checked.setdefault(replica, _Checked())
+        assert partition is not None
+        if now < checked.retry_at or self._obstacle(replica):
+            return
+        checked.problem = ""
+        now_ms, start = self._clock.earlier_wall_ms(), replica.log_start_offset
+        first = max(start, partition.dirty_offset)
+        limit = max(first, partition.queues.clamp(partition.last_stable_offset))
+        tombstones_below = partition.compaction.tombstones_before(now_ms - config.tombstone_ms)
+        has_dirty = limit > max(first, checked.empty_below)
+        if not tombstones_below and not (has_dirty and _is_due(replica, config, checked, limit, now_ms)):
+            return
+        first_index = min(replica.log.locate(first) or replica.applied, replica.applied)
+        plan = PassPlan(
+            log_start_offset=start,
+            segment_indexes=[segment.index for segment in partition.compaction.segments_from(start)],
+            dirty=replace(
+                replica.log.plan_read(first, limit, READ_BYTES), first_index=first_index, last_index=replica.applied
+            ),
+            appended_by_ms=now_ms - config.min_lag_ms,
+            tombstones_below=tombstones_below,
+            aborted=partition.transactions.aborted,
+            span_ms=config.segment_span_ms,
+            keys_max=self.keys_max,
+            limits=self._limits,
+        )
+        self._running = _Pass(replica, replica.raft.term, config, plan, Cleaner(plan))
+        self._step(self._running)
+
+    def _continues(self, run: _Pass) -> bool:
+        """End the pass if its leadership or its config is gone."""
+        replica = run.replica
+        leads = self._multi.replicas.get(replica.group_id) is replica and replica.leads
+        same = leads and replica.raft.term == run.term and self._config_of(replica) == run.config
+        if self._running is run and (not same or self._obstacle(replica)):
+            self._running = None
+        return self._running is run
+
+    def _step(self, run: _Pass) -> None:
+        if self._continues(run):
+            self._cold.submit(run.step, partial(self._on_step, run, self._clock.now()))
+
+    def _on_step(self, run: _Pass, began: float, result: Segment | Exception | None) -> None:
+        def pause(committed: Committed | None = None) -> None:
+            if committed is not None:
+                run.segments[-1].index = committed.header.index
+            now = self._clock.now()
+            seconds = (now - began) * (1 / self._config.compaction_time_share - 1)
+            self._timers.at(now + min(seconds, PAUSE_SECONDS_MAX), partial(self._step, run))
+
+        if not self._continues(run):
+            return
+        if result is None:
+            pause()
+        elif isinstance(result, Segment):
+            run.segments.append(result.row)
+            self._propose(run, EntryKind.SEGMENT, result.payload, pause)
+        elif not isinstance(result, StopIteration):
+            self._fail(run, result)
+        elif run.segments:
+            self._catch_up(partial(self._commit, run))  # the policy may have changed on another node
+        else:
+            self._checked[run.replica].empty_below = run.plan.dirty.limit_offset if run.cleaner.reached_limit else 0
+            self._running = None
+
+    def _commit(self, run: _Pass, up_to_date: bool) -> None:
+        def finish(_: Committed) -> None:
+            self._running = None
+
+        if not self._continues(run):
+            return
+        if not up_to_date:  # starting over would append every segment again
+            self._timers.at(self._clock.now() + 1, partial(self._catch_up, partial(self._commit, run)))
+            return
+        assert run.replica.partition is not None
+        control = internal_pb2.ControlRecord(compacted=run.cleaner.result)
+        control.compacted.passes = run.replica.partition.compaction.passes + 1
+        control.compacted.segments.extend(run.segments)
+        self._propose(run, EntryKind.CONTROL, control.SerializeToString(), finish)
+
+    def _propose(self, run: _Pass, kind: EntryKind, payload: bytes, done: Callable[[Committed], None]) -> None:
+        def on_result(result: object) -> None:
+            if isinstance(result, Committed):
+                done(result)
+            else:
+                self._running = None
+
+        if not self._continues(run):
+            return
+        try:
+            run.replica.propose(kind, payload, wall_ms=self._clock.wall_ms(), reply=on_result)
+        except (NotLeader, ProposalRefused, ReplicaStopped):
+            self._timers.at(self._clock.now() + PROPOSE_RETRY_SECONDS, partial(self._propose, run, kind, payload, done))
+        else:
+            self._multi.touch(run.replica)
+
+    def _fail(self, run: _Pass, error: Exception) -> None:
+        replica, self._running = run.replica, None
+        if isinstance(error, EntryDamaged):
+            replica.note_damage(error.index)
+            self._multi.touch(replica)
+            if not replica.log.has_damage or replica.withheld:
+                return  # trimmed meanwhile, or another replica takes over and repairs it
+        self._checked[replica] = _Checked(problem=str(error), retry_at=self._clock.now() + FAILURE_RETRY_SECONDS)
+        where = replica.descriptor
+        _log.warning("cannot compact topic %r partition %d: %s", where.topic, where.partition, error)
+
+
+def _is_due(replica: Replica, config: CompactionConfig, checked: _Checked, limit: int, now_ms: int) -> bool:
+    """Whether the dirty records below `limit` are old enough and many enough. Raises EntryDamaged."""
+    log, partition = replica.log, replica.partition
+    assert partition is not None
+    old_index = min(log.upto_for_time(now_ms - config.min_lag_ms), replica.applied)
+    if checked.measured_at != (position := (partition.dirty_offset, limit, old_index)):
+        index = log.locate(partition.dirty_offset)
+        assert index is not None
+        oldest = decode_header(log.entries(index, index, 0)[0].data)
+        old_end = max(oldest.next_offset, log.next_offset_before(LogIndex(old_index + 1)))
+        checked.dirty_bytes = dirty_bytes(replica, min(limit, old_end))
+        checked.measured_at, checked.oldest_ms = position, oldest.append_time_ms
+    enough = checked.dirty_bytes >= config.dirty_ratio * (checked.dirty_bytes + partition.compaction.size_bytes)
+    return now_ms - checked.oldest_ms >= max(config.min_lag_ms, 0 if enough else config.max_lag_ms)

@@ -1,0 +1,124 @@
+"""Packs surviving records into segments, each the payload of one SEGMENT entry.
+
+A segment is a row of stored RECORDS entries with index 0. Their batches keep offsets, timestamps and leader epochs, may
+have gaps, and belong to no producer or transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.storage.log.entry import encode_entry
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from quorumlog.proto.batch import APPEND_TIME, BatchHeader, RecordColumns, header_of, pack_stored
+from quorumlog.proto.compression import deflate
+from quorumlog.proto.crc32c import crc32c
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.kafka_records import SLICE_RECORDS, encode_record
+from quorumlog.raft import EntryKind
+
+SEGMENT_BYTES: Final = 256 << 10
+"""A produce that arrives during a pass waits behind one segment at most."""
+BATCH_BYTES: Final = 64 << 10
+COPY_BYTES_MIN: Final = 8 << 10
+"""A batch of this size that loses no record is not encoded again."""
+BATCH_SPAN_MS: Final = 3_600_000
+"""Merged records get the latest of their append times, which retention and a queue's TTL count from."""
+_OFFSET_DELTA_MAX: Final = (1 << 31) - 2
+
+
+class Segment(NamedTuple):
+    """A payload and its row in the segment table, which lacks the index until the entry is appended."""
+
+    payload: bytes
+    row: internal_pb2.CompactedSegment
+
+
+class SegmentWriter:
+    """Takes records in offset order and puts full segments into `ready`.
+
+    Args:
+        span_ms: no segment covers more append time than this, so that retention can delete it whole. None: no limit.
+    """
+
+    def __init__(self, span_ms: int | None) -> None:
+        self.ready: list[Segment] = []
+        self._span_ms = span_ms
+        self._entries: list[bytes] = []
+        self._row = internal_pb2.CompactedSegment()
+        self._batch = pb.RecordBatch()  # the header of the open batch
+        self._records: list[bytes] = []
+        self._records_bytes = 0
+
+    def add(self, source: pb.RecordBatch, records: RecordColumns, offsets: Sequence[int], kept: Sequence[int]) -> None:
+        """Add the records of a batch that are at the positions `kept`. Raises BatchInvalid."""
+        whole = len(kept) == source.count and len(source.payload) >= COPY_BYTES_MIN
+        if whole or self._merge_key(source) != self._merge_key(self._batch):
+            self._close_batch()
+        if whole:
+            self._add_entry(source, header_of(source), source.payload)
+            return
+        batch = self._batch
+        for position in kept:
+            offset, time_ms = offsets[position], records.timestamps_ms[position]
+            if offset - batch.base_offset > _OFFSET_DELTA_MAX or len(records.values[position] or b"") > BATCH_BYTES:
+                self._close_batch()
+            if not self._records:
+                batch.base_offset, batch.leader_epoch, batch.flags = offset, source.leader_epoch, source.flags
+                batch.first_timestamp_ms = batch.max_timestamp_ms = time_ms
+                batch.compression = pb.NONE
+            batch.append_time_ms, batch.compression = source.append_time_ms, source.compression or batch.compression
+            batch.max_timestamp_ms = max(batch.max_timestamp_ms, time_ms)
+            batch.last_offset_delta = delta = offset - batch.base_offset
+            self._records.append(encode_record(records, position, delta, batch.first_timestamp_ms))
+            self._records_bytes += len(self._records[-1])
+            if self._records_bytes >= BATCH_BYTES or len(self._records) >= SLICE_RECORDS:
+                self._close_batch()
+
+    def close(self) -> None:
+        """Put the rest into `ready`. Raises BatchInvalid."""
+        self._close_batch()
+        self._close_segment()
+
+    def _merge_key(self, batch: pb.RecordBatch) -> tuple[int, ...]:
+        stamped = batch.flags & APPEND_TIME  # all records of such a batch have its append time as their timestamp
+        span_ms = 1 if stamped else min(BATCH_SPAN_MS, self._span_ms or BATCH_SPAN_MS)
+        return batch.leader_epoch, stamped, batch.append_time_ms // span_ms
+
+    def _close_batch(self) -> None:
+        if not self._records:
+            return
+        batch, data = self._batch, b"".join(self._records)
+        # Every client reads gzip. The producer's codec is for a huge record that gzip cannot shrink enough.
+        for codec in (pb.GZIP, batch.compression) if batch.compression else (pb.NONE, pb.GZIP):
+            if len(payload := deflate(codec, data)) <= MESSAGE_BYTES_MAX:
+                break
+        else:
+            message = f"the record at offset {batch.base_offset + batch.last_offset_delta} is too large to copy"
+            raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "send a smaller value for its key")
+        header = header_of(batch)._replace(format=pb.KAFKA, compression=codec, count=len(self._records))
+        self._records, self._records_bytes = [], 0
+        self._add_entry(batch, header, payload)
+
+    def _add_entry(self, batch: pb.RecordBatch, header: BatchHeader, payload: bytes) -> None:
+        header = header._replace(flags=header.flags & APPEND_TIME, producer_id=0, producer_epoch=0, base_sequence=0)
+        stored, span, time_ms = pack_stored(header, payload), header.last_offset_delta + 1, batch.append_time_ms
+        entry = encode_entry(
+            EntryKind.RECORDS, 0, 0, batch.leader_epoch, batch.base_offset, span, time_ms, stored, crc32c(stored)
+        )
+        later = self._span_ms is not None and time_ms // self._span_ms != self._row.append_time_ms // self._span_ms
+        if later or self._row.size_bytes + len(entry) > SEGMENT_BYTES:
+            self._close_segment()
+        self._entries.append(entry)
+        row = self._row
+        row.end_offset, row.append_time_ms = batch.base_offset + span, time_ms
+        row.max_timestamp_ms = max(row.max_timestamp_ms, time_ms if header.flags else header.max_timestamp_ms)
+        row.size_bytes += len(entry)
+
+    def _close_segment(self) -> None:
+        if self._entries:
+            self.ready.append(Segment(b"".join(self._entries), self._row))
+            self._entries, self._row = [], internal_pb2.CompactedSegment()

@@ -1,0 +1,21 @@
+"""The record batch that a stored entry holds."""
+
+from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header, why_unknown
+from quorumlog.proto import client_pb2
+from quorumlog.proto.batch import to_wire
+from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.raft.types import Entry, EntryKind
+
+
+def entry_to_wire(entry: Entry) -> client_pb2.RecordBatch:
+    """Return the batch that an entry with records holds. Raises BatchInvalid for one of a later release."""
+    header = decode_header(entry.data)
+    if header.kind is EntryKind.UNKNOWN:
+        raise BatchInvalid(client_pb2.UNSUPPORTED_VERSION, why_unknown(entry.data))
+    return to_wire(
+        memoryview(entry.data)[HEADER_BYTES:],
+        base_offset=header.base_offset,
+        leader_epoch=header.term,
+        append_time_ms=header.append_time_ms,
+        crc=header.batch_crc,
+    )

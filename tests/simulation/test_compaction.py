@@ -1,0 +1,327 @@
+"""Compaction with everything else that shares a partition's log, and conditional appends across failovers."""
+
+import random
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.node.broker.cleanup import compaction
+from quorumlog.node.compaction import segments
+from quorumlog.node.metadata.configs import check_for_cluster, validate_configs
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.replica import snapshots
+from quorumlog.node.storage.kv.interface import Family, WriteBatch
+from quorumlog.node.storage.kv.keys import log_key, state_key
+from quorumlog.node.storage.log import raft_log
+from quorumlog.node.transactions.markers import make_marker
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import TRANSACTIONAL, encode_columns, header_for, header_of, pack_stored, seal
+from quorumlog.proto.internal_pb2 import TransactionControl
+from quorumlog.raft import EntryKind
+from tests.simulation import test_queues as queues
+from tests.simulation.scenes import (
+    acked,
+    answer,
+    fetch,
+    fetched,
+    founded,
+    isolate,
+    leader,
+    others,
+    produce,
+    replica_of,
+    restart,
+    with_topic,
+)
+
+EAGER = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
+VALUE = b"v" * 50
+
+
+@pytest.fixture(autouse=True)
+def small(monkeypatch):
+    """Short logs get snapshots, several segments, and passes of many steps."""
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 300)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 2)
+    monkeypatch.setattr(segments, "SEGMENT_BYTES", 400)
+    monkeypatch.setattr(segments, "BATCH_BYTES", 100)
+    monkeypatch.setattr(segments, "COPY_BYTES_MIN", 150)
+    monkeypatch.setattr(compaction, "READ_BYTES", 500)
+
+
+def keyed(keys, value=VALUE, **header):
+    payload = encode_columns([value] * len(keys), [None if key is None else key.encode() for key in keys])
+    return seal(header_for(len(keys), first_timestamp_ms=1, **header), payload)
+
+
+def put(world, *batches, value=VALUE, **header):
+    """Each batch is a string with a letter for each key."""
+    for keys in batches:
+        acked(world, produce(leader(world), keyed(keys, value, **header)))
+
+
+def call(node, method, request):
+    results = []
+    getattr(node.api, method)(CALLER, request, results.append)
+    node.pump()
+    return results
+
+
+def alter(world, configs):
+    assert not answer(world, call(leader(world), "alter_topic", pb.AlterTopicRequest(name="t", set=configs))).error.code
+
+
+def state(world):
+    return replica_of(leader(world)).partition.compaction
+
+
+def compact(world, offset=None):
+    end = offset or replica_of(leader(world)).high_watermark
+    world.run_until(lambda: state(world).offset == end, 20, f"compaction does not reach {end}")
+    world.run(0.5)
+
+
+def rows_on(world, node, offset=0):
+    """Reads in small steps with the last epoch, as a consumer does."""
+    rows = []
+    while True:
+        epoch = rows[-1].leader_epoch if rows else None
+        part = fetched(world, fetch(node, rows[-1].offset + 1 if rows else offset, epoch=epoch, any_replica=True))
+        assert not part.HasField("error"), part.error
+        if not part.rows.records:
+            return rows
+        rows += part.rows.records[:2]
+
+
+def offsets(world, start=0):
+    first, *rest = (rows_on(world, node, start) for node in world.nodes.values())
+    assert rest == [first, first]
+    return [row.offset for row in first]
+
+
+@pytest.mark.parametrize(("seed", "keys_max"), [(1, 1), (2, 7), (3, 1000)])
+def test_exactly_the_latest_records_stay_whatever_the_size_of_the_key_map(seed, keys_max):
+    stamped = {"message.timestamp.type": "LogAppendTime"} if seed == 2 else {}
+    (world, _), rng, written = with_topic(seed, configs=stamped), random.Random(seed), []
+    for node in world.nodes.values():
+        node.broker.compactor.keys_max = keys_max
+    for keys in ([None, ""], ["", "x" * 32, "x" * 33]):
+        for _ in range(25):
+            put(world, rng.choices([*keys, *"abcdefghijklmnop"], k=rng.randint(1, 4)), value=rng.choice([VALUE, None]))
+        written += rows_on(world, leader(world), len(written))
+        alter(world, EAGER)
+        compact(world)
+        latest = {row.key if row.HasField("key") else row.offset: row for row in written}
+        assert rows_on(world, leader(world)) == [written[offset] for offset in offsets(world)]
+        assert offsets(world) == sorted(row.offset for row in latest.values())
+        alter(world, {"cleanup.policy": "delete"})
+    assert all(replica_of(node).log.first_offset > len(written) - 20 for node in world.nodes.values())
+
+
+def test_the_minimum_lag_and_the_dirty_ratio_delay_a_pass_and_the_maximum_lag_forces_one():
+    lags = {"min.compaction.lag.ms": "2s", "max.compaction.lag.ms": "5s", "retention.ms": "1"}
+    world, _ = with_topic(configs=EAGER | lags | {"min.cleanable.dirty.ratio": "0.9"})
+    put(world, "aabcdefg")
+    world.run(1.5)
+    put(world, "b")
+    assert state(world).passes == 0
+    world.run(4.0)
+    assert offsets(world) == [*range(1, 9)]
+    compact(world)
+    assert offsets(world) == [1, *range(3, 9)]
+
+
+def test_a_tombstone_goes_after_its_delay_also_on_a_replica_that_never_saw_it():
+    world, _ = with_topic(configs=EAGER | {"delete.retention.ms": "4s"})
+    put(world, "abcd")
+    restart(world, leader(world))  # so that b, c and d have an epoch from before the snapshot
+    compact(world)
+    (away := others(world, leader(world))[0]).crash()
+    put(world, "a", value=None)
+    for _ in range(2):
+        put(world, *"eeeee")
+        compact(world)
+    assert [row.offset for row in rows_on(world, leader(world))] == [1, 2, 3, 4, 14]
+    world.run(5.0)
+    assert replica_of(leader(world)).log.first_offset > 5
+    away.start()
+    world.run(3.0)
+    assert offsets(world) == [1, 2, 3, 14]
+    passes = state(world).passes
+    world.run(5.0)
+    assert state(world).passes == passes
+
+
+def test_a_replica_with_a_snapshot_but_no_segments_refuses_readers_and_warns_a_recovery():
+    world, _ = with_topic(configs=EAGER)
+    put(world, "abcd")
+    compact(world)
+    (away := others(world, leader(world))[0]).crash()
+    put(world, *"eeeeeeee")
+    world.run(5.0)
+    away.start()
+    world.run_until(lambda: replica_of(away).log.first_offset > 4, 10, "no snapshot")
+    isolate(world, away)
+    world.run(3.0)
+    assert fetched(world, fetch(away, 0, any_replica=True)).error.code == pb.NOT_YET_AVAILABLE
+    assert replica_of(away).log_start_offset > 4
+    away.broker.recovery.recover(pb.RecoverRequest(topic="t"), (told := []).append)
+    assert (told[0].error.message, told[0].first_offset_in_doubt) == ("", 0)
+
+
+@pytest.mark.parametrize("event", ["restart", "policy", "delete_records", "queue"])
+def test_what_happens_in_the_middle_of_a_pass(event):
+    world, _ = with_topic()
+    put(world, *"abcdefghijklmnopqrst" * 2)
+    world.faults.sync_min = world.faults.sync_max = 0.03
+    alter(world, EAGER)
+    world.run_until(lambda: state(world).copied_bytes(0, 40) > 0, 10, "no pass")
+    node, start = leader(world), 0
+    assert [0.5 <= one.compaction.progress < 1 for one in node.broker.reporting.status().replicas].count(True) == 1
+    if event == "restart":
+        restart(world, node)
+    elif event == "policy":
+        alter(world, {"cleanup.policy": "delete"})
+    elif event == "queue":
+        queues.with_queue(world, topic="t")
+    else:
+        call(node, "delete_records", pb.DeleteRecordsRequest(topic="t", before_offset=(start := 25)))
+    world.run(6.0)
+    assert offsets(world, start) == [*range(20 if event == "restart" else start, 40)]
+    assert replica_of(leader(world)).log_start_offset == start
+
+
+def test_a_damaged_segment_is_repaired():
+    world, _ = with_topic(configs=EAGER)
+    put(world, *"abcabc")
+    compact(world)
+    node = leader(world)
+    node.storage.damage(Family.LOG, log_key(replica_of(node).group_id, state(world).segments[0].index), b"garbage")
+    put(world, "a")
+    world.run(4.0)
+    assert offsets(world) == [4, 5, 6]
+
+
+def test_a_sole_replica_that_lost_its_snapshots_keeps_the_compacted_records():
+    create_topic(world := founded(), "t", 1, EAGER, replicas=1)
+    put(world, *"abbbbbbbbb")
+    compact(world)
+    replica, damage = replica_of(node := leader(world)), WriteBatch()
+    assert replica.log.first_offset > 0
+    damage.delete_range(Family.STATE, state_key(replica.group_id, 0), state_key(replica.group_id, 1000))
+    node.storage.write(damage)
+    alter(world, {"cleanup.policy": "delete"})  # syncs it
+    restart(world, node)
+    world.run(2.0)
+    assert [row.offset for row in rows_on(world, leader(world))] == [0, 9]
+
+
+def test_with_delete_old_keys_expire_although_they_are_copied_again_and_again():
+    world, _ = with_topic(configs=EAGER | {"cleanup.policy": "compact,delete", "retention.ms": "4s"})
+    for keys in "axxbxx":
+        put(world, keys)
+        world.run(1.0)
+    assert replica_of(leader(world)).log_start_offset == 1
+    assert offsets(world, 1) == [3, 5]
+
+
+def test_retention_bytes_counts_neither_replaced_records_nor_old_copies():
+    limits = {"cleanup.policy": "compact,delete", "retention.bytes": "1000", "max.message.bytes": "900"}
+    world, _ = with_topic(configs=EAGER | limits)
+    for keys in ("abcd", *"xxxxxx"):
+        put(world, keys)
+        compact(world)
+    assert offsets(world) == [0, 1, 2, 3, 9]
+    put(world, "efghijkl", "mnopq", "rstuv")
+    compact(world)
+    assert 0 < replica_of(leader(world)).log_start_offset <= 18
+
+
+def test_a_queue_holds_compaction_back_and_a_new_one_skips_the_gaps():
+    world, _ = with_topic(configs=EAGER)
+    put(world, "abbbbc", "c")
+    compact(world)
+    queues.with_queue(world, topic="t")
+    put(world, *"aaa")
+    queues.work(world, worker := queues.Worker(world, 1, prefetch=10), seconds=1.0)
+    assert [job.offset for job in worker.jobs] == offsets(world) == [0, 4, 6, 7, 8, 9]
+    for job in worker.jobs:
+        if job.offset != 8:
+            job.ack()
+    queues.work(world, worker, seconds=1.0)
+    assert offsets(world) == [4, 6, 7, 8, 9]
+
+
+def test_a_delayed_record_outlives_the_compacted_prefix():
+    world, _ = with_topic(configs=EAGER)
+    delayed = pb.PartitionBatch(topic="t", delayed=pb.DelayedBatch(batch=keyed("a", b"late"), delay_ms=[4000]))
+    acked(world, call(leader(world), "produce", pb.ProduceRequest(batches=[delayed])))
+    put(world, *"aaaaaaaa")
+    world.run(2.0)
+    assert replica_of(leader(world)).log.first_offset > 0
+    for node in world.nodes.values():
+        restart(world, node)
+    compact(world, 9)
+    assert [row.value for row in rows_on(world, leader(world))] == [b"late"]
+
+
+def test_open_and_aborted_transactions_replace_nothing():
+    def control(action, producer_id):
+        node, results = leader(world), []
+        command = TransactionControl(
+            action=action, transactional_id=str(producer_id), producer_id=producer_id, serial=1
+        )
+        kind, payload = EntryKind.COMMAND, command.SerializeToString()
+        if action != "BEGIN":
+            kind, payload = EntryKind.RECORDS, pack_stored(header_of(marker := make_marker(command)), marker.payload)
+        replica_of(node).propose(kind, payload, count=int(action != "BEGIN"), wall_ms=0, reply=results.append)
+        node.broker.multi.touch(replica_of(node))
+        answer(world, results)
+
+    world, _ = with_topic(configs=EAGER)
+    put(world, "ab")
+    for producer_id, key in ((1, "a"), (2, "b")):
+        control("BEGIN", producer_id)
+        put(world, key, flags=TRANSACTIONAL, producer_id=producer_id)
+    control("COMMIT", 2)
+    put(world, "a", flags=TRANSACTIONAL, producer_id=1, base_sequence=1)
+    world.run(1.0)
+    assert (state(world).offset, offsets(world)) == (2, [0, 1])
+    control("ABORT", 1)
+    compact(world, 4)
+    assert offsets(world) == [0, 3]
+    put(world, "c")
+    compact(world)
+    assert offsets(world) == [0, 3, 7]
+    assert not replica_of(leader(world)).partition.transactions.aborted.bounds
+
+
+def test_configs_are_checked():
+    assert "cluster upgrade" in check_for_cluster(EAGER, FeatureLevel.COMPACTION - 1, 3).hint
+    assert '"compact,delete"' in validate_configs({"cleanup.policy": "compacted"}).hint
+    assert "larger" in validate_configs(EAGER | {"min.compaction.lag.ms": "2", "max.compaction.lag.ms": "1"}).message
+
+
+def append(node, expected_offset, producer_id):
+    data = pb.ConditionalBatch(batch=keyed("a", producer_id=producer_id), expected_offset=expected_offset)
+    return call(node, "produce", pb.ProduceRequest(batches=[pb.PartitionBatch(topic="t", conditional=data)]))
+
+
+def test_one_conditional_append_wins_and_its_retry_is_a_duplicate():
+    world, _ = with_topic()
+    first, second = append(leader(world), 0, 1), append(leader(world), 0, 2)
+    error = answer(world, second).error
+    assert (error.code, error.outcome, error.log_end_offset) == (pb.OFFSET_CONFLICT, pb.NOT_APPENDED, 1)
+    assert acked(world, first).base_offset == 0
+    restart(world, leader(world))
+    assert acked(world, append(leader(world), 0, 1)).duplicate
+
+
+def test_a_deposed_leader_reports_no_conflict():
+    world, _ = with_topic()
+    isolate(world, node := leader(world))
+    append(node, 0, 1)
+    for results in (append(node, 0, 2), append(node, 5, 3)):
+        assert answer(world, results).error.retriable
