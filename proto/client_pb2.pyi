@@ -102,6 +102,8 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     TRANSACTION_ABORTED: _ErrorCode.ValueType  # 101
     """it was aborted, as after its timeout"""
     INVALID_TRANSACTION_TIMEOUT: _ErrorCode.ValueType  # 102
+    OFFSET_CONFLICT: _ErrorCode.ValueType  # 110
+    """a conditional append was refused; the partition ends at `log_end_offset`"""
 
 class ErrorCode(_ErrorCode, metaclass=_ErrorCodeEnumTypeWrapper):
     """---------------------------------------------------------------------------------------------------------------------------
@@ -175,6 +177,8 @@ INVALID_TRANSACTION_STATE: ErrorCode.ValueType  # 100
 TRANSACTION_ABORTED: ErrorCode.ValueType  # 101
 """it was aborted, as after its timeout"""
 INVALID_TRANSACTION_TIMEOUT: ErrorCode.ValueType  # 102
+OFFSET_CONFLICT: ErrorCode.ValueType  # 110
+"""a conditional append was refused; the partition ends at `log_end_offset`"""
 Global___ErrorCode: _TypeAlias = ErrorCode  # noqa: Y015
 
 class _Outcome:
@@ -243,7 +247,7 @@ class _BatchFormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BatchForm
     COLUMNS: _BatchFormat.ValueType  # 1
     """payload is `Columns`, compressed as `compression` says"""
     KAFKA: _BatchFormat.ValueType  # 2
-    """payload is the records of a Kafka v2 batch; written only through the Kafka port"""
+    """payload is the records of a Kafka v2 batch; from the Kafka port, or from compaction"""
 
 class BatchFormat(_BatchFormat, metaclass=_BatchFormatEnumTypeWrapper): ...
 
@@ -251,7 +255,7 @@ BATCH_FORMAT_UNSPECIFIED: BatchFormat.ValueType  # 0
 COLUMNS: BatchFormat.ValueType  # 1
 """payload is `Columns`, compressed as `compression` says"""
 KAFKA: BatchFormat.ValueType  # 2
-"""payload is the records of a Kafka v2 batch; written only through the Kafka port"""
+"""payload is the records of a Kafka v2 batch; from the Kafka port, or from compaction"""
 Global___BatchFormat: _TypeAlias = BatchFormat  # noqa: Y015
 
 class _FetchFormat:
@@ -456,7 +460,7 @@ class RecordBatch(_message.Message):
     count: _builtins.int
     """records in the payload"""
     last_offset_delta: _builtins.int
-    """count - 1, until a topic has been compacted"""
+    """count - 1; more if compaction left gaps, which only format KAFKA can have"""
     first_timestamp_ms: _builtins.int
     max_timestamp_ms: _builtins.int
     producer_id: _builtins.int
@@ -991,6 +995,7 @@ class PartitionBatch(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
     DELAYED_FIELD_NUMBER: _builtins.int
+    CONDITIONAL_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     """used where topic_id is empty"""
@@ -1003,6 +1008,8 @@ class PartitionBatch(_message.Message):
     def rows(self) -> Global___Rows: ...
     @_builtins.property
     def delayed(self) -> Global___DelayedBatch: ...
+    @_builtins.property
+    def conditional(self) -> Global___ConditionalBatch: ...
     def __init__(
         self,
         *,
@@ -1013,16 +1020,50 @@ class PartitionBatch(_message.Message):
         batch: Global___RecordBatch | None = ...,
         rows: Global___Rows | None = ...,
         delayed: Global___DelayedBatch | None = ...,
+        conditional: Global___ConditionalBatch | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "data", b"data", "delayed", b"delayed", "rows", b"rows"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "conditional", b"conditional", "data", b"data", "delayed", b"delayed", "rows", b"rows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "data", b"data", "delayed", b"delayed", "partition", b"partition", "rows", b"rows", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "conditional", b"conditional", "data", b"data", "delayed", b"delayed", "partition", b"partition", "rows", b"rows", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_data: _TypeAlias = _typing.Literal["batch", "rows", "delayed"]  # noqa: Y015
+    _WhichOneofReturnType_data: _TypeAlias = _typing.Literal["batch", "rows", "delayed", "conditional"]  # noqa: Y015
     _WhichOneofArgType_data: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_data) -> _WhichOneofReturnType_data | None: ...
 
 Global___PartitionBatch: _TypeAlias = PartitionBatch  # noqa: Y015
+
+@_typing.final
+class ConditionalBatch(_message.Message):
+    """Appended only if its first record gets `expected_offset`; otherwise OFFSET_CONFLICT. A retry of an idempotent batch is
+    answered as a duplicate. A retry of rows conflicts with its own earlier attempt.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BATCH_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    EXPECTED_OFFSET_FIELD_NUMBER: _builtins.int
+    expected_offset: _builtins.int
+    @_builtins.property
+    def batch(self) -> Global___RecordBatch: ...
+    @_builtins.property
+    def rows(self) -> Global___Rows: ...
+    def __init__(
+        self,
+        *,
+        batch: Global___RecordBatch | None = ...,
+        rows: Global___Rows | None = ...,
+        expected_offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "data", b"data", "rows", b"rows"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "data", b"data", "expected_offset", b"expected_offset", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_data: _TypeAlias = _typing.Literal["batch", "rows"]  # noqa: Y015
+    _WhichOneofArgType_data: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_data) -> _WhichOneofReturnType_data | None: ...
+
+Global___ConditionalBatch: _TypeAlias = ConditionalBatch  # noqa: Y015
 
 @_typing.final
 class ProduceResponse(_message.Message):
@@ -1215,6 +1256,8 @@ class FetchedPartition(_message.Message):
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     BATCHES_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
+    COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
+    TOMBSTONES_REMOVED_BELOW_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
@@ -1223,6 +1266,10 @@ class FetchedPartition(_message.Message):
     log_start_offset: _builtins.int
     last_stable_offset: _builtins.int
     leader_epoch: _builtins.int
+    compacted_offset: _builtins.int
+    """a reader has seen every key only once it has reached this offset"""
+    tombstones_removed_below: _builtins.int
+    """if this rises past a reader's position, the reader may miss deletions"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -1242,10 +1289,12 @@ class FetchedPartition(_message.Message):
         leader_epoch: _builtins.int = ...,
         batches: _abc.Iterable[Global___RecordBatch] | None = ...,
         rows: Global___Rows | None = ...,
+        compacted_offset: _builtins.int = ...,
+        tombstones_removed_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "rows", b"rows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "error", b"error", "high_watermark", b"high_watermark", "last_stable_offset", b"last_stable_offset", "leader_epoch", b"leader_epoch", "log_start_offset", b"log_start_offset", "partition", b"partition", "rows", b"rows", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "compacted_offset", b"compacted_offset", "error", b"error", "high_watermark", b"high_watermark", "last_stable_offset", b"last_stable_offset", "leader_epoch", b"leader_epoch", "log_start_offset", b"log_start_offset", "partition", b"partition", "rows", b"rows", "tombstones_removed_below", b"tombstones_removed_below", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3378,6 +3427,7 @@ class ReplicaStatus(_message.Message):
     WANTED_FIELD_NUMBER: _builtins.int
     DAMAGED_ENTRIES_FIELD_NUMBER: _builtins.int
     LAST_TERM_FIELD_NUMBER: _builtins.int
+    COMPACTION_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
@@ -3417,6 +3467,10 @@ class ReplicaStatus(_message.Message):
     def wanted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """target assignment, preferred leader first"""
 
+    @_builtins.property
+    def compaction(self) -> Global___CompactionStatus:
+        """with cleanup.policy=compact"""
+
     def __init__(
         self,
         *,
@@ -3441,14 +3495,52 @@ class ReplicaStatus(_message.Message):
         wanted: _abc.Iterable[_builtins.int] | None = ...,
         damaged_entries: _builtins.int = ...,
         last_term: _builtins.int = ...,
+        compaction: Global___CompactionStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compaction", b"compaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "counting", b"counting", "damaged_entries", b"damaged_entries", "first_index", b"first_index", "group_id", b"group_id", "high_watermark", b"high_watermark", "last_index", b"last_index", "last_term", b"last_term", "leader_epoch", b"leader_epoch", "leader_node_id", b"leader_node_id", "learners", b"learners", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "outgoing", b"outgoing", "partition", b"partition", "peers", b"peers", "role", b"role", "size_bytes", b"size_bytes", "topic", b"topic", "voters", b"voters", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "compaction", b"compaction", "counting", b"counting", "damaged_entries", b"damaged_entries", "first_index", b"first_index", "group_id", b"group_id", "high_watermark", b"high_watermark", "last_index", b"last_index", "last_term", b"last_term", "leader_epoch", b"leader_epoch", "leader_node_id", b"leader_node_id", "learners", b"learners", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "outgoing", b"outgoing", "partition", b"partition", "peers", b"peers", "role", b"role", "size_bytes", b"size_bytes", "topic", b"topic", "voters", b"voters", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReplicaStatus: _TypeAlias = ReplicaStatus  # noqa: Y015
+
+@_typing.final
+class CompactionStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    PASSES_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    """the records below it are compacted"""
+    size_bytes: _builtins.int
+    """of those records"""
+    passes: _builtins.int
+    progress: _builtins.float
+    """from 0 to 1, while this replica runs a pass"""
+    problem: _builtins.str
+    """on a leader: why no pass can run"""
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        passes: _builtins.int = ...,
+        progress: _builtins.float | None = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_progress", b"_progress", "progress", b"progress"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_progress", b"_progress", "offset", b"offset", "passes", b"passes", "problem", b"problem", "progress", b"progress", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__progress: _TypeAlias = _typing.Literal["progress"]  # noqa: Y015
+    _WhichOneofArgType__progress: _TypeAlias = _typing.Literal["_progress", b"_progress"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__progress) -> _WhichOneofReturnType__progress | None: ...
+
+Global___CompactionStatus: _TypeAlias = CompactionStatus  # noqa: Y015
 
 @_typing.final
 class PeerProgress(_message.Message):

@@ -15,6 +15,8 @@ from tests.compat.release import Release, in_history
 from tests.kafka.cluster import until
 from tests.kafka.test_records import HEADERS, listed, read_by_aiokafka, read_by_kafka_python, read_natively
 
+pytestmark = pytest.mark.slow
+
 EAGER = {"cleanup_policy": "compact", "segment_ms": 100, "min_cleanable_dirty_ratio": 0}
 SENT = list(zip("abcdadacd", [b"1" * 100] * 4 + [b"2" * 100] * 2 + [b"3" * 100, None, b"3" * 100], strict=True))
 LATEST = [(offset, SENT[offset][1]) for offset in (1, 6, 7, 8)]
