@@ -202,7 +202,7 @@ def test_a_command_gives_up_at_its_timeout_though_no_node_answers(
 def test_without_a_timeout_a_move_is_waited_for_however_long_it_takes(
     admin: MagicMock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorumlog.aio.cluster.monotonic", lambda: 3600.0 * admin.moving.call_count)
+    monkeypatch.setattr("quorumlog.aio.requests.monotonic", lambda: 3600.0 * admin.moving.call_count)
     assert main(["cluster", "drain", "4"]) == 0
 
 

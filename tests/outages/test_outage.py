@@ -28,7 +28,7 @@ def test_a_seed_has_the_same_trace_whatever_the_hashes_of_strings() -> None:
 
 
 def test_a_client_that_waits_for_a_silent_leader_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog.aio.cluster.STALLED_SECONDS", 3600.0)
+    monkeypatch.setattr("quorumlog.aio.requests.STALLED_SECONDS", 3600.0)
     assert first_failure("blocked") is Verdict.LIVENESS
 
 
