@@ -70,6 +70,7 @@ def machine_name() -> str:
 
 # -- exit
 
+_PF_FORKNOEXEC = 0x40
 _EXIT_HOOKS: list[Callable[[], None]] = []
 _os_exit: Callable[[int], NoReturn] | None = None
 
@@ -93,7 +94,7 @@ def watch_worker_exit() -> None:
     multiprocessing, Celery and other forking libraries have no common hook, but all end with `os._exit`.
     """
     global _os_exit  # noqa: PLW0603
-    if _os_exit is None and (PROCESS.generation or _worker_name()):
+    if _os_exit is None and (PROCESS.generation or _worker_name() or _was_forked()):
         original = _os_exit = os._exit
 
         def exit_after_hooks(status: int) -> NoReturn:
@@ -120,6 +121,17 @@ def watch_pool_termination() -> None:
     if "PoolWorker" in _worker_name() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         with contextlib.suppress(ValueError):  # not the main thread
             signal.signal(signal.SIGTERM, terminate)
+
+
+def _was_forked() -> bool:
+    """Detect a fork that came before this module was imported, as in an RQ job. Only Linux tells."""
+    from pathlib import Path
+
+    try:
+        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
+    except (OSError, IndexError, ValueError):
+        return False
+    return bool(flags & _PF_FORKNOEXEC)
 
 
 def _worker_name() -> str:

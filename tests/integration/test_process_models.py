@@ -104,6 +104,12 @@ def test_pool_workers_deliver_without_close(app, method):
     assert (errors, len(app.values())) == ("", 200)
 
 
+def test_a_child_that_imports_the_client_after_the_fork_delivers_at_exit(app):
+    fork = "import os\nif os.fork(): os._exit(os.waitstatus_to_exitcode(os.wait()[1]))"
+    errors = app.run("producer.send_many(TOPIC, ['v'] * 100); os._exit(0)", fork)
+    assert (errors, len(app.values())) == ("", 100)
+
+
 def test_an_event_loop_that_is_never_shut_down_delivers_at_exit(app):
     errors = app.run("""
         import asyncio
