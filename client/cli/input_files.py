@@ -46,7 +46,6 @@ def add_input_options(parser: argparse.ArgumentParser) -> None:
         "(default: by file extension, else lines)",
     )
     add("-K", "--key-delimiter", metavar="DELIM", help="lines: the text before the first DELIM is the key")
-    add("--key", dest="key_delimiter", help=argparse.SUPPRESS)  # an abbreviation that --key-field would make ambiguous
     add("--key-field", metavar="NAME", help="jsonl, csv: the field or column that is the key; a.b for nested JSON")
     add("--csv-delimiter", type=_delimiter, metavar="CHAR", help="csv: the cell separator (default: detected)")
     add("--skip-lines", type=whole_32, default=0, metavar="N", help="ignore the first N lines of each input")

@@ -56,6 +56,14 @@ EXTRAS = {
 """Verbs of parts that need more than the client: which extra brings them, and what they are."""
 
 
+# Abbreviations of these flags worked before other flags with the same first letters were added.
+_PREFERRED_FLAGS = {
+    "bench": ("--partitions",),
+    "consume": ("--partition",),
+    "produce": ("--key-delimiter", "--partition", "--compression", "--delivery-timeout", "--tls"),
+}
+
+
 class Parser(argparse.ArgumentParser):
     """A parser whose errors look like every other error of the program, and whose arguments are UTF-8 where no type of
     their own says otherwise."""
@@ -91,6 +99,11 @@ class Parser(argparse.ArgumentParser):
         if left:
             self.error(f"unrecognized arguments: {' '.join(left)}")
         return parsed, left
+
+    def _get_option_tuples(self, option_string: str) -> Any:
+        matches = super()._get_option_tuples(option_string)
+        preferred = _PREFERRED_FLAGS.get(self.prog.partition(" ")[2], ())
+        return [match for match in matches if match[1] in preferred] or matches
 
     def format_help(self) -> str:
         """Return the help, followed by the command's examples."""

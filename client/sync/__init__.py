@@ -1,10 +1,24 @@
 """The blocking client."""
 
-from quorumlog.sync.client import Client, connect
+from quorumlog.aio.lifetime import EXIT_SECONDS
+from quorumlog.sync.client import Callback, Client, connect
 from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.producer import Producer
 from quorumlog.sync.queues import Worker
 from quorumlog.sync.scheduling import Checker, HalfMessage
+from quorumlog.sync.session import leave_all
 from quorumlog.sync.table import Table
 
-__all__ = ["Checker", "Client", "Consumer", "HalfMessage", "Producer", "Table", "Worker", "connect"]
+__all__ = [
+    "EXIT_SECONDS",
+    "Callback",
+    "Checker",
+    "Client",
+    "Consumer",
+    "HalfMessage",
+    "Producer",
+    "Table",
+    "Worker",
+    "connect",
+    "leave_all",
+]

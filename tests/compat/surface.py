@@ -21,7 +21,6 @@ from quorumlog.node.metadata.configs import CONFIGS
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 
 MODULES = ("", ".aio", ".sync", ".errors", ".records", ".futures", ".descriptions", ".waiting", ".raft")
-INTERNAL = {"leave_all"}  # an exit hook
 MADE_BY_THE_CLIENT = {"Consumer", "Producer", "Connecting", "SendFuture", "BulkFuture", "BatchCompletion"}
 PROTOCOLS = {f"__{name}__" for name in ("enter", "exit", "aenter", "aexit", "iter", "aiter", "next", "anext", "await")}
 
@@ -62,7 +61,7 @@ def python_names():
         names = getattr(module, "__all__", None) or [
             name
             for name, value in vars(module).items()
-            if name[0] != "_" and name not in INTERNAL and getattr(value, "__module__", None) == module.__name__
+            if name[0] != "_" and getattr(value, "__module__", None) == module.__name__
         ]
         yield module.__name__, sorted(names)
         for name in sorted(names):

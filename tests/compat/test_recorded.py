@@ -5,6 +5,7 @@ import subprocess
 import pytest
 
 import quorumlog
+from quorumlog.cli import program
 from tests.compat import sample_data
 from tests.compat.release import HERE
 from tests.compat.surface import surface
@@ -49,3 +50,14 @@ def test_the_public_surface_is_still_offered(node):
         broken += [f"{owner} has lost {fact}" for fact in sorted(before - now) if not fact.endswith("!")]
         broken += [f"{owner} now requires {fact[:-1]}" for fact in sorted(now - before) if fact.endswith("!")]
     assert not broken, "\n".join(broken)
+
+
+def test_flags_can_be_abbreviated_as_before():
+    parser = program._parser({})
+    parsed = parser.parse_args(["produce", "t", "--key", ":", "--del", "5", "--p=1"])
+    assert (parsed.key_delimiter, parsed.delivery_timeout, parsed.partition) == (":", 5, 1)
+    assert parser.parse_args(["consume", "t", "--par", "1"]).partition == [1]
+
+
+def test_names_that_the_recorded_list_lacks_are_still_offered():
+    assert {"leave_all", "Callback", "EXIT_SECONDS"} <= set(vars(quorumlog.sync))
