@@ -394,7 +394,7 @@ async def diagnose(address: str) -> ConnectionFailed:
     writer.close()
     return ConnectionFailed(
         f"{address} accepts connections but does not answer as a quorumlog node",
-        hint="check that the node is not paused or swapping, and that this is a client port (7070 by default)",
+        hint="use a client port (7070 by default), not a Kafka or AMQP port; check that the node is not paused",
         address=address,
         stage="protocol",
     )

@@ -203,7 +203,7 @@ class ClusterAdmin:
             InvalidRequest: a node, topic or partition does not exist, or a node cannot take replicas.
         """
         if not placements:
-            raise InvalidRequest("no partition is named", hint="name some, or use balance to even everything out")
+            raise InvalidRequest("no partition is named", hint="list the partitions to move, or use balance")
         request = pb.ReassignRequest(
             placements=[
                 pb.PartitionPlacement(

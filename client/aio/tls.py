@@ -37,8 +37,8 @@ class ClientTls:
             self.context = self._context_of(self.files)
         except (ssl.SSLError, ValueError) as error:
             raise InvalidRequest(
-                f"{self._folder}: {AUTHORITIES_NAME} has to hold certificates in PEM, {CERTIFICATE_NAME} one, and "
-                f"{KEY_NAME} the key of that one without a password: {error}",
+                f"{self._folder}: {AUTHORITIES_NAME} and {CERTIFICATE_NAME} must be PEM certificates, and "
+                f"{KEY_NAME} the matching key without a password: {error}",
                 hint=_MAKE,
             ) from error
         except OSError as error:
@@ -68,9 +68,9 @@ class ClientTls:
         try:
             welcome = await _shake_hands(address, self.context)
         except ssl.SSLCertVerificationError as error:
-            hint = f"{self._folder / AUTHORITIES_NAME} must hold the cluster's authority, and both clocks be right"
+            hint = f"check that {self._folder / AUTHORITIES_NAME} holds the cluster's CA and that both clocks are right"
             if error.verify_code in _WRONG_NAME_CODES:
-                hint = "connect by a name that it has, or reissue it with this one: quorumlog cert --node ID=HOST"
+                hint = "use a host name that is in the certificate, or reissue it: quorumlog cert --node ID=HOST"
             return _failed(address, "tls", f"the certificate of {address} is not trusted: {error.verify_message}", hint)
         except ssl.SSLError as error:
             if error.reason not in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):

@@ -18,11 +18,11 @@ AUTHORITY_FOLDER: Final = "authority"
 
 
 def cert(parser: argparse.ArgumentParser) -> None:
-    """Make an authority in FOLDER, unless one is there, and a folder for each node and client that is named.
+    """Issue TLS certificates for nodes and clients, each in its own subfolder of FOLDER.
 
-    Naming one again renews it. Each gets its own folder and nothing else; FOLDER/authority stays with you.
+    The first run creates a certificate authority in FOLDER/authority: keep it private. Run again to renew.
     """
-    parser.add_argument("folder", type=user_path, metavar="FOLDER")
+    parser.add_argument("folder", type=user_path, metavar="FOLDER", help="where to write the certificates")
     parser.add_argument(
         "--node",
         type=_node,
@@ -31,7 +31,9 @@ def cert(parser: argparse.ArgumentParser) -> None:
         metavar="ID=HOST[,...]",
         help="a node_id, and all host names and addresses that clients use to reach the node",
     )
-    parser.add_argument("--client", type=_client, action="append", default=[], metavar="NAME")
+    parser.add_argument(
+        "--client", type=_client, action="append", default=[], metavar="NAME", help="a client's name; repeatable"
+    )
     parser.add_argument("--days", type=_days, default=365, help="validity of the certificates in days (default 365)")
     parser.set_defaults(run=run_cert)
 

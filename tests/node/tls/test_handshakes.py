@@ -33,13 +33,13 @@ def give_up_if_hopeless(wait: Wait) -> None:
         (lambda pki: pki.node(1), lambda pki: None, "127.0.0.1", "tls", "expects TLS.*--tls FOLDER"),
         (lambda pki: None, lambda pki: pki.client(), "127.0.0.1", "tls", "does not speak TLS"),
         (lambda pki: pki.node(1), lambda pki: pki.nobody(), "127.0.0.1", "auth", "wants a certificate"),
-        (lambda pki: pki.node(1), lambda pki: pki.client(), "localhost", "tls", "mismatch.*a name that it has"),
+        (lambda pki: pki.node(1), lambda pki: pki.client(), "localhost", "tls", "mismatch.*name that is in the"),
         (
             lambda pki: pki.node(1),
             lambda pki: Pki(pki.folder / "other").client(),
             "127.0.0.1",
             "tls",
-            "ca.crt must hold the cluster's authority",
+            "ca.crt holds the cluster's CA",
         ),
         (
             lambda pki: pki.node(1),
@@ -92,7 +92,7 @@ def test_files_that_a_client_cannot_use_are_refused_before_it_dials(pki: Pki) ->
 
     mixed = pki.client()
     shutil.copy(pki.node(1) / "tls.key", mixed)
-    for folder, said in ((mixed, "the key of that one"), (pki.folder, "cannot read .*ca.crt"), (True, "not a folder")):
+    for folder, said in ((mixed, "the matching key"), (pki.folder, "cannot read .*ca.crt"), (True, "not a folder")):
         with pytest.raises(InvalidRequest, match=said):
             asyncio.run(connect(folder))
 
