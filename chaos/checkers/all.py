@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from quorumlog.chaos.checkers import (
+    compaction,
     groups,
     leadership,
     losses,
@@ -46,6 +47,8 @@ CHECKERS: Final[Mapping[str, Checker]] = {
     "K31": groups.commit_skips,
     "K32": groups.redeliveries,
     "K33": metadata.decisions,
+    "C1": compaction.wrong_reads,
+    "C2": compaction.wrong_conditions,
     "Q1": queues.lost_messages,
     "Q2": queues.unwanted_messages,
     "Q3": queues.forgotten_acks,

@@ -59,6 +59,7 @@ def gates(evidence: Evidence) -> list[Gate]:
         *_windows(evidence),
         *_stalls(evidence),
         *_bites(evidence),
+        *_compactions(evidence.history),
         _final_reads(evidence),
         *_drained(evidence),
         _own_values(evidence),
@@ -78,6 +79,12 @@ def _throughput(evidence: Evidence) -> Iterator[Gate]:
         per_second = len(times) / seconds if seconds else 0.0
         text = f"{len(times)} {what} succeeded in {seconds:.1f} s, {per_second:.1f} per second"
         yield Gate(f"throughput{suffix}", round(per_second, 1), PER_SECOND_MIN * share, text)
+
+
+def _compactions(history: History) -> Iterator[Gate]:
+    if "compaction" in (history.run.get("workloads") or ()):
+        seen = len({one.details["compacted"] for one in history.keyed_events if one.details.get("compacted")})
+        yield Gate("compactions", seen, 2, f"readers saw the results of {seen} compactions")
 
 
 def _reads(history: History) -> Gate:

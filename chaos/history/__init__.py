@@ -26,6 +26,8 @@ with any other `e` are for people. By function:
     queue         queue, value, action. By action: send (due, or half: "commit" | "rollback"), commit, rollback, ack,
                   cancel (ok: cancelled); with "ok" alone: deliver (worker, partition, offset, token, attempt,
                   redelivered, timestamp, key or priority), dead, end (left, attempts)
+    keyed         topic, action. By action: append (offset, key, value; ok: at); with "ok" alone: read (node, from,
+                  rows[[off, key, val]], compacted, tombstones, end), end (node, reached)
     final_read    a line with "ok" alone: node, tp, recs[[off, term, pid, epoch, seq, val, digest]], start, hw, commit;
                   with "fail" alone (node, tp) where it could not be read
     catalogue     a line with "ok" alone, in the end: node, version, told (the nodes and topics that it knows)

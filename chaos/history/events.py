@@ -192,6 +192,15 @@ class QueueEvent(Operation):
 
 
 @dataclass(slots=True)
+class KeyedEvent(Operation):
+    """An append to a compacted topic, or a read of it; `quorumlog.chaos.history` lists actions and details."""
+
+    action: str
+    topic: str
+    details: dict[str, Any]
+
+
+@dataclass(slots=True)
 class FinalRead(Operation):
     """All that one replica has of a partition after everything was healed; failed where it could not be read.
 
@@ -246,6 +255,7 @@ class History:
     producers: list[InitProducer] = field(default_factory=list)
     metas: list[Meta] = field(default_factory=list)
     queue_events: list[QueueEvent] = field(default_factory=list)
+    keyed_events: list[KeyedEvent] = field(default_factory=list)
     final_reads: list[FinalRead] = field(default_factory=list)
     catalogues: list[Catalogue] = field(default_factory=list)
     faults: list[Nemesis] = field(default_factory=list)

@@ -18,6 +18,7 @@ from quorumlog.chaos.history.events import (
     FinalRead,
     History,
     InitProducer,
+    KeyedEvent,
     ListOffsets,
     Meta,
     Nemesis,
@@ -148,6 +149,7 @@ class _Collector:
             "init_pid": self._init_producer,
             "meta": self._meta,
             "queue": self._queue_event,
+            "keyed": self._keyed_event,
             "final_read": self._final_read,
             "catalogue": self._catalogue,
             "nemesis": self._nemesis,
@@ -201,6 +203,7 @@ class _Collector:
         _sort(history.producers)
         _sort(history.metas)
         _sort(history.queue_events)
+        _sort(history.keyed_events)
         _sort(history.final_reads)
         _sort(history.catalogues)
         _sort(history.faults)
@@ -215,6 +218,10 @@ class _Collector:
         details = {name: value for name, value in (began | ended).items() if name not in ("t", "p", "s", "e", "f")}
         action, queue, value = (self._keep(details.pop(name)) for name in ("action", "queue", "value"))
         self._history.queue_events.append(QueueEvent(*head, action, queue, value, details))
+
+    def _keyed_event(self, head: Head, began: Line, ended: Line) -> None:
+        details = {name: value for name, value in (began | ended).items() if name not in ("t", "p", "s", "e", "f")}
+        self._history.keyed_events.append(KeyedEvent(*head, details.pop("action"), details.pop("topic"), details))
 
     def _produce(self, head: Head, began: Line, ended: Line) -> None:
         told = began | ended

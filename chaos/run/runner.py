@@ -24,6 +24,7 @@ from quorumlog.chaos.run import schedule
 from quorumlog.chaos.run.final_reads import read_catalogue, read_replica
 from quorumlog.chaos.run.nemesis import Nemesis
 from quorumlog.chaos.run.setup import serving_cluster, until_whole
+from quorumlog.chaos.workloads import compaction
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, Workload
 from quorumlog.chaos.workloads.groups import finish
 from quorumlog.chaos.workloads.producing import send_record
@@ -135,6 +136,8 @@ class Run:
                     configs=workload.configs,
                     timeout=CREATE_SECONDS,
                 )
+            if "compaction" in self._orders.workloads:
+                await client.topics.create(compaction.TOPIC, replicas=self._replicas, configs=compaction.CONFIGS)
             if "queues" in self._orders.workloads:
                 await create_queues(client, self._replicas)
 
@@ -268,6 +271,8 @@ class Run:
             statuses = await scene.sight.statuses(READ_SECONDS)  # who is passed over here is read by nobody
             for number in statuses:
                 await read_catalogue(wire, recorder, number)
+                if any(replica.topic == compaction.TOPIC for replica in statuses[number].replicas):
+                    await compaction.read_to_end(wire, recorder, number, READ_SECONDS)
             places = [Place(workload.topic, workload.partitions) for workload in self._workloads]
             for place in [*places, *living(self._orders.directory)]:
                 for partition in range(place.partitions):

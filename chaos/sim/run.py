@@ -10,6 +10,7 @@ from quorumlog.chaos.sim.checks.final import FinalChecks
 from quorumlog.chaos.sim.checks.invariants import Invariants
 from quorumlog.chaos.sim.checks.queues import occupied
 from quorumlog.chaos.sim.checks.work_queues import DEAD, TOPIC
+from quorumlog.chaos.sim.clients.compaction_load import CompactionLoad
 from quorumlog.chaos.sim.clients.load import GROUPS, Load
 from quorumlog.chaos.sim.clients.queue_load import QueueLoad
 from quorumlog.chaos.sim.cluster.admission import Admission
@@ -23,6 +24,7 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.chaos.sim.faults import processes, schedule
 from quorumlog.chaos.sim.faults.context import FaultContext
 from quorumlog.chaos.sim.faults.schedule import Stroke
+from quorumlog.chaos.workloads import compaction
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.storage.log.reads import find_damage
@@ -288,3 +290,25 @@ class RunWithQueues(Run):
         """See Run."""
         self._wait(lambda: self._queues.drained, "the work queues do not drain")
         super().converge()
+
+
+class RunWithCompaction(RunWithQueues):
+    """A run that also has a compacted topic with conditional appends."""
+
+    def prepare(self) -> None:
+        """See Run."""
+        super().prepare()
+        self._compaction = CompactionLoad(self.world, self.swarm.replicas)
+        self.invariants.commit_listeners.append(self._compaction.on_committed)
+        self.field.topics[compaction.TOPIC] = 1
+
+    def strike(self) -> None:
+        """See Run."""
+        self._compaction.begin()
+        super().strike()
+        self._compaction.sending = False
+
+    def converge(self) -> None:
+        """See Run."""
+        super().converge()
+        self._wait(self._compaction.read_everywhere, "a replica of the compacted topic cannot be read")

@@ -37,6 +37,7 @@ MUST_HAPPEN: Final = (
     "older_copies_refused",
     "records_given_up",
     "healed_without_some",
+    "segments_compacted",
     "jobs_acked",
     "leases_lost",
     "dead_letters",

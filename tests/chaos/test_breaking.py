@@ -13,6 +13,7 @@ from tests.chaos import breaking_groups, breaking_logs
 from tests.chaos.model import MS, World
 from tests.chaos.model_groups import lawful
 from tests.chaos.tape import Tape
+from tests.chaos.test_compaction_checkers import CASES as COMPACTION_CASES
 from tests.chaos.test_queue_checkers import CASES
 
 Breaker = Callable[[Tape], bool]
@@ -38,7 +39,8 @@ def code_of(breaker: Breaker) -> str:
 
 
 def test_every_code_is_broken() -> None:
-    assert {code_of(breaker) for breaker in BREAKERS} | {code for code, _ in CASES if code} == set(CHECKERS)
+    cases = CASES + COMPACTION_CASES
+    assert {code_of(breaker) for breaker in BREAKERS} | {code for code, _ in cases if code} == set(CHECKERS)
 
 
 @pytest.mark.parametrize("breaker", BREAKERS, ids=lambda breaker: breaker.__name__)

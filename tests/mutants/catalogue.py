@@ -30,7 +30,7 @@ SIMULATED: Final = (
 )
 """Classes whose mutants one of `CLUSTERS` has to kill, each one of them, whatever else kills it."""
 
-OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D8", "D9", "L4", "X1", "X2", "X5", "Q1", "Q2", "Q3", "Q4", "Q5")
+OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D8", "D9", "D10", "L4", "X1", "X2", "X5", "Q1", "Q2", "Q3", "Q4", "Q5")
 """Classes that any test may kill."""
 
 

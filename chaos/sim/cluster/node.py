@@ -285,6 +285,7 @@ class SimNode(WatchedNode):
             broker.ticker.groups_per_tick_max = 15  # about as many as are awake, so that the stretch comes and goes
             broker.retention.groups_per_tick_max, broker.retention.patience_seconds = 2, 3.0
             broker.entry_repair.tick_cost_bytes_max = 8 * ENTRY_COST_BYTES
+            broker.compactor.keys_max = 5
         return broker
 
     def hello(self, peer: SimNode) -> peer_pb2.Hello:
