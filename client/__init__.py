@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         Recovery,
         ReplicaDescription,
         TopicDescription,
+        TransactionDescription,
     )
     from quorumlog.errors import (
         AlreadyResolved,
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
         Throttled,
         TimedOut,
         TopicExists,
+        TransactionAborted,
         UnknownGroup,
         UnknownPartition,
         UnknownQueue,
@@ -96,7 +98,7 @@ if TYPE_CHECKING:
         TopicPartition,
         UnresolvedMessage,
     )
-    from quorumlog.sync import Checker, Client, Consumer, HalfMessage, Producer, Table, Worker, connect
+    from quorumlog.sync import Checker, Client, Consumer, HalfMessage, Producer, Table, Transaction, Worker, connect
     from quorumlog.waiting import Wait
 
 _HOMES = {
@@ -122,6 +124,7 @@ _HOMES = {
         "Recovery",
         "ReplicaDescription",
         "TopicDescription",
+        "TransactionDescription",
     ),
     "errors": (
         "AlreadyResolved",
@@ -153,6 +156,7 @@ _HOMES = {
         "Throttled",
         "TimedOut",
         "TopicExists",
+        "TransactionAborted",
         "UnknownGroup",
         "UnknownPartition",
         "UnknownQueue",
@@ -170,7 +174,7 @@ _HOMES = {
         "TopicPartition",
         "UnresolvedMessage",
     ),
-    "sync": ("Checker", "Client", "Consumer", "HalfMessage", "Producer", "Table", "Worker", "connect"),
+    "sync": ("Checker", "Client", "Consumer", "HalfMessage", "Producer", "Transaction", "Table", "Worker", "connect"),
     "waiting": ("Wait",),
 }
 # gRPC reads this when it is loaded. Its fork handlers sometimes crash the child, which uses `aio.http2` anyway.
@@ -268,6 +272,9 @@ __all__ = [
     "TopicDescription",
     "TopicExists",
     "TopicPartition",
+    "Transaction",
+    "TransactionAborted",
+    "TransactionDescription",
     "UnknownGroup",
     "UnknownPartition",
     "UnknownQueue",

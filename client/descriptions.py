@@ -273,3 +273,15 @@ class ClusterStatus:
     moving: tuple[MovingPartition, ...] = ()
     feature_level: int | None = None
     """Which features are turned on; `client.cluster.upgrade` raises it."""
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionDescription:
+    """An unfinished transaction. Its `state` is open, committing or aborting."""
+
+    transactional_id: str
+    state: str
+    age_seconds: float
+    timeout_seconds: float
+    partitions: tuple[TopicPartition, ...]
+    groups: tuple[str, ...]

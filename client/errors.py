@@ -200,6 +200,10 @@ class Fenced(Fatal):
     """Another producer or group member has taken over."""
 
 
+class TransactionAborted(Retriable):
+    """The transaction took no effect, as after its timeout or a rebalance. Its consumer delivers the records again."""
+
+
 class Closed(Fatal):
     """The client, producer or consumer is closed."""
 
@@ -307,6 +311,7 @@ _CLASSES: dict[str, type[QuorumlogError]] = {
     "INVALID_NAME": InvalidRequest,
     "INVALID_CONFIG": InvalidRequest,
     "INVALID_REPLICATION": InvalidRequest,
+    "INVALID_TRANSACTION_TIMEOUT": InvalidRequest,
     "WRONG_CLUSTER": WrongCluster,
     "UNKNOWN_TOPIC": UnknownTopic,
     "UNKNOWN_PARTITION": UnknownPartition,
@@ -395,6 +400,22 @@ def unexpected(doing: str, error: Exception, outcome: Outcome = Outcome.NONE) ->
     )
     failed.__cause__ = error
     return failed
+
+
+def transaction_failure(error: QuorumlogError) -> QuorumlogError:
+    """Return TransactionAborted if repeating a transaction that `error` has ended can help; otherwise `error`."""
+    cause = error.batches[0].error if isinstance(error, DeliveryFailed) else error
+    forgotten = cause.code in ("TRANSACTION_ABORTED", "INVALID_TRANSACTION_STATE", "UNKNOWN_PRODUCER")
+    if not (cause.may_pass or isinstance(cause, Fenced) or forgotten):
+        return error
+    aborted = TransactionAborted(
+        f"cannot commit: {cause.message}",
+        hint="repeat the work in a new transaction; after a timeout, do less in each or raise transaction_timeout",
+        code="TRANSACTION_ABORTED",
+        outcome=Outcome.NOT_APPENDED,
+    )
+    aborted.__cause__ = error
+    return aborted
 
 
 def client_closed(outcome: Outcome = Outcome.NONE) -> Closed:

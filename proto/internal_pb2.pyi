@@ -3352,6 +3352,7 @@ class ParticipantTransaction(_message.Message):
     TRANSACTIONAL_ID_FIELD_NUMBER: _builtins.int
     FIRST_OFFSET_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
     epoch: _builtins.int
     serial: _builtins.int
@@ -3359,6 +3360,8 @@ class ParticipantTransaction(_message.Message):
     """empty: it has ended"""
     first_offset: _builtins.int
     """in a partition"""
+    end_offset: _builtins.int
+    """in a partition: after its last record"""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommittedOffset]:
         """in a group"""
@@ -3372,10 +3375,11 @@ class ParticipantTransaction(_message.Message):
         transactional_id: _builtins.str = ...,
         first_offset: _builtins.int | None = ...,
         offsets: _abc.Iterable[Global___CommittedOffset] | None = ...,
+        end_offset: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "epoch", b"epoch", "first_offset", b"first_offset", "offsets", b"offsets", "producer_id", b"producer_id", "serial", b"serial", "transactional_id", b"transactional_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "end_offset", b"end_offset", "epoch", b"epoch", "first_offset", b"first_offset", "offsets", b"offsets", "producer_id", b"producer_id", "serial", b"serial", "transactional_id", b"transactional_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__first_offset: _TypeAlias = _typing.Literal["first_offset"]  # noqa: Y015
     _WhichOneofArgType__first_offset: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset"]  # noqa: Y015
@@ -3412,6 +3416,12 @@ class PartitionTransactions(_message.Message):
 
     PRODUCERS_FIELD_NUMBER: _builtins.int
     ABORTED_FIELD_NUMBER: _builtins.int
+    HIDDEN_START_FIELD_NUMBER: _builtins.int
+    HIDDEN_END_FIELD_NUMBER: _builtins.int
+    hidden_start: _builtins.int
+    """these offsets have only markers, and aborted or uncommitted records"""
+    hidden_end: _builtins.int
+    """after the last transactional batch"""
     @_builtins.property
     def producers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ParticipantTransaction]: ...
     @_builtins.property
@@ -3421,10 +3431,12 @@ class PartitionTransactions(_message.Message):
         *,
         producers: _abc.Iterable[Global___ParticipantTransaction] | None = ...,
         aborted: _abc.Iterable[Global___PartitionTransactions.Aborted] | None = ...,
+        hidden_start: _builtins.int = ...,
+        hidden_end: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aborted", b"aborted", "producers", b"producers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aborted", b"aborted", "hidden_end", b"hidden_end", "hidden_start", b"hidden_start", "producers", b"producers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,6 +17,8 @@ from quorumlog.aio.producer import Producer
 from quorumlog.aio.schedules import Schedules
 from quorumlog.aio.table import Table
 from quorumlog.aio.timers import Checker, HalfMessage
+from quorumlog.aio.transaction import Transaction
+from quorumlog.aio.transactions import Transactions
 from quorumlog.aio.worker import Worker
 
 __all__ = [
@@ -28,6 +30,8 @@ __all__ = [
     "Producer",
     "Schedules",
     "Table",
+    "Transaction",
+    "Transactions",
     "Worker",
     "connect",
 ]

@@ -98,6 +98,7 @@ class Connection:
         self.groups = pb_grpc.GroupsStub(self.channel)
         self.queues = pb_grpc.QueuesStub(self.channel)
         self.scheduling = pb_grpc.SchedulingStub(self.channel)
+        self.transactions = pb_grpc.TransactionsStub(self.channel)
         self.admin = pb_grpc.AdminStub(self.channel)
         self._client_id = client_id
         self._greeting: asyncio.Task[None] | None = None

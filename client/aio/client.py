@@ -29,6 +29,7 @@ from quorumlog.aio.table import Table, TableFollower
 from quorumlog.aio.telemetry.switch import make_consumer, make_producer
 from quorumlog.aio.timers import Check, Checker, cancel
 from quorumlog.aio.tls import VARIABLE, ClientTls, TlsFolder
+from quorumlog.aio.transactions import Transactions
 from quorumlog.aio.worker import Worker
 from quorumlog.codecs import CodecLike
 from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
@@ -55,6 +56,7 @@ Callback = Callable[[set[TopicPartition]], Awaitable[None] | None]
 """A rebalance callback: a function or coroutine function. It runs in the event loop and must not block it."""
 
 CompressionName = Literal["gzip", "snappy", "lz4", "zstd"]
+Isolation = Literal["read_committed", "read_uncommitted"]
 
 
 class Client:
@@ -87,6 +89,7 @@ class Client:
         self.amqp = Amqp(self._cluster)
         self.queues = Queues(self._cluster)
         self.schedules = Schedules(self._cluster)
+        self.transactions = Transactions(self._cluster)
         self.cluster = ClusterAdmin(self._cluster)
 
     async def connect(self, *, timeout: Timeout = CONNECT_SECONDS) -> None:
@@ -123,6 +126,8 @@ class Client:
         value_codec: CodecLike[SentV] | None = None,
         key_codec: CodecLike[SentK] | None = None,
         wait_for_topics: bool = False,
+        transactional_id: str | None = None,
+        transaction_timeout: Duration = 60.0,
     ) -> Producer[SentV, SentK]:
         """Return a producer. Its retries never create duplicates.
 
@@ -137,6 +142,9 @@ class Client:
                 class or a `Codec`. Without one, values are bytes, or str sent as UTF-8.
             key_codec: the same for keys.
             wait_for_topics: let `send` wait, up to its timeout, for a missing topic to be created.
+            transactional_id: makes the producer send in transactions; see `Producer.transaction`. Keep it across
+                restarts: a new producer fences the previous one with that id, and aborts its open transaction.
+            transaction_timeout: the cluster aborts a transaction that is open for longer. At most 15 minutes.
         """
         self._check_usable()
         until = limit("delivery_timeout", delivery_timeout)
@@ -146,6 +154,8 @@ class Client:
                 f"batch_size={batch_size} and buffer_memory={buffer_memory} contradict each other",
                 hint="the buffer must hold at least one batch",
             )
+        if transactional_id is not None:
+            text("transactional_id", transactional_id, "pass a name that stays the same across restarts")
         settings = ProducerSettings(
             linger=seconds("linger", linger),
             batch_size=min(batch_size, 1 << 20),
@@ -155,9 +165,13 @@ class Client:
             compression=_codec(compression),
             wait_for_topics=wait_for_topics,
             serializer=Serializer(value_codec, key_codec),
+            transactional_id=transactional_id,
+            transaction_timeout=milliseconds_32("transaction_timeout", transaction_timeout),
         )
         producer = make_producer(self._cluster, settings)
         self._lifetime.add(producer)
+        if producer._transactions is not None:
+            self._lifetime._spawn(producer._transactions.start)
         return cast("Producer[SentV, SentK]", producer)
 
     def consumer(
@@ -183,6 +197,7 @@ class Client:
         value_codec: CodecLike[V] | None = None,
         key_codec: CodecLike[K] | None = None,
         on_decode_error: OnDecodeError = "raise",
+        isolation: Isolation = "read_committed",
     ) -> Consumer[V, K]:
         """Return a consumer of topics, or of explicit partitions.
 
@@ -218,11 +233,14 @@ class Client:
             key_codec: the same for keys.
             on_decode_error: "raise" DecodeFailed and stay at the record, or "skip" it with a warning. A function is
                 called with the error, and the record is skipped if it returns.
+            isolation: "read_committed" waits for open transactions and skips aborted ones. "read_uncommitted" delivers
+                the records of both.
         """
         self._check_usable()
         _check_consumer(topics, pattern is not None, group, partitions, stop)
         first = to_start("start", start, 'partitions={"orders": {0: 5}}')
         stop_offset = whole_number("stop", stop) if isinstance(stop, SupportsIndex) else None
+        one_of("isolation", isolation, ("read_committed", "read_uncommitted"))
         settings = ConsumerSettings(
             topics=topics,
             group=group,
@@ -244,6 +262,7 @@ class Client:
                 prefetch_bytes=max(1, whole_number("prefetch_bytes", size_bytes("prefetch_bytes", prefetch_bytes))),
                 max_wait=milliseconds_32("max_wait", max_wait),
                 any_replica=any_replica,
+                read_uncommitted=isolation == "read_uncommitted",
                 new_chunk=Deserializer(value_codec, key_codec, on_decode_error).chunk,
             ),
         )
@@ -360,7 +379,7 @@ class Client:
                 self._open.pop(other, None)
 
     async def offsets(self, topic: str, *, at: Where = "latest", timeout: Timeout = DEFAULT_TIMEOUT) -> dict[int, int]:
-        """Return each partition's offset at "latest" (the high watermark), at "earliest", or at a time."""
+        """Return each partition's offset at "latest" (after the last readable record), at "earliest", or at a time."""
         self._check_usable()
         deadline = Deadline(limit("timeout", timeout))
         position = to_start("at", at)

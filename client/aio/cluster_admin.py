@@ -30,6 +30,7 @@ RECOVERED_AT_ONCE = 32
 LOOK_AGAIN_SECONDS = 1.0
 CLUSTER = TopicPartition("__cluster", 0)
 GROUPS_TOPIC = "__groups"
+TRANSACTIONS_TOPIC = "__transactions"
 
 
 class _Held(NamedTuple):
@@ -371,7 +372,9 @@ class ClusterAdmin:
         async def metadata(connection: Connection, seconds: float) -> pb.MetadataResponse:
             answer = await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
             if answer.catalogue_version:  # or it knows of no topic at all
-                internal = await connection.log.Metadata(pb.MetadataRequest(topics=[GROUPS_TOPIC]), timeout=seconds)
+                internal = await connection.log.Metadata(
+                    pb.MetadataRequest(topics=[GROUPS_TOPIC, TRANSACTIONS_TOPIC]), timeout=seconds
+                )
                 answer.topics.extend(internal.topics)
             return answer
 

@@ -1,9 +1,17 @@
-"""Finds the node that coordinates a consumer group."""
+"""Finds the node that coordinates a consumer group or a transactional id."""
+
+import asyncio
+from typing import TypeVar
 
 from quorumlog.aio.channels import Connection
-from quorumlog.aio.cluster import METADATA_SECONDS, Call, Cluster
-from quorumlog.errors import NotCoordinator, from_wire
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, METADATA_SECONDS, Call, Cluster, Deadline, ask_nodes
+from quorumlog.errors import NoLeader, NotCoordinator, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.util.backoff import full_jitter
+from quorumlog.waiting import Causes
+
+_A = TypeVar("_A")
+_Listed = TypeVar("_Listed", pb.ListGroupsResponse, pb.ListTransactionsResponse)
 
 
 async def _ask_for_coordinator(group: str, connection: Connection, seconds: float) -> pb.FindCoordinatorResponse:
@@ -37,3 +45,52 @@ async def find_coordinator(cluster: Cluster, group: str, timeout: float | None) 
         raise NotCoordinator(f"group {group} has no coordinator", hint="see quorumlog doctor")
 
     return await cluster.ask_anyone(call, timeout, METADATA_SECONDS)
+
+
+class Coordinator:
+    """Remembers the address of one coordinator, and follows it when it moves."""
+
+    def __init__(self, cluster: Cluster, find: pb.FindCoordinatorRequest) -> None:
+        self._cluster = cluster
+        self._find = find
+        self._address = ""
+
+    async def ask(self, call: Call[_A], timeout: float | None = None) -> _A:
+        """Ask it; see `Cluster.ask_leader`."""
+
+        def learn(address: str) -> None:
+            self._address = address
+
+        async def who_leads(connection: Connection, seconds: float) -> str:
+            return (await connection.groups.FindCoordinator(self._find, timeout=seconds)).coordinator.address
+
+        return await self._cluster.ask_leader(lambda: self._address, call, timeout, learn=learn, who_leads=who_leads)
+
+
+async def ask_all_coordinators(cluster: Cluster, call: Call[_Listed], what: str, deadline: Deadline) -> list[_Listed]:
+    """Ask every node, until the answers cover all partitions of an internal topic. Raises NoLeader."""
+
+    async def ask(address: str, causes: Causes) -> _Listed | None:
+        try:
+            return await cluster.ask(address, call, deadline.remaining(ATTEMPT_SECONDS))
+        except QuorumlogError as error:
+            if not error.retriable:
+                raise
+            causes.add(address, error)
+            return None
+
+    failures = 0
+    while True:
+        nodes = (await cluster.ask_anyone(ask_nodes, deadline.left())).nodes
+        causes = Causes()
+        asked = await asyncio.gather(*(ask(node.address, causes) for node in nodes))
+        answers = [answer for answer in asked if answer is not None]
+        covered = {partition for answer in answers for partition in answer.partitions}
+        if answers and len(covered) >= max(answer.partition_count for answer in answers):
+            return answers
+        causes.add("", NoLeader(f"some {what} have no coordinator"))
+        if deadline.passed:
+            raise causes.summary()
+        cluster.waiting(causes.summary(), deadline.began)
+        failures += 1
+        await asyncio.sleep(deadline.remaining(full_jitter(failures, cluster.rng)))

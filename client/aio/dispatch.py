@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import math
+from collections.abc import Callable
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Cluster
@@ -48,6 +49,8 @@ class Dispatcher:
         self._checker: asyncio.Task[None] | None = None
         self._room = asyncio.Event()
         self._stopped = False
+        self.may_send: Callable[[PartitionSender], bool] | None = None
+        """Whether a partition has been added to the open transaction."""
         self.progress = 0
         """How many times something has happened that may let a refused record into the buffer."""
 
@@ -148,6 +151,8 @@ class Dispatcher:
         self._pump()
 
     def _leader_of(self, sender: PartitionSender) -> str | None:
+        if self.may_send is not None and not self.may_send(sender):
+            return None
         leader = self._cluster.cache.leader_and_epoch(sender.topic, sender.partition)
         if leader is None:
             self._leaderless.add(sender.topic)

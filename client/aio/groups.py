@@ -8,18 +8,16 @@ from typing import TypeVar
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline, ask_nodes
-from quorumlog.aio.coordinator import find_coordinator, who_coordinates
+from quorumlog.aio.cluster import Call, Cluster, Deadline
+from quorumlog.aio.coordinator import ask_all_coordinators, find_coordinator, who_coordinates
 from quorumlog.aio.offsets import list_offsets, parting_offset
 from quorumlog.core.consumer.positions import Where, to_start
 from quorumlog.core.metadata import Topic
 from quorumlog.descriptions import GroupDescription, GroupOffset, GroupSummary, MemberDescription
-from quorumlog.errors import NoLeader, Outcome, QuorumlogError, UnknownGroup, from_wire
+from quorumlog.errors import Outcome, QuorumlogError, UnknownGroup, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
-from quorumlog.util.backoff import full_jitter
 from quorumlog.util.durations import Timeout, limit
-from quorumlog.waiting import Causes
 
 _A = TypeVar("_A")
 
@@ -41,40 +39,14 @@ class Groups:
         Raises:
             NoLeader: some groups have no coordinator.
         """
-        deadline = Deadline(limit("timeout", timeout))
-
-        failures = 0
-        while True:
-            nodes = (await self._cluster.ask_anyone(ask_nodes, deadline.left())).nodes
-            causes = Causes()
-            asked = await asyncio.gather(*(self._coordinated_by(node, causes, deadline) for node in nodes))
-            answers = [answer for answer in asked if answer is not None]
-            covered = {partition for answer in answers for partition in answer.partitions}
-            if answers and len(covered) >= max(answer.partition_count for answer in answers):
-                found = {group.group: group for answer in answers for group in answer.groups}
-                return [GroupSummary(name, found[name].state, found[name].members) for name in sorted(found)]
-            causes.add("", NoLeader("some groups have no coordinator"))
-            if deadline.passed:
-                raise causes.summary()
-            self._cluster.waiting(causes.summary(), deadline.began)
-            failures += 1
-            await asyncio.sleep(deadline.remaining(full_jitter(failures, self._cluster.rng)))
-
-    async def _coordinated_by(
-        self, node: pb.NodeInfo, causes: Causes, deadline: Deadline
-    ) -> pb.ListGroupsResponse | None:
-        """Return what one node says of the groups it coordinates; None, and a cause, where it does not answer."""
-
-        async def call(connection: Connection, seconds: float) -> pb.ListGroupsResponse:
-            return await connection.groups.ListGroups(pb.ListGroupsRequest(), timeout=seconds)
-
-        try:
-            return await self._cluster.ask(node.address, call, deadline.remaining(ATTEMPT_SECONDS))
-        except QuorumlogError as error:
-            if not error.retriable:
-                raise
-            causes.add(node.address, error)
-            return None
+        answers = await ask_all_coordinators(
+            self._cluster,
+            lambda connection, seconds: connection.groups.ListGroups(pb.ListGroupsRequest(), timeout=seconds),
+            "groups",
+            Deadline(limit("timeout", timeout)),
+        )
+        found = {group.group: group for answer in answers for group in answer.groups}
+        return [GroupSummary(name, found[name].state, found[name].members) for name in sorted(found)]
 
     async def describe(self, group: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> GroupDescription:
         """Return a group's members, committed offsets and lag.

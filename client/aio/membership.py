@@ -17,6 +17,7 @@ from quorumlog.core.consumer import commits
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.fetcher import FetchCore
 from quorumlog.core.consumer.group_member import Assigned, Committed, Event, Lost, Member, Positions, Revoked
+from quorumlog.core.consumer.transactional import TransactionalPositions
 from quorumlog.errors import (
     Closed,
     Fatal,
@@ -25,6 +26,7 @@ from quorumlog.errors import (
     QuorumlogError,
     unexpected,
 )
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
@@ -112,6 +114,7 @@ class Membership(GroupSession):
         self._closing = False
         self._lost: dict[TopicPartition, Cursor] = {}
         """The progress in partitions that were lost with the session, kept in case they come back."""
+        self._transactional = TransactionalPositions()
         self._tick_due = math.inf
         self._last_stall = -math.inf, 0.0
         """When the event loop last ran late, and by how many seconds."""
@@ -232,6 +235,7 @@ class Membership(GroupSession):
             if tp in self._draining:
                 self._fetch.take_back(self._draining.pop(tp))
             elif tp not in self._fetch.cursors:
+                position = self._transactional.start_of(tp, topic_id, position)
                 committed = position or Offset(-1)
                 cursor = self._lost.pop(tp, None)
                 if cursor is not None and cursor.topic_id == topic_id and committed.offset in cursor.own_commits:
@@ -307,6 +311,8 @@ class Membership(GroupSession):
 
     def _forget(self, tp: TopicPartition, *, deleted: bool = False) -> None:
         cursor = self._fetch.remove(tp) or self._draining.pop(tp, None)
+        if cursor is not None:
+            self._transactional.on_removed(cursor)
         if cursor is not None and not deleted and cursor.in_hand:
             self._gone[tp] = cursor  # a commit that comes for it has to say so
 
@@ -456,6 +462,22 @@ class Membership(GroupSession):
                     hint="it may have succeeded: see quorumlog group describe NAME",
                     outcome=Outcome.UNKNOWN,
                 )
+
+    def offsets_for_transaction(self) -> tuple[pb.CommitOffsetsRequest, Callable[[], None]]:
+        """Return what a transaction commits, and the function to call once it has. Raises Fenced."""
+        member, positions = self._member, self._transactional.to_commit(self._cursors())
+        request = pb.CommitOffsetsRequest(
+            group=member.group, member_id=member.member_id, member_epoch=member.member_epoch
+        )
+        for cursor, (offset, leader_epoch) in positions.items():
+            partition = pb.TopicPartition(topic_id=cursor.topic_id, partition=cursor.tp.partition)
+            request.offsets.add(partition=partition, offset=offset, leader_epoch=leader_epoch)
+        return request, lambda: self._transactional.committed(positions, self._cursors())
+
+    def rewind_transaction(self) -> None:
+        """Deliver the records since the last commit again."""
+        self._transactional.rewind([*self._cursors(), *self._lost.values()])
+        self._on_change()
 
     # -- the end
 

@@ -197,7 +197,7 @@ class ProduceStream:
 
     def _encode(self, attempt: Attempt) -> pb.PartitionBatch:
         sender, batch = attempt.sender, attempt.batch
-        records = encode(batch, sender.producer_id, self._compression)
+        records = encode(batch, sender.producer_id, self._compression, sender.transactional)
         return pb.PartitionBatch(
             topic_id=sender.topic_id,
             topic=sender.topic,

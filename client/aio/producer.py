@@ -9,9 +9,12 @@ from typing import Any, Protocol, Self
 
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.conditional import Append, ConditionalWriter, behind_earlier_sends, init_producer
+from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.dispatch import Dispatcher
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.timers import HalfMessage, Preparing
+from quorumlog.aio.transaction import Transaction, TransactionManager
+from quorumlog.aio.transactional_id import TransactionalId
 from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.batch import Headers, PendingBatch
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
@@ -127,6 +130,30 @@ class Producer(Typed[SentV, SentK]):
         self._failures: dict[str, tuple[float, QuorumlogError]] = {}
         """Per topic when a look-up failed, and why, until somebody is told."""
         self._closed = False
+        self._transactions: TransactionManager | None = None
+        if (name := settings.transactional_id) is not None:
+            self._transactions = TransactionManager(TransactionalId(cluster, name, settings.transaction_timeout))
+
+    def transaction(self, consumer: Consumer[Any, Any] | None = None, *, timeout: Timeout = 120.0) -> Transaction:
+        """Return a transaction for a `with` block. What this producer sends in it takes effect together, or not at all.
+
+        Args:
+            consumer: a group member with `commit="manual"`. The transaction also commits every record that it has
+                delivered so far. After an abort it delivers those again.
+            timeout: how long beginning, committing and aborting each wait for the cluster.
+
+        Raises:
+            InvalidRequest: the producer has no `transactional_id`, or the consumer commits by itself.
+        """
+        self._check_usable()
+        self._cluster.pool.check_loop()
+        if self._transactions is None:
+            raise InvalidRequest(
+                "this producer has no transactional id", hint="use client.producer(transactional_id=...)"
+            )
+        self._core = self._core or self._start(0, 0)
+        assert self._dispatcher is not None
+        return Transaction(self._transactions, self._core, self._dispatcher, consumer, limit("timeout", timeout))
 
     # -- sending
 
@@ -269,6 +296,8 @@ class Producer(Typed[SentV, SentK]):
                 route.partitioner.turn()
         if timing is None:
             trigger, stamp = None, wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
+        elif self._transactions is not None:
+            raise _not_transactional("delay, at and prepare")
         else:
             trigger, stamp = timing
         now, tracer, follow = monotonic(), self._tracer, None
@@ -334,6 +363,8 @@ class Producer(Typed[SentV, SentK]):
     async def _append(self, append: Append, timeout: Timeout) -> BatchCompletion:
         """Append conditionally, after the records that are already buffered."""
         self._check_usable()
+        if self._transactions is not None:
+            raise _not_transactional("expected_offset")
         deadline = Deadline(limit("timeout", self._settings.delivery_timeout if timeout is None else timeout))
         try:
             async with within(deadline.left()):
@@ -514,8 +545,13 @@ class Producer(Typed[SentV, SentK]):
             self._core.limit_topic(topic, known.max_message_bytes)
 
     async def _open(self, deadline: Deadline) -> ProducerCore:
+        if self._transactions is not None:
+            return self._start(0, 0)  # each transaction sets its own id and epoch
         answer = await self._cluster.ask_anyone(init_producer, deadline.left())
-        core = ProducerCore(self._settings, answer.producer_id, answer.producer_epoch, self._cluster.rng)
+        return self._start(answer.producer_id, answer.producer_epoch)
+
+    def _start(self, producer_id: int, epoch: int) -> ProducerCore:
+        core = ProducerCore(self._settings, producer_id, epoch, self._cluster.rng)
         self._dispatcher = Dispatcher(self._cluster, core)
         routes = self._routes  # the core must not keep a dropped producer alive
         core.on_topic_gone = lambda topic: routes.pop(topic, None)
@@ -557,13 +593,16 @@ class Producer(Typed[SentV, SentK]):
         return self._closed
 
     async def close(self, *, timeout: Timeout = None) -> None:
-        """Flush and close. Records that are not acknowledged within `timeout` fail.
+        """Flush and close. Records that are not acknowledged within `timeout` fail. An open transaction is aborted.
 
         Raises:
             DeliveryFailed: records have failed since the last flush.
         """
         try:
-            if not self._closed:
+            if self._transactions is not None:
+                self._check_fork()
+                await self._transactions.close(limit("timeout", timeout))
+            elif not self._closed:
                 await self.flush(timeout=timeout)
         except TimedOut as error:
             assert self._core is not None
@@ -621,6 +660,10 @@ class Producer(Typed[SentV, SentK]):
 
     def _check_fork(self) -> None:
         check_process(self._process, "producer")
+
+
+def _not_transactional(what: str) -> InvalidRequest:
+    return InvalidRequest(f"{what} cannot be part of a transaction", hint="use a producer without transactional_id")
 
 
 def _not_looked_up(topic: str, deadline: Deadline) -> TimedOut:

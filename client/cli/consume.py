@@ -7,6 +7,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 
 from quorumlog.cli.arguments import (
@@ -54,6 +55,12 @@ def consume(parser: argparse.ArgumentParser) -> None:
         type=position,
         metavar="end|OFFSET|@TIME",
         help="exit at this position; `end` is the end when the command starts (default: keep waiting for records)",
+    )
+    parser.add_argument(
+        "--isolation",
+        choices=("read_committed", "read_uncommitted"),
+        default="read_committed",
+        help="read_uncommitted also shows open and aborted transactions (default read_committed)",
     )
     parser.add_argument("--format", default="%v", metavar="FORMAT", help=FORMAT_HELP)
     parser.add_argument(
@@ -112,16 +119,15 @@ def _consumer(client: Client, arguments: argparse.Namespace) -> Consumer:
     begin: Position = Position(offset=-arguments.last) if arguments.last else arguments.offset
     until: Position = arguments.until or Position(word="latest" if arguments.last or arguments.parquet else None)
     stop = until.offset if until.offset is not None else until.word or until.time
+    consumer = partial(client.consumer, stop=stop, isolation=arguments.isolation)
     if begin.offset is not None:
         offsets = {topic: _start_offsets(client, topic, arguments.partition, begin.offset) for topic in topics}
-        return client.consumer(partitions=offsets, stop=stop)
+        return consumer(partitions=offsets)
     start = begin.word or (begin.time if begin.time is not None else "earliest")
     if arguments.partition:
-        return client.consumer(partitions=dict.fromkeys(topics, arguments.partition), start=start, stop=stop)
+        return consumer(partitions=dict.fromkeys(topics, arguments.partition), start=start)
     # A Parquet file is unreadable until it is closed, so nothing may be committed before that.
-    return client.consumer(
-        *topics, group=arguments.group, start=start, stop=stop, commit="manual" if arguments.parquet else "after"
-    )
+    return consumer(*topics, group=arguments.group, start=start, commit="manual" if arguments.parquet else "after")
 
 
 def _start_offsets(client: Client, topic: str, partitions: list[int] | None, offset: int) -> dict[int, int]:

@@ -32,6 +32,8 @@ EXAMPLES = (
     "quorumlog schedule put nightly emails report --cron '0 3 * * *' --zone Europe/Berlin",
     "quorumlog schedule list",
     "quorumlog schedule delete nightly",
+    "quorumlog transaction list",
+    "quorumlog transaction abort billing-1",
     "quorumlog group list",
     "quorumlog group describe billing",
     "quorumlog group reset billing -t orders --to @-2h --dry-run",

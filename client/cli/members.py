@@ -31,7 +31,11 @@ STALLED_SECONDS = 10.0
 """A wait that has got no further for so long is told of."""
 AT_ONCE = 8
 """Partitions that `reassign` moves at the same time: each copies all its data."""
-INTERNAL_CONTENTS = {"__cluster": "topics, nodes and placements", "__groups": "consumer groups and their offsets"}
+INTERNAL_CONTENTS = {
+    "__cluster": "topics, nodes and placements",
+    "__groups": "consumer groups and their offsets",
+    "__transactions": "transactions",
+}
 """What the topics hold that have no records."""
 
 

@@ -21,6 +21,7 @@ from quorumlog.cli.produce import produce
 from quorumlog.cli.queue import queue
 from quorumlog.cli.schedule import cancel, schedule
 from quorumlog.cli.topic import topic
+from quorumlog.cli.transaction import transaction
 from quorumlog.cli.work import work
 from quorumlog.errors import InvalidRequest, QuorumlogError
 
@@ -36,6 +37,7 @@ VERBS = {
         queue,
         work,
         schedule,
+        transaction,
         cancel,
         amqp,
         cluster,

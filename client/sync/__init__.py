@@ -8,6 +8,7 @@ from quorumlog.sync.queues import Worker
 from quorumlog.sync.scheduling import Checker, HalfMessage
 from quorumlog.sync.session import leave_all
 from quorumlog.sync.table import Table
+from quorumlog.sync.transactions import Transaction
 
 __all__ = [
     "EXIT_SECONDS",
@@ -18,6 +19,7 @@ __all__ = [
     "HalfMessage",
     "Producer",
     "Table",
+    "Transaction",
     "Worker",
     "connect",
     "leave_all",

@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
-from quorumlog.aio.client import CONNECT_SECONDS, CompressionName
+from quorumlog.aio.client import CONNECT_SECONDS, CompressionName, Isolation
 from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.membership import Callback as AsyncCallback
 from quorumlog.aio.membership import callback_failed
@@ -33,6 +33,7 @@ from quorumlog.sync.queues import Queues, Worker
 from quorumlog.sync.scheduling import Checker, Schedules
 from quorumlog.sync.session import Session
 from quorumlog.sync.table import Table
+from quorumlog.sync.transactions import Transactions
 from quorumlog.util.durations import Duration, Size, Timeout
 from quorumlog.waiting import OnWaiting
 
@@ -56,6 +57,7 @@ class Client:
         self.amqp = Amqp(self._session)
         self.queues = Queues(self._session)
         self.schedules = Schedules(self._session)
+        self.transactions = Transactions(self._session)
         self.groups = GroupsFace(self._session)
         self.cluster = ClusterFace(self._session)
 
@@ -78,6 +80,8 @@ class Client:
         value_codec: CodecLike[SentV] | None = None,
         key_codec: CodecLike[SentK] | None = None,
         wait_for_topics: bool = False,
+        transactional_id: str | None = None,
+        transaction_timeout: Duration = 60.0,
     ) -> Producer[SentV, SentK]:
         """Return a producer; for the options see `quorumlog.aio.Client.producer`."""
 
@@ -91,6 +95,8 @@ class Client:
                 value_codec=value_codec,
                 key_codec=key_codec,
                 wait_for_topics=wait_for_topics,
+                transactional_id=transactional_id,
+                transaction_timeout=transaction_timeout,
             )
 
         return Producer(self._session, create)
@@ -118,6 +124,7 @@ class Client:
         value_codec: CodecLike[V] | None = None,
         key_codec: CodecLike[K] | None = None,
         on_decode_error: OnDecodeError = "raise",
+        isolation: Isolation = "read_committed",
     ) -> Consumer[V, K]:
         """Return a consumer; for the options see `quorumlog.aio.Client.consumer`."""
         consumer = self._client.consumer(
@@ -142,6 +149,7 @@ class Client:
             value_codec=value_codec,
             key_codec=key_codec,
             on_decode_error=on_decode_error,
+            isolation=isolation,
         )
         return Consumer(self._session, consumer)
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.cluster import Deadline
@@ -15,8 +15,10 @@ from quorumlog.core.producer.timing import timing_of
 from quorumlog.errors import Closed, ForkedProcess, leaving
 from quorumlog.futures import BulkFuture, SendFuture
 from quorumlog.records import SentK, SentV, Typed
+from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.scheduling import HalfMessage
 from quorumlog.sync.session import Session
+from quorumlog.sync.transactions import Transaction
 from quorumlog.util.durations import Duration, Timeout, When, limit
 from quorumlog.util.process import PROCESS
 
@@ -26,7 +28,7 @@ _T = TypeVar("_T")
 class Producer(Typed[SentV, SentK]):
     """Sends records; see `quorumlog.aio.Producer`. Safe to share between threads.
 
-    It keeps working in a forked child, with a new producer id and an empty buffer.
+    Unless it is transactional, it keeps working in a forked child, with a new producer id and an empty buffer.
     """
 
     def __init__(self, session: Session, create: Callable[[AsyncClient], AsyncProducer[SentV, SentK]]) -> None:
@@ -44,9 +46,19 @@ class Producer(Typed[SentV, SentK]):
         if producer is None:
             if self._latest.closed:
                 raise Closed("the producer is closed", hint="open another one: client.producer()")
+            if self._latest._transactions is not None:
+                raise ForkedProcess(
+                    "a transactional producer cannot be used after a fork",
+                    hint="create one in each process, with its own transactional_id",
+                )
             producer = self._by_process.setdefault(PROCESS.generation, self._create(self._session.client))
             self._latest, self._try_send = producer, producer.try_send
         return producer
+
+    def transaction(self, consumer: Consumer[Any, Any] | None = None, *, timeout: Timeout = 120.0) -> Transaction:
+        """Return a transaction for a `with` block; see `quorumlog.aio.Producer.transaction`."""
+        reader = consumer._consumer if isinstance(consumer, Consumer) else consumer
+        return Transaction(self._session, partial(self._producer.transaction, reader, timeout=timeout))
 
     def send(
         self,

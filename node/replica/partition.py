@@ -112,7 +112,7 @@ class PartitionMachine:
         if batch.flags & CONTROL:
             self.transactions.apply_marker(read_marker(data[HEADER_BYTES + PACKED_HEADER_BYTES :]), header.base_offset)
         elif batch.producer_id:
-            self.transactions.apply_batch(batch.producer_id, header.base_offset)
+            self.transactions.apply_batch(batch.producer_id, header.base_offset, header.next_offset)
             self._apply_sequence(header, batch)
 
     def _apply_sequence(self, header: EntryHeader, batch: BatchHeader) -> None:

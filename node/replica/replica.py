@@ -450,6 +450,12 @@ class Replica:
         return self.partition.transactions.clamp(self.high_watermark)
 
     @property
+    def readable_end(self) -> int:
+        """The last stable offset, without the markers and aborted records at the end of the log."""
+        assert self.partition is not None
+        return self.partition.transactions.readable_end(self.high_watermark)
+
+    @property
     def log_end_offset(self) -> int:
         """Offset after the last record of the local log, committed or not."""
         return self.tail.offset if self.leads else self.log.log_end_offset

@@ -58,8 +58,8 @@ async def survey_groups(broker: Broker, times: AppendTimes, sample: Sample) -> N
             elif teller == broker.node_id and replica is not None:
                 labels = subscriptions.labels(group.name, topic)
                 offset = max(committed.offset, replica.log_start_offset)
-                sample.add(Metric.LAG_RECORDS, max(0, replica.high_watermark - offset), *labels)
-                if offset < replica.high_watermark:
+                sample.add(Metric.LAG_RECORDS, max(0, replica.readable_end - offset), *labels)
+                if offset < replica.readable_end:
                     behind.append(_Behind(committed.committed_at_ms, replica, offset, labels))
                 else:
                     sample.raise_to(Metric.LAG_SECONDS, 0, *labels)

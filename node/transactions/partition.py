@@ -36,6 +36,7 @@ class PartitionTransactions:
     def __init__(self, stored: internal_pb2.PartitionTransactions | None = None) -> None:
         self.participant = Participant(stored.producers if stored else ())
         self.aborted = AbortedRanges((one.producer_id, one.bounds) for one in (stored.aborted if stored else ()))
+        self._hidden = (stored.hidden_start, stored.hidden_end) if stored else (0, 0)
         self.ending: dict[int, tuple[int, int]] = {}
         """On the leader: by producer, the offset and epoch of its last marker that is not applied yet."""
 
@@ -51,18 +52,32 @@ class PartitionTransactions:
                 offset = min(offset, one.first_offset)
         return offset
 
-    def apply_batch(self, producer_id: int, base_offset: int) -> None:
+    def readable_end(self, next_offset: int) -> int:
+        """From this offset on there is no record for a read_committed consumer. Consumer lag is measured against it."""
+        start, end = self._hidden
+        return self.clamp(start if end == next_offset else next_offset)
+
+    def _hide(self, base_offset: int, next_offset: int, committed_end: int = 0) -> None:
+        start, end = self._hidden
+        self._hidden = max(start, committed_end) if end == base_offset else base_offset, next_offset
+
+    def apply_batch(self, producer_id: int, base_offset: int, next_offset: int) -> None:
         """Note a transactional batch. Release 0.1 stored that flag without any transaction."""
         current = self.participant.open.get(producer_id)
-        if current is not None and not current.HasField("first_offset"):
-            current.first_offset = base_offset
+        if current is not None:
+            if not current.HasField("first_offset"):
+                current.first_offset = base_offset
+            current.end_offset = next_offset
+            self._hide(base_offset, next_offset)
 
     def apply_marker(self, control: TransactionControl, offset: int) -> None:
         """End a transaction."""
         if control.producer_id in self.ending and self.ending[control.producer_id][0] == offset:
             del self.ending[control.producer_id]
         ended = self.participant.apply(control)
-        if ended is not None and ended.HasField("first_offset") and control.action == TransactionControl.ABORT:
+        commits = control.action == TransactionControl.COMMIT
+        self._hide(offset, offset + 1, ended.end_offset if ended is not None and commits else 0)
+        if ended is not None and ended.HasField("first_offset") and not commits:
             self.aborted.bounds.setdefault(control.producer_id, array("q")).extend((ended.first_offset, offset))
 
     def forget_below(self, offset: int) -> None:
@@ -91,6 +106,7 @@ class PartitionTransactions:
         if not self.used:
             return None
         stored = internal_pb2.PartitionTransactions(producers=self.participant.stored())
+        stored.hidden_start, stored.hidden_end = self._hidden
         for producer_id, bounds in self.aborted.bounds.items():
             stored.aborted.add(producer_id=producer_id, bounds=bounds)
         return stored

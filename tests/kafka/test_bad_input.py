@@ -56,7 +56,7 @@ def test_a_bad_batch_is_refused_and_the_connection_stays(cluster):
         batch_of(count=2, payload=record_of(b"same offset") * 2),
         batch_of(producer=(5, -1, 0)),
         batch_of(payload=b"\x18\0\0\0\x01\x01\x02\x08ql.x\x01"),
-        *(batch_of(attributes=bits) for bits in (1, 2, 3, 4, 7, 0x10, 0x20)),
+        *(batch_of(attributes=bits) for bits in (1, 2, 3, 4, 7, 0x20)),
         batch_of(attributes=pb.GZIP, payload=zlib.compress(b"no records", wbits=31)),
         batch_of(attributes=pb.ZSTD, payload=deflate(pb.ZSTD, bytes(65 << 20))),
     ]

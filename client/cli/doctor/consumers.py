@@ -81,5 +81,6 @@ def _progress(group: pb.DescribeGroupResponse, logs: Mapping[str, list[pb.Replic
     for log in (log for topic in sorted(topics) for log in logs.get(topic, ())):
         place = TopicPartition(log.topic, log.partition)
         # What retention has dropped waits for nobody.
-        lags[place] = max(0, log.high_watermark - max(offsets.get(place, 0), log.log_start_offset))
+        end = log.high_watermark - log.hidden_offsets
+        lags[place] = max(0, end - max(offsets.get(place, 0), log.log_start_offset))
     return GroupProgress(tuple(group.members), offsets, lags)

@@ -17,7 +17,16 @@ from quorumlog.core.producer.partition_sender import MAX_IN_FLIGHT, Attempt, Par
 from quorumlog.core.producer.send_plan import too_large
 from quorumlog.core.producer.serializer import Serializer
 from quorumlog.core.producer.timing import Trigger
-from quorumlog.errors import Closed, DeliveryFailed, FailedBatch, Outcome, QuorumlogError, Retriable
+from quorumlog.errors import (
+    Closed,
+    DeliveryFailed,
+    FailedBatch,
+    InvalidRequest,
+    Outcome,
+    QuorumlogError,
+    Retriable,
+    transaction_failure,
+)
 from quorumlog.futures import SendFuture
 from quorumlog.util.locks import interrupted, new_lock
 
@@ -44,6 +53,8 @@ class ProducerSettings:
     compression: int = 0
     wait_for_topics: bool = False
     serializer: Serializer = field(default_factory=Serializer)
+    transactional_id: str | None = None
+    transaction_timeout: float = 60.0
 
 
 class ProducerCore:
@@ -60,7 +71,11 @@ class ProducerCore:
         self.settings = settings
         self.lock = new_lock()
         self.buffered_bytes = 0
-        self.closed = False
+        self._transactional = settings.transactional_id is not None
+        self.closed = self._transactional
+        """It takes no records. That is also so between transactions."""
+        self.failure: QuorumlogError | None = None
+        """Why the open transaction cannot commit."""
         self.loop: object = None
         """Passed on to each batch; see `Completion.loop`."""
         self.on_topic_gone: Callable[[str], object] | None = None
@@ -83,6 +98,19 @@ class ProducerCore:
         self._flushes: list[list[FailedBatch]] = []
         self._failed: dict[Hashable, FailedBatch] = {}
         self._failed_bytes = 0
+
+    # -- transactions
+
+    def begin_transaction(self, producer_id: int, epoch: int) -> None:
+        """Take records again. Each transaction has its own epoch, so sequences start at 0."""
+        with self.lock:
+            self._producer_id, self._epoch, self.closed, self.failure = producer_id, epoch, False, None
+            self._senders.clear()
+
+    def end_transaction(self, failure: QuorumlogError | None = None) -> None:
+        """Take no more records. With `failure`, give up those that wait."""
+        with self._settling():
+            self.closed, self.failure = True, self.failure or failure
 
     # -- records in
 
@@ -186,6 +214,14 @@ class ProducerCore:
             return batch, index, len(values)
 
     def _sender(self, topic: str, topic_id: bytes, partition: int) -> PartitionSender:
+        if self.failure is not None:
+            raise transaction_failure(self.failure)
+        if self.closed and self._transactional:
+            raise InvalidRequest(
+                "a producer with a transactional_id cannot send outside a transaction",
+                hint="send inside `with producer.transaction():`, or use a producer without transactional_id",
+                outcome=Outcome.NOT_APPENDED,
+            )
         if self.closed:
             raise Closed("the producer is closed", hint="open another one: client.producer()")
         fenced = self._senders.get((topic_id, partition))
@@ -193,6 +229,7 @@ class ProducerCore:
             raise fenced.fenced.with_traceback(None)
         size_max = self._size_limits.get(topic, math.inf)
         sender = PartitionSender(topic, topic_id, partition, self._producer_id, self._epoch, self._rng, size_max)
+        sender.transactional = self._transactional
         self._senders[(topic_id, partition)] = sender
         return sender
 
@@ -379,6 +416,11 @@ class ProducerCore:
         of the user's, under which another thread sends."""
         with self.lock:
             yield
+            if self.failure is not None:
+                self.closed = True
+                for sender in list(self._busy):
+                    sender.abandon(self.failure)
+                    self._collect(sender)
             settled, self._settled = self._settled, []
         for batch in settled:
             if self.on_settled is not None:
@@ -390,6 +432,8 @@ class ProducerCore:
             self.buffered_bytes -= batch.size_bytes
             if isinstance(batch.error, DeliveryFailed):
                 self._keep(*batch.error.batches)
+                if self._transactional and self.failure is None:
+                    self.failure = batch.error
         self._settled += sender.settled
         sender.settled.clear()
         if not sender.unsettled:

@@ -2,14 +2,14 @@
 
 from quorumlog.core.producer.batch import PendingBatch
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.batch import encode_columns, header_for, seal
+from quorumlog.proto.batch import TRANSACTIONAL, encode_columns, header_for, seal
 from quorumlog.proto.compression import INFLATED_RATIO_MAX, deflate
 
 # Below this size compression costs more than it saves.
 COMPRESS_BYTES_MIN = 1024
 
 
-def encode(batch: PendingBatch, producer_id: int, compression: int) -> pb.RecordBatch:
+def encode(batch: PendingBatch, producer_id: int, compression: int, transactional: bool = False) -> pb.RecordBatch:
     """Return the batch ready to send, under its present epoch and sequence; the records are encoded at its first
     attempt only."""
     timestamps_ms = batch.timestamps_ms
@@ -20,6 +20,7 @@ def encode(batch: PendingBatch, producer_id: int, compression: int) -> pb.Record
         batch.count,
         first_timestamp_ms=timestamps_ms[0],
         max_timestamp_ms=max(timestamps_ms),
+        flags=TRANSACTIONAL if transactional else 0,
         compression=batch.compression,
         producer_id=producer_id,
         producer_epoch=batch.epoch,

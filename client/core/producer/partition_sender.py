@@ -22,6 +22,7 @@ the offset it already has. From that follows everything here:
 - A leader proves that it leads before it speaks of a gap. One in front of a batch is no wonder while a batch before it
   is unsettled. Otherwise the log has lost what it had acknowledged, because an operator gave that up, or has forgotten
   the producer. The batch then never gets there under this epoch: the same renumbering.
+- In a transaction the epoch is fixed. Halves reuse the sequences of their batch, and any other hole aborts it.
 """
 
 import math
@@ -95,6 +96,7 @@ class PartitionSender:
         self.partition = partition
         self.producer_id = producer_id
         self.epoch = epoch
+        self.transactional = False
         self.batch_size_max = batch_size_max
         self.open: PendingBatch | None = None
         self.queue: deque[PendingBatch] = deque()
@@ -200,7 +202,7 @@ class PartitionSender:
             self.seal()
         while self.queue[0].size_bytes > self.batch_size_max and self.queue[0].count > 1:
             self.queue.extendleft(reversed(self.queue.popleft().split()))
-        if not self.in_flight and now - self._sent_at > SILENCE_SECONDS_MAX:
+        if not self.in_flight and now - self._sent_at > SILENCE_SECONDS_MAX and not self.transactional:
             self._begin_epoch()
         batch = self.queue.popleft()
         batch.order = self._next_order
@@ -295,7 +297,7 @@ class PartitionSender:
     def _split(self, batch: PendingBatch) -> None:
         self._open_hole(batch.order, unknown=False)
         for half in batch.split():
-            half.order = batch.order
+            half.order, half.base_sequence = batch.order, batch.base_sequence
             self._back_to_retry(half)
 
     def _behind_unsettled(self, batch: PendingBatch) -> bool:
@@ -308,7 +310,7 @@ class PartitionSender:
             # What fills a hole that may or may not be in the log can still arrive, and after it an earlier attempt of
             # this batch. And a log that has forgotten the producer may have forgotten this batch with it.
             behind_hole = self._unknown_hole is not None and batch.order > self._unknown_hole
-            if batch.maybe_appended and (behind_hole or error.code == UNKNOWN_PRODUCER):
+            if self.transactional or (batch.maybe_appended and (behind_hole or error.code == UNKNOWN_PRODUCER)):
                 self._give_up(batch, error)
                 return
             self._open_hole(batch.order, unknown=False)
@@ -418,7 +420,10 @@ class PartitionSender:
         self.retry.clear()
         self._hole = None
         self._unknown_hole = None
-        self._begin_epoch()
+        if self.transactional:
+            self._next_sequence = self.queue[0].base_sequence
+        else:
+            self._begin_epoch()
 
     def _begin_epoch(self) -> None:
         self.epoch += 1

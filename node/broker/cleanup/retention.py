@@ -37,6 +37,9 @@ from quorumlog.raft import EntryKind, LogIndex, NotLeader, ProposalRefused
 GROUPS_PER_TICK_MAX: Final = 128
 """Looking at one reads a few rows, on the loop: a tenth of a millisecond."""
 
+TRAILING_MARKERS_MAX: Final = 64
+"""Transaction markers at the end of a log do not expire: an idle consumer's committed offset may point at them."""
+
 PATIENCE_SECONDS: Final = 60.0
 """A replica that is behind and has come no further for as long counts as dead."""
 
@@ -140,14 +143,16 @@ class Retention:
         if upto >= replica.log.first_index():
             retained = replica.log.next_offset_before(LogIndex(upto + 1))
             start = max(start, retained)
+        markers_only = replica.high_watermark - replica.readable_end <= TRAILING_MARKERS_MAX
+        kept = replica.readable_end if markers_only else replica.last_stable_offset
+        if held_back := start > max(kept, replica.log_start_offset):
+            start = max(kept, replica.log_start_offset)
         if queues := self._catalogue.queues_of(topic.topic_id):
             if any(queue.queue_id not in replica.partition.queues.by_id for queue in queues):
                 return False  # a new queue does not hold the log back yet
             unwanted = replica.high_watermark if any(queue.owns_topic for queue in queues) else start
             start = max(replica.partition.log_start_offset, replica.partition.queues.clamp(unwanted))
-        if (
-            start > retained or queues or compaction.segments
-        ):  # records go before they expire, or a queue keeps them longer
+        if start > retained or held_back or queues or compaction.segments:  # not where retention alone would cut
             first_readable = replica.log.locate(max(start, compaction.offset))
             upto = replica.applied if first_readable is None else min(first_readable - 1, replica.applied)
         upto = self._compactor.clamp(replica, compaction.clamp(upto))

@@ -1,0 +1,71 @@
+"""The positions of a group member whose offsets are committed by transactions."""
+
+from collections.abc import Iterable, Mapping
+
+from quorumlog.core.consumer import commits
+from quorumlog.core.consumer.cursor import Cursor
+from quorumlog.errors import Fenced
+from quorumlog.records import Offset, TopicPartition
+
+
+class TransactionalPositions:
+    """A transaction covers every record that was delivered since the last commit or abort."""
+
+    def __init__(self) -> None:
+        self._removed: dict[TopicPartition, Cursor] = {}
+        self._committed_while_lost: dict[tuple[bytes, int], Offset] = {}
+
+    def on_removed(self, cursor: Cursor) -> None:
+        """A partition was revoked or lost."""
+        if _has_progress(cursor):
+            self._removed[cursor.tp] = cursor
+
+    def start_of(self, tp: TopicPartition, topic_id: bytes, assigned: Offset | None) -> Offset | None:
+        """Return where an assigned partition starts. The assignment may be older than this member's last commit."""
+        own = self._committed_while_lost.pop((topic_id, tp.partition), None)
+        return own if own is not None and (assigned is None or assigned.offset < own.offset) else assigned
+
+    def to_commit(self, cursors: Iterable[Cursor]) -> dict[Cursor, Offset]:
+        """Return the positions to commit. Raises Fenced if another member may get some of those records again."""
+        if gone := [str(tp) for tp, cursor in self._removed.items() if not cursor.active and _has_progress(cursor)]:
+            raise Fenced(f"a rebalance has taken {', '.join(gone)} from the consumer", code="PARTITION_NOT_OWNED")
+        return {
+            cursor: Offset(cursor.handed.offset + 1, cursor.handed.leader_epoch)
+            for cursor in cursors
+            if cursor.handed is not None and _has_progress(cursor)
+        }
+
+    def committed(self, positions: Mapping[Cursor, Offset], cursors: Iterable[Cursor]) -> None:
+        """The transaction is committed."""
+        held = {(cursor.topic_id, cursor.tp.partition): cursor for cursor in cursors}
+        for read, position in positions.items():
+            key = read.topic_id, read.tp.partition
+            if key not in held:
+                self._committed_while_lost[key] = position
+            for cursor in (read, held.get(key, read)):
+                if cursor.committed <= position.offset or cursor is read:
+                    commits.choose(cursor, position)
+                    cursor.committed, cursor.committed_epoch = position
+                    cursor.own_commits = {position.offset}
+
+    def rewind(self, cursors: Iterable[Cursor]) -> None:
+        """The transaction is aborted: deliver its records again."""
+        self._removed.clear()
+        for cursor in filter(_has_progress, cursors):
+            reading, start = cursor.reading, _start(cursor)
+            cursor.move(start, looked_up=reading.looked_up and start is reading.position)
+            cursor.reading.sought = reading.sought
+
+
+def _start(cursor: Cursor) -> Offset:
+    """The last position that was committed or sought."""
+    reading = cursor.reading
+    if reading.chosen is not None:
+        return reading.chosen[0]
+    if cursor.told is not None and not reading.sought:
+        return Offset(cursor.told.offset + 1, cursor.told.leader_epoch)
+    return reading.position
+
+
+def _has_progress(cursor: Cursor) -> bool:
+    return cursor.handed is not None and cursor.next_offset() != _start(cursor).offset
