@@ -54,7 +54,7 @@ class Queues:
         priorities: int = 0,
         ordered_by: Literal["key"] | None = None,
         topic: str | None = None,
-        tags: Sequence[str] = (),
+        tags: Sequence[str] | None = None,
         start: Where = "earliest",
         partitions: int | None = None,
         replicas: int | None = None,
@@ -105,7 +105,9 @@ class Queues:
         )
         policy.max_priority = whole_number("priorities", priorities, PRIORITY_MAX)
         policy.ordered_by_key = ordered_by is not None and bool(one_of("ordered_by", ordered_by, ("key",)))
-        policy.tags.extend(text("tags", tag, "give strings") for tag in ([tags] if isinstance(tags, str) else tags))
+        policy.tags.extend(
+            text("tags", tag, "give strings") for tag in ([tags] if isinstance(tags, str) else tags or ())
+        )
         request = pb.CreateQueueRequest(
             name=queue_name(name),
             policy=policy,
@@ -205,7 +207,7 @@ class Queues:
             InvalidRequest: retention has deleted some original records; use `to` for those.
             QuorumlogError: the target refused some, as with code `QUEUE_FULL`. They stay in the dead-letter queue.
         """
-        if rate is not None and not (isinstance(rate, int | float) and rate > 0):
+        if rate is not None and not rate > 0:
             raise InvalidRequest(f"rate={rate!r} is not possible", hint="give messages per second, above 0")
         deadline, most = _deadline(timeout), math.inf if limit is None else positive("limit", limit)
         origin = await RemoteQueue.find(self._cluster, name, deadline)

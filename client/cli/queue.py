@@ -10,7 +10,7 @@ from typing import Any
 from quorumlog.cli.arguments import add_common, byte_size, duration, open_client, pair, pairs, position, positive, whole
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.formats import record_json
-from quorumlog.cli.output import Cell, counted, print_json, print_table
+from quorumlog.cli.output import Cell, counted, note, print_json, print_table
 from quorumlog.core.queues.settings import QueueChanges, QueueDescription
 from quorumlog.errors import UnknownQueue
 from quorumlog.proto.queue_headers import DEAD_ERROR, DEAD_REASON
@@ -202,6 +202,9 @@ def _shortened(data: bytes | None) -> str:
 def _purge(client: Client, arguments: argparse.Namespace) -> None:
     count = client.queues.purge(arguments.name, timeout=arguments.timeout)
     _report(arguments, {"purged": count}, f"purged {counted(count, 'message')} from {arguments.name}")
+    left = client.queues.describe(arguments.name, timeout=arguments.timeout)
+    if left.leased or left.delayed:
+        note(f"{left.leased} leased and {left.delayed} delayed messages stay; for delayed ones see quorumlog cancel")
 
 
 def _redrive(client: Client, arguments: argparse.Namespace) -> None:

@@ -32,6 +32,7 @@ def work(parser: argparse.ArgumentParser) -> None:
         "retries it. SIGTERM lets running commands finish; a second signal terminates them."
     )
     parser.add_argument("queue", help="queue name")
+    parser.add_argument("misplaced", nargs="*", default=[], help=argparse.SUPPRESS)
     parser.add_argument(
         "-j", "--concurrency", type=positive, default=1, metavar="N", help="commands at once (default 1)"
     )
@@ -43,8 +44,10 @@ def work(parser: argparse.ArgumentParser) -> None:
 
 def run_work(arguments: argparse.Namespace) -> int:
     """Work until --count, --until-idle or a signal."""
-    if not (command := arguments.command_line):
-        raise UsageError("no command was given", f"write it after --: quorumlog work {arguments.queue} -- ./handle.sh")
+    if arguments.misplaced or not (command := arguments.command_line):
+        raise UsageError(
+            "expected one queue, then -- and a command", f"for example: quorumlog work {arguments.queue} -- ./handle.sh"
+        )
     if shutil.which(command[0]) is None:
         raise UsageError(f"{command[0]} is not an executable", "check its path; for shell syntax use: -- sh -c '...'")
     with open_client(arguments) as client, client.worker(arguments.queue, prefetch=arguments.concurrency) as worker:

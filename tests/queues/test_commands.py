@@ -40,6 +40,7 @@ def test_exit_codes_settle_the_messages(run, client, tmp_path):
     assert "120s" in run("queue describe jobs")
     found = json.loads(run("queue list --output json"))[0]
     assert (found["ready"], found["dead"], found["max_attempts"], found["backoff"]) == (3, 0, None, [0, 0])
+    assert "work jobs -- " in run("work jobs cat", code=2)
     assert "purged 3 messages" in run("queue purge jobs")
     assert run("work jobs -j 2 --until-idle 200ms -- cat") == ""
     run("queue delete jobs")

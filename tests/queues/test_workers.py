@@ -114,6 +114,8 @@ def test_a_full_queue_takes_exactly_what_fits(client, name):
         ({"priorities": 2, "ordered_by": "key"}, "exclude each other"),
         ({"tags": ["eu"]}, "need an existing topic"),
         ({"backoff": (5, 1)}, "shorter time first"),
+        ({"backoff": None}, "give a duration"),
+        ({"max_bytes": 0}, "from 1 to"),
         ({"lease": 0}, "out of range"),
         ({"max_attempts": 0}, "from 1 to"),
         ({"ttl": float("inf")}, "too long"),

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Literal, TypedDict
 
-from quorumlog.core.consumer.positions import one_of, text, whole_number
+from quorumlog.core.consumer.positions import one_of, text
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
@@ -85,7 +85,9 @@ def positive(name: str, given: object, most: int = COUNT_MAX) -> int:
     return given
 
 
-def _ms(name: str, given: Duration) -> int:
+def _ms(name: str, given: Duration | None) -> int:
+    if given is None:
+        raise InvalidRequest(f"{name}=None is not possible", hint="give a duration, or leave it out for the default")
     if (value := seconds(name, given)) > SECONDS_MAX:
         raise InvalidRequest(f"{name}={given!r} is too long", hint="give a shorter time, in seconds")
     return math.ceil(round(value * 1000, 6))
@@ -118,7 +120,7 @@ def to_policy(changes: QueueChanges) -> tuple[pb.QueuePolicy, list[str]]:
         fields["max_length"] = None if (length := changes["max_length"]) is None else positive("max_length", length)
     if "max_bytes" in changes:
         size = changes["max_bytes"]
-        fields["max_bytes"] = None if size is None else whole_number("max_bytes", size_bytes("max_bytes", size))
+        fields["max_bytes"] = None if size is None else positive("max_bytes", size_bytes("max_bytes", size), 1 << 62)
     if "overflow" in changes:
         fields["drop_head"] = one_of("overflow", changes["overflow"], ("reject", "drop-head")) == "drop-head"
     return pb.QueuePolicy(**fields), list(fields)  # type: ignore[arg-type] # each has the type of its field
