@@ -9,9 +9,9 @@ from typing import Final
 from quorumlog.chaos.sim.checks.final import FinalChecks
 from quorumlog.chaos.sim.checks.invariants import Invariants
 from quorumlog.chaos.sim.checks.queues import occupied
-from quorumlog.chaos.sim.checks.work_queues import DEAD, TOPIC
 from quorumlog.chaos.sim.clients.compaction_load import CompactionLoad
 from quorumlog.chaos.sim.clients.load import GROUPS, Load
+from quorumlog.chaos.sim.clients.queue_checks import DEAD, TOPIC
 from quorumlog.chaos.sim.clients.queue_load import QueueLoad
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.failures import NotConverged, Violation

@@ -16,9 +16,8 @@ from quorumlog.chaos.workloads.producing import Producer
 from quorumlog.chaos.workloads.program import OPERATION_SECONDS, Stage, run
 from quorumlog.chaos.workloads.reading import Reader
 from quorumlog.errors import DeliveryFailed, LeaseLost, Outcome, QuorumlogError, TimedOut
-from quorumlog.node.clock import SystemClock
 from quorumlog.proto.queue_headers import DEAD_QUEUE, PRIORITY
-from quorumlog.util.clock import monotonic
+from quorumlog.util.clock import monotonic, wall_seconds
 
 TOPIC = "jobs"
 """Also the name of the queue that is attached to it."""
@@ -82,7 +81,7 @@ async def _send(stage: Stage, client: aio.Client, name: str, rate: float) -> Non
                 await (half.commit if kind == "commit" else half.rollback)(timeout=OPERATION_SECONDS)
 
     async def send(queue: str, value: str, kind: str) -> None:
-        due = SystemClock().wall_ms() / 1000 + 3 * rng.random() ** 3 if kind in ("delayed", "cancel") else None
+        due = wall_seconds() + 3 * rng.random() ** 3 if kind in ("delayed", "cancel") else None
         key, priority, ttl = str(rng.randrange(20)), rng.randrange(3), 0.05 if kind == "ttl" else None
         with _recorded(recorder, "send", queue=queue, value=value, due=due):
             sent: Any = await (await producer.send(queue, value, key=key, priority=priority, ttl=ttl, at=due))

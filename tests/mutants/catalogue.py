@@ -27,10 +27,11 @@ GENERAL: Final = CLUSTERS | {"random", "groups"}
 SIMULATED: Final = (
     *("R1", "R2", "R3", "R4", "R5", "R6", "R9", "R10", "R11", "R12", "R13", "R15", "R16", "R17", "R18", "R21", "R23"),
     *("D1", "D3", "D5", "L1", "L10", "L12", "L15"),
+    *("Q1", "Q2", "Q3", "Q4", "Q5"),
 )
 """Classes whose mutants one of `CLUSTERS` has to kill, each one of them, whatever else kills it."""
 
-OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D8", "D9", "D10", "L4", "X1", "X2", "X5", "Q1", "Q2", "Q3", "Q4", "Q5")
+OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D8", "D9", "D10", "L4", "X1", "X2", "X5")
 """Classes that any test may kill."""
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from quorumlog.chaos.sim.checks.work_queues import CRON, DEAD, TOPIC, QueueChecks, Sent
+from quorumlog.chaos.sim.clients.queue_checks import CRON, DEAD, TOPIC, QueueChecks, Sent
 from quorumlog.chaos.sim.clients.workers import LEASE_SECONDS, SimWorker
 from quorumlog.chaos.sim.cluster.channel import Channel, Send
 from quorumlog.chaos.sim.cluster.node import CALLER

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from quorumlog.chaos.sim.checks.work_queues import QueueChecks
+from quorumlog.chaos.sim.clients.queue_checks import QueueChecks
 from quorumlog.chaos.sim.cluster.channel import Channel, Stream
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
