@@ -37,7 +37,7 @@ def _list(kind: str, arguments: argparse.Namespace) -> int:
     if arguments.vhost not in (None, *topology.vhosts):
         raise UsageError(f"virtual host {arguments.vhost!r} does not exist", "list them: quorumlog amqp vhosts")
     rows = [asdict(one) for one in getattr(topology, kind) if arguments.vhost in (None, one.vhost)]
-    if arguments.json:
+    if arguments.output == "json":
         print(to_json(rows))
     else:
         header = [column.name.upper().replace("_", "-") for column in _COLUMNS[kind]]
@@ -54,7 +54,7 @@ def _cell(value: Cell | dict[str, object]) -> Cell:
 def _vhosts(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
         names = client.amqp.describe(timeout=arguments.timeout).vhosts
-    if arguments.json:
+    if arguments.output == "json":
         print_json(names)
     else:
         print_table(["VHOST"], [[name] for name in names])
@@ -65,7 +65,7 @@ def _change(verb: str, arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
         change = client.amqp.create_vhost if verb == "create" else client.amqp.delete_vhost
         change(arguments.name, timeout=arguments.timeout)
-    if arguments.json:
+    if arguments.output == "json":
         print_json({f"{verb}d": arguments.name})
     else:
         print(f"{verb}d virtual host {printable(arguments.name)}")

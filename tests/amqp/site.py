@@ -54,6 +54,7 @@ class Site:
         for connection in self.connections:
             with contextlib.suppress(Exception):
                 connection.close()
+            assert connection.is_closed
         with contextlib.suppress(Exception), self.connect() as connection:
             channel = connection.channel()
             for name in self.queues:
@@ -122,10 +123,12 @@ def private(channel):
 def refused(connection, code, deed):
     """`deed(channel)` ends a new channel with this code."""
     channel = connection.channel()
+    reasons = []
+    channel._impl.add_on_close_callback(lambda _, reason: reasons.append(reason))
     with contextlib.suppress(errors.ChannelClosedByBroker, errors.ChannelWrongStateError):
         deed(channel)
         pump(channel, lambda: channel.is_closed, f"error {code}")
-    assert channel._closing_reason.reply_code == code
+    assert [reason.reply_code for reason in reasons] == [code]
 
 
 def vanishes(connection, declare):

@@ -130,7 +130,7 @@ def test_virtual_hosts_and_the_command_line(site, cluster):
     channel, name = site.connect(virtual_host="staging").channel(), "a b\x1b[2J"
     channel.queue_declare(name)
     channel.queue_bind(name, "amq.match", "k", {"x-match": "any", "raw": b"\xff"})
-    (queue,) = json.loads(cli("queues", "--vhost=staging", "--json"))
+    (queue,) = json.loads(cli("queues", "--vhost=staging", "--output=json"))
     for hidden in name, queue["stored_as"]:
         refused(site.connect(), 404, lambda new, hidden=hidden: new.basic_get(hidden))
     assert b"ql.topics" in cli("exchanges")
@@ -140,7 +140,7 @@ def test_virtual_hosts_and_the_command_line(site, cluster):
         cluster.native.amqp.delete_vhost("staging")
     channel.queue_delete(name)
     cli("delete-vhost", "staging")
-    assert json.loads(cli("vhosts", "--json")) == ["/"]
+    assert json.loads(cli("vhosts", "--output=json")) == ["/"]
 
 
 @pytest.mark.slow

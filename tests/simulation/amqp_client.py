@@ -29,7 +29,7 @@ class AmqpClient:
         while data and not self.closed:
             size, _, one = their_frame.unmarshal(data)
             data = data[size:]
-            if one.name == "Basic.Deliver":
+            if one.name in ("Basic.Deliver", "Basic.GetOk"):
                 self.deliveries.append([one.delivery_tag, one.redelivered, b""])
             elif one.name == "ContentBody":
                 self.deliveries[-1][2] += one.value

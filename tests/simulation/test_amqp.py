@@ -244,3 +244,61 @@ def test_refused_connections(shared, monkeypatch):
     browser.feed(b"GET / HTTP/1.1\r\n")
     assert (browser.next().name, "speaks HTTP" in browser.warnings[0]) == ("ProtocolHeader", True)
     world.run_until(lambda: mute.closed and early.closed, 5, "connections stay open")
+
+
+def random_command(client, rng):
+    def flag(chance=0.3):
+        return rng.random() < chance
+
+    queue, tag, exchange = rng.choice("abcd"), rng.randbytes(2), rng.choice("xy")
+    arguments = {
+        "a": {"x-dead-letter-exchange": "x", "x-max-length": 3, "x-single-active-consumer": True},
+        "b": {"x-dead-letter-exchange": "y", "x-message-ttl": 50},
+        "c": {"x-expires": 900, "x-queue-type": "quorum", "x-delivery-limit": 1},
+    }
+    declaration = queue, False, False, queue == "d", queue == "b", False, encode_table(arguments.get(queue, {}))
+    client.send(Method.QUEUE_DECLARE, *declaration)
+    client.send(Method.EXCHANGE_DECLARE, exchange, "fanout", False, False, exchange == "y", False, False, b"")
+    client.publish(b"1", b"2", key=queue.encode(), exchange=exchange.encode() * flag())
+    tags = [one.consumer_tag.encode() for one in client.methods if one.name == "Basic.ConsumeOk"] or [b""]
+    commands = [
+        (Method.QUEUE_BIND, queue, exchange, b"", False, b""),
+        (Method.BASIC_CONSUME, queue, tag.hex().encode(), False, flag(), flag(0.1), False, b""),
+        (Method.BASIC_CANCEL, rng.choice(tags), False),
+        (Method.BASIC_GET, queue, flag()),
+        (Method.BASIC_QOS, 0, rng.randrange(3), flag()),
+        (Method.BASIC_ACK, 0, True),
+        (Method.BASIC_NACK, 0, True, flag()),
+        rng.choice([(Method.TX_SELECT,), (Method.TX_COMMIT,), (Method.QUEUE_PURGE, queue, False)]),
+        rng.choice(
+            [(Method.QUEUE_DELETE, queue, False, False, False), (Method.EXCHANGE_DELETE, exchange, False, False)]
+        ),
+    ]
+    for command in rng.sample(commands, 3):
+        client.send(*command)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1])
+def test_random_commands_and_restarts_leave_nothing_behind(seed, caplog):
+    world, rng, clients = founded(seed), random.Random(seed), {}
+    for step in range(1, 150):
+        node = world.nodes[(slot := rng.randrange(6)) % 3 + 1]
+        if step % 50 == 0:
+            restart(world, node)
+            world.run(1)
+        client = clients.get(slot)
+        if not client or client.broker is not node.broker or any(one.name.endswith(".Close") for one in client.methods):
+            if client:
+                client.close()
+            client = clients[slot] = AmqpClient(world, node).open()
+        random_command(client, rng)
+        world.run(rng.random() * 0.04)
+    for client in clients.values():
+        client.close()
+    world.run(8)
+    assert "internal error" not in caplog.text
+    assert not any(client.account.held_bytes for client in clients.values() if client.broker is client.node.broker)
+    for node in world.nodes.values():
+        amqp = node.broker.amqp
+        assert (amqp.subscriptions, amqp.server.connections, amqp.server._streams) == ([], set(), {})
