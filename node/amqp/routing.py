@@ -77,6 +77,8 @@ class Routes:
 
     def route(self, vhost: str, exchange_name: str, message: Message, keys: list[bytes]) -> list[Target]:
         """Each target once, also if exchanges are bound in a cycle."""
+        if not exchange_name and len(keys) == 1 and (queue := self.queue(vhost, to_text(keys[0]))):
+            return [queue]
         names: dict[str, None] = {}
         targets: list[Target] = []
         headers: Table = {}

@@ -127,7 +127,9 @@ def refused(connection, code, deed):
     channel._impl.add_on_close_callback(lambda _, reason: reasons.append(reason))
     with contextlib.suppress(errors.ChannelClosedByBroker, errors.ChannelWrongStateError):
         deed(channel)
-        pump(channel, lambda: channel.is_closed, f"error {code}")
+        channel.basic_qos(prefetch_count=1)
+    with contextlib.suppress(errors.ChannelClosedByBroker):  # pika raises it once more
+        connection.process_data_events()
     assert [reason.reply_code for reason in reasons] == [code]
 
 

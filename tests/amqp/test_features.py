@@ -133,9 +133,9 @@ def test_virtual_hosts_and_the_command_line(site, cluster):
     (queue,) = json.loads(cli("queues", "--vhost=staging", "--output=json"))
     for hidden in name, queue["stored_as"]:
         refused(site.connect(), 404, lambda new, hidden=hidden: new.basic_get(hidden))
-    assert b"ql.topics" in cli("exchanges")
-    assert b'{"raw": "ff", "x-match": "any"}' in (table := cli("bindings"))
-    assert b"\x1b" not in table
+    assert "ql.topics" in cli("exchanges")
+    assert '{"raw": "ff", "x-match": "any"}' in (table := cli("bindings"))
+    assert "\x1b" not in table
     with pytest.raises(quorumlog.InvalidRequest, match="still has queues"):
         cluster.native.amqp.delete_vhost("staging")
     channel.queue_delete(name)

@@ -55,6 +55,8 @@ class Channel:
             Method.TX_ROLLBACK: self._rollback,
         }
         self._content: Content | None = None
+        self._last_publish: tuple[bytes | None, list[Any]] = None, []
+        """Its frame and arguments; most publishes repeat the one before."""
         self._backlog: deque[tuple[Method | None, Handler, Sequence[Any], int]] = deque()
         self._busy = False
         self._closing = False
@@ -78,14 +80,18 @@ class Channel:
                 self._submit(_PUBLISH, self._publishing.publish, published, size_bytes)
         elif kind != METHOD:
             raise AmqpError(Code.UNEXPECTED_FRAME, f"expected a method frame, got a frame of type {kind}")
+        elif payload == self._last_publish[0]:
+            self._content = Content(self._client, *self._last_publish[1])
         else:
-            self._on_method(*decode_method(payload), len(payload))
+            self._on_method(payload)
 
-    def _on_method(self, method: Method, arguments: list[Any], size_bytes: int) -> None:
+    def _on_method(self, payload: bytes) -> None:
+        method, arguments = decode_method(payload)
         if method is _PUBLISH:
+            self._last_publish = payload, arguments
             self._content = Content(self._client, *arguments)
         elif (handler := self._handlers.get(method)) is not None:
-            self._submit(method, handler, arguments, size_bytes)
+            self._submit(method, handler, arguments, len(payload))
         elif method is Method.CHANNEL_CLOSE:
             self._close_received = self._closing = True
             self._submit(method, self._close, (None, None))

@@ -94,12 +94,15 @@ class Method(Enum):
         self.prefix = struct.pack(">HH", class_id, method_id)
         self.layout = layout
 
+    __hash__ = object.__hash__  # that of Enum is slow
+
     def __str__(self) -> str:
         return self.name.lower().replace("_", ".", 1).replace("_", "-")
 
 
 _METHODS: Final = {method.prefix: method for method in Method}
 _DELIVER: Final = Method.BASIC_DELIVER.prefix
+_ACK: Final = Method.BASIC_ACK
 _DELIVERY_TAG: Final = struct.Struct(">Q?")
 
 
@@ -108,6 +111,8 @@ def decode_method(payload: bytes) -> tuple[Method, list[Any]]:
     if (method := _METHODS.get(payload[:4])) is None:
         ids = f"{int.from_bytes(payload[:2])}.{int.from_bytes(payload[2:4])}"
         raise AmqpError(Code.NOT_IMPLEMENTED if len(payload) >= 4 else Code.FRAME_ERROR, f"method {ids} is not known")
+    if method is _ACK and len(payload) == 4 + _DELIVERY_TAG.size:  # the most frequent one
+        return method, [int.from_bytes(payload[4:-1]), payload[-1] & 1 == 1]
     arguments: list[Any] = []
     at, bit = 4, 0
     try:
