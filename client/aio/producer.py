@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 from typing import Any, Protocol, Self
@@ -11,6 +10,7 @@ from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.conditional import Append, ConditionalWriter, behind_earlier_sends, init_producer
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.dispatch import Dispatcher
+from quorumlog.aio.routes import Route, TopicLookups, has_partition, not_looked_up
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.timers import HalfMessage, Preparing
 from quorumlog.aio.transaction import Transaction, TransactionManager
@@ -38,7 +38,6 @@ from quorumlog.errors import (
     QuorumlogError,
     RecordTooLarge,
     TimedOut,
-    UnknownPartition,
     UnknownTopic,
     leaving,
 )
@@ -49,10 +48,6 @@ from quorumlog.util.durations import Duration, Timeout, When, limit, timestamp_m
 from quorumlog.util.process import PROCESS, check_process
 from quorumlog.waiting import timed_out
 
-# A limit that refuses records is asked for again at most this often: not for every record.
-LIMIT_SECONDS = 1.0
-# Who has no time for a look-up is told why the last one failed, unless that is longer ago: it may have changed since.
-FAILURE_SECONDS = 60.0
 # What was sent before gets this long to leave where nothing else in the program waits. The next record is not in the
 # buffer yet: whoever is cancelled meanwhile can be sure of that.
 LEAVING_SECONDS = 0.001
@@ -80,33 +75,6 @@ class SendTracer(Protocol):
         """A batch was acknowledged or given up."""
 
 
-class _Route:
-    """What sending to one topic needs at hand."""
-
-    __slots__ = ("compacted", "limit_asked_at", "limit_doubted", "partitioner", "sticky_bytes", "topic_id")
-
-    def __init__(self, topic_id: bytes, partitioner: StickyPartitioner, compacted: bool) -> None:
-        self.compacted = compacted
-        self.topic_id = topic_id
-        self.partitioner = partitioner
-        self.sticky_bytes = 0
-        self.limit_doubted = False
-        self.limit_asked_at = -math.inf
-
-    def doubt_limit(self) -> bool:
-        """Doubt the limit that refuses a record: it may have been raised. False where it was asked for just before."""
-        if monotonic() - self.limit_asked_at < LIMIT_SECONDS:
-            return False
-        self.limit_doubted = True
-        return True
-
-    def refuse_keyless(self, topic: str) -> None:
-        """Raise here, or the node would refuse the whole batch. Returns if the policy must be looked up again first."""
-        if not self.doubt_limit():
-            message, hint = f"a record has no key, but topic {topic} is compacted", "give every record a key"
-            raise InvalidRequest(message, hint=hint, code="BATCH_INVALID", outcome=Outcome.NOT_APPENDED)
-
-
 class Producer(Typed[SentV, SentK]):
     """Sends records. Create it with `Client.producer`.
 
@@ -121,14 +89,12 @@ class Producer(Typed[SentV, SentK]):
         self._serializer = settings.serializer
         self._on_dropped: Callable[[Producer[Any, Any]], None] | None = None
         self._process = PROCESS.generation
-        self._routes: dict[str, _Route] = {}
+        self._routes: dict[str, Route] = {}
         self._core: ProducerCore | None = None
         self._dispatcher: Dispatcher | None = None
         self._opening = asyncio.Lock()
         self._conditional = ConditionalWriter(cluster, settings.compression)
-        self._lookups: dict[str, asyncio.Task[QuorumlogError | None]] = {}
-        self._failures: dict[str, tuple[float, QuorumlogError]] = {}
-        """Per topic when a look-up failed, and why, until somebody is told."""
+        self._lookups = TopicLookups()
         self._closed = False
         self._transactions: TransactionManager | None = None
         if (name := settings.transactional_id) is not None:
@@ -283,7 +249,7 @@ class Producer(Typed[SentV, SentK]):
             route.refuse_keyless(topic)
             return None
         if partition is not None:
-            if not _has_partition(topic, route, partition):
+            if not has_partition(topic, route, partition):
                 return None
         elif key is not None:
             partition = route.partitioner.for_key(key)
@@ -382,7 +348,7 @@ class Producer(Typed[SentV, SentK]):
         if route is None or core is None or self._process != PROCESS.generation:
             self._check_usable()
             return None
-        if partition is not None and not _has_partition(topic, route, partition):
+        if partition is not None and not has_partition(topic, route, partition):
             return None
         if route.compacted and values and (keys is None or None in keys):
             route.refuse_keyless(topic)
@@ -452,7 +418,7 @@ class Producer(Typed[SentV, SentK]):
         route, dispatcher = self._routes.get(topic), self._dispatcher
         if route is None or dispatcher is None:
             try:
-                await self._look_up(topic, deadline)
+                await self._lookups.wait(topic, deadline, self._add_route, self._check_usable)
             except UnknownTopic as error:
                 if not self._settings.wait_for_topics or deadline.remaining(TOPIC_POLL_SECONDS) < TOPIC_POLL_SECONDS:
                     raise
@@ -476,64 +442,29 @@ class Producer(Typed[SentV, SentK]):
         except TimeoutError:
             return  # tried again, and then found to be too late
 
-    async def _look_up(self, topic: str, deadline: Deadline) -> None:
-        """Wait until the topic is known. It goes on for whoever asks next where there was no time for the answer, so
-        that many short waits are as good as a long one."""
-        while True:
-            lookup = self._lookups.get(topic)
-            own = lookup is None
-            enough = own and deadline.remaining(ATTEMPT_SECONDS) == ATTEMPT_SECONDS
-            if lookup is None:
-                lookup = asyncio.ensure_future(self._find(topic, deadline if enough else Deadline(ATTEMPT_SECONDS)))
-                self._lookups[topic] = lookup
-            await asyncio.wait([lookup], timeout=None if enough else deadline.left())
-            if not lookup.done():
-                raise self._take_failure(topic) or _not_looked_up(topic, deadline)
-            self._check_usable()
-            error = lookup.result()
-            if error is None:
-                return
-            if own or not error.retriable:  # else whoever began it may have had less time
-                self._failures.pop(topic, None)
-                raise error
-
-    def _take_failure(self, topic: str) -> QuorumlogError | None:
-        since = monotonic() - FAILURE_SECONDS
-        self._failures = {name: failure for name, failure in self._failures.items() if failure[0] > since}
-        _, error = self._failures.pop(topic, (since, None))
-        return error
-
-    async def _find(self, topic: str, deadline: Deadline) -> QuorumlogError | None:
-        """Find out what sending to a topic needs; returns why that failed, for perhaps nobody waits any more."""
+    async def _add_route(self, topic: str, deadline: Deadline) -> None:
         try:
-            try:
-                async with within(deadline.left()):
-                    await self._opening.acquire()  # somebody with more time may be at it
-            except TimeoutError:
-                return _not_looked_up(topic, deadline)
-            try:
-                if self._core is None:
-                    self._core = await self._open(deadline)
-            finally:
-                self._opening.release()
-            known = await self._cluster.topic(topic, deadline.left())
-            self._core.limit_topic(topic, known.max_message_bytes)
-            partitioner = StickyPartitioner(len(known.leaders), self._cluster.rng)
-            self._routes[topic] = _Route(known.topic_id, partitioner, known.compacted)
-            self._cluster.cache.listeners.add(self)
-        except QuorumlogError as error:
-            self._failures[topic] = monotonic(), error
-            return error
+            async with within(deadline.left()):
+                await self._opening.acquire()  # somebody with more time may be at it
+        except TimeoutError:
+            raise not_looked_up(topic, deadline) from None
+        try:
+            if self._core is None:
+                self._core = await self._open(deadline)
         finally:
-            del self._lookups[topic]
-        return None
+            self._opening.release()
+        known = await self._cluster.topic(topic, deadline.left())
+        self._core.limit_topic(topic, known.max_message_bytes)
+        partitioner = StickyPartitioner(len(known.leaders), self._cluster.rng)
+        self._routes[topic] = Route(known.topic_id, partitioner, known.compacted)
+        self._cluster.cache.listeners.add(self)
 
     def _on_topic(self, topic: Topic) -> None:
         route = self._routes.get(topic.name)
         if route is not None and route.topic_id == topic.topic_id and len(topic.leaders) > route.partitioner.count:
             route.partitioner = StickyPartitioner(len(topic.leaders), self._cluster.rng)
 
-    async def _ask_for_limit(self, topic: str, route: _Route, deadline: Deadline) -> None:
+    async def _ask_for_limit(self, topic: str, route: Route, deadline: Deadline) -> None:
         route.limit_doubted, partitioner = False, route.partitioner
         with contextlib.suppress(QuorumlogError):  # then what was known before decides
             await self._cluster.refresh([topic], deadline.remaining(ATTEMPT_SECONDS))
@@ -616,10 +547,7 @@ class Producer(Typed[SentV, SentK]):
             raise DeliveryFailed(failed)
 
     async def _shut(self) -> None:
-        lookups = list(self._lookups.values())
-        for lookup in lookups:
-            lookup.cancel()
-        await asyncio.gather(*lookups, return_exceptions=True)
+        await self._lookups.cancel()
         core, dispatcher = self._core, self._dispatcher
         if core is None or dispatcher is None:
             return
@@ -664,25 +592,3 @@ class Producer(Typed[SentV, SentK]):
 
 def _not_transactional(what: str) -> InvalidRequest:
     return InvalidRequest(f"{what} cannot be part of a transaction", hint="use a producer without transactional_id")
-
-
-def _not_looked_up(topic: str, deadline: Deadline) -> TimedOut:
-    return TimedOut(
-        f"topic {topic} was not looked up within {deadline.timeout:g} s",
-        hint="raise the timeout, or run quorumlog doctor",
-    )
-
-
-def _has_partition(topic: str, route: _Route, partition: int) -> bool:
-    """False if the topic must be looked up again first, because the partition may have been added."""
-    if type(partition) is not int:
-        raise InvalidRequest(f"partition={partition!r} is not a number", hint="partitions count from 0")
-    if not 0 <= partition < route.partitioner.count:
-        if partition >= 0 and route.doubt_limit():
-            return False
-        raise UnknownPartition(
-            f"topic {topic} has no partition {partition}, only 0 to {route.partitioner.count - 1}",
-            hint="see quorumlog topic describe NAME",
-            code="UNKNOWN_PARTITION",
-        )
-    return True

@@ -117,7 +117,7 @@ def test_sends_without_time_for_a_look_up_succeed_once_it_is_answered(cluster: F
                 await producer.send(topic, b"v")
             with pytest.raises(quorumlog.TimedOut, match="topic orders was not looked up within 0 s"):
                 await producer.send("orders", b"v", timeout=0)
-            await asyncio.wait(producer._lookups.values())
+            await asyncio.wait(producer._lookups.running.values())
             assert (await (await producer.send("orders", b"v", timeout=0))).offset == 0
 
     asyncio.run(scenario())
@@ -132,12 +132,12 @@ def test_sends_without_time_for_a_look_up_hear_why_the_last_one_failed(
             async def fails(error: type[quorumlog.QuorumlogError]) -> None:
                 with pytest.raises(error):
                     await producer.send("orders", b"v", timeout=0)
-                await asyncio.wait(producer._lookups.values())
+                await asyncio.wait(producer._lookups.running.values())
 
             await fails(quorumlog.TimedOut)
             await fails(quorumlog.UnknownTopic)
             with monkeypatch.context() as later:
-                later.setattr("quorumlog.aio.producer.FAILURE_SECONDS", 0.0)
+                later.setattr("quorumlog.aio.routes.FAILURE_SECONDS", 0.0)
                 await fails(quorumlog.TimedOut)
             cluster.create("orders", 1)
             await fails(quorumlog.QuorumlogError)
