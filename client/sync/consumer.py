@@ -34,6 +34,7 @@ class Consumer(Typed[V, K]):
         self._portal = session.portal
         self._consumer = consumer
         self._take_record = consumer.take_record
+        self._polled = False
 
     def open(self, *, timeout: Timeout = None) -> None:
         """Look up the topics and start joining the group; see `quorumlog.aio.Consumer.open`."""
@@ -76,6 +77,7 @@ class Consumer(Typed[V, K]):
     def poll(self, *, max_records: int = 500, timeout: Timeout = 1.0) -> list[Record[V, K]]:
         """Return up to `max_records` records, an empty list if none came; see `quorumlog.aio.Consumer.poll`."""
         AsyncConsumer.check_max_records(max_records)
+        self._polled = True
         return self._list(Deadline(limit("timeout", timeout)), max_records)
 
     def to_arrow(self, *, max_records: int | None = None, timeout: Timeout = None) -> Any:
@@ -145,7 +147,7 @@ class Consumer(Typed[V, K]):
         consumer = self._consumer
         if consumer._process != PROCESS.generation:
             return
-        if (consumer._loops.open or consumer._chunk is not None) and in_signal_handler():
+        if (self._polled or consumer._loops.open or consumer._chunk is not None) and in_signal_handler():
             consumer._close_requested = True
             consumer.stop()
             return

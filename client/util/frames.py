@@ -4,6 +4,7 @@ import contextlib
 import gc
 import inspect
 import opcode
+import signal
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -188,5 +189,11 @@ def in_signal_handler() -> bool:
         extra = values.get(rest or "")
         if any(one is caller for one in (*map(values.get, names), *(extra if isinstance(extra, tuple) else ()))):
             return True
+        if any(name not in values for name in (*names, rest) if name) and _is_installed_handler(frame):
+            return True  # it has run `del signum, frame`
         frame = caller
     return False
+
+
+def _is_installed_handler(frame: FrameType) -> bool:
+    return any(getattr(signal.getsignal(one), "__code__", None) is frame.f_code for one in signal.valid_signals())

@@ -183,3 +183,19 @@ def test_paused_partitions_deliver_nothing_and_lose_nothing(cluster, client):
         consumer.pause([P])
     consumer.resume([paused])
     assert [record.offset for record in consumer] == [1, 2, 3, 4]
+
+
+def test_close_in_a_signal_handler_ends_an_idle_poll_loop(client):
+    consumer = client.consumer("orders", start="latest")
+
+    def handler(signum, frame):
+        del signum, frame
+        consumer.close()
+
+    previous = signal.signal(signal.SIGUSR1, handler)
+    try:
+        assert consumer.poll(timeout=0) == []
+        signal.raise_signal(signal.SIGUSR1)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert (consumer.poll(timeout=20), consumer.stopped) == ([], True)
