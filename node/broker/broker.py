@@ -686,7 +686,7 @@ class Broker(ReplicaHooks):
 
     def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
         """Pass on what an entry has changed."""
-        if header.kind is EntryKind.CONTROL:
+        if header.kind is EntryKind.CONTROL and (replica.partition is None or isinstance(value, Trimmed)):
             self._trimmed[replica.group_id] = replica
         if replica.partition is not None:
             if header.kind is EntryKind.RECORDS or isinstance(value, Trimmed):

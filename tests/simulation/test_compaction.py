@@ -254,6 +254,20 @@ def test_a_queue_holds_compaction_back_and_a_new_one_skips_the_gaps():
     assert offsets(world) == [4, 6, 7, 8, 9]
 
 
+@pytest.mark.parametrize("holder", ["lag", "queue"])
+def test_old_copies_do_not_pile_up_among_records_that_cannot_be_compacted_yet(holder):
+    world, _ = with_topic(configs=EAGER | {"min.compaction.lag.ms": "5s" if holder == "lag" else "0"})
+    worker = queues.Worker(world, 1, prefetch=100)
+    if holder == "queue":
+        queues.with_queue(world, topic="t")
+    for number in range(40):
+        put(world, "a")
+        queues.work(world, worker, seconds=0.24)
+        if worker.jobs and number >= 20:
+            worker.jobs.pop(0).ack()
+    assert 0 < state(world).copied_bytes(0, 40) < 8 * state(world).size_bytes
+
+
 def test_a_delayed_record_outlives_the_compacted_prefix():
     world, _ = with_topic(configs=EAGER)
     delayed = pb.PartitionBatch(topic="t", delayed=pb.DelayedBatch(batch=keyed("a", b"late"), delay_ms=[4000]))

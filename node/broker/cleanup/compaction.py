@@ -37,6 +37,8 @@ from quorumlog.raft import EntryKind, LogIndex, NotLeader, ProposalRefused
 READ_BYTES: Final = 256 << 10
 CHECKS_PER_TICK_MAX: Final = 8
 """A check may read a few MiB on the event loop."""
+OLD_COPIES_MAX: Final = 4
+"""A pass's segments stay on disk until the records before them are compacted. About this many copies may wait."""
 PAUSE_SECONDS_MAX: Final = 5.0
 PROPOSE_RETRY_SECONDS: Final = 0.1
 FAILURE_RETRY_SECONDS: Final = 600.0
@@ -55,6 +57,7 @@ class _Checked:
     """The dirty records below this offset are all markers or aborted."""
     problem: str = ""
     retry_at: float = 0.0
+    finished_at: float = float("-inf")
 
 
 @dataclass(slots=True)
@@ -168,6 +171,10 @@ class Compactor:
         now_ms, start = self._clock.earlier_wall_ms(), replica.log_start_offset
         first = max(start, partition.dirty_offset)
         limit = max(first, partition.queues.clamp(partition.last_stable_offset))
+        too_soon = now < checked.finished_at + config.min_lag_ms / 1000 / OLD_COPIES_MAX
+        held_bytes = partition.compaction.copied_bytes(limit, partition.next_offset)
+        if too_soon or held_bytes > OLD_COPIES_MAX * partition.compaction.size_bytes > 0:
+            return
         tombstones_below = partition.compaction.tombstones_before(now_ms - config.tombstone_ms)
         has_dirty = limit > max(first, checked.empty_below)
         if not tombstones_below and not (has_dirty and _is_due(replica, config, checked, limit, now_ms)):
@@ -227,6 +234,7 @@ class Compactor:
 
     def _commit(self, run: _Pass, up_to_date: bool) -> None:
         def finish(_: Committed) -> None:
+            self._checked[run.replica].finished_at = self._clock.now()
             self._running = None
 
         if not self._continues(run):
