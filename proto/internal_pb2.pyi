@@ -3273,12 +3273,15 @@ class TransactionControl(_message.Message):
     PRODUCER_ID_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     SERIAL_FIELD_NUMBER: _builtins.int
+    FIRST_OFFSET_FIELD_NUMBER: _builtins.int
     action: Global___TransactionControl.Action.ValueType
     transactional_id: _builtins.str
     producer_id: _builtins.int
     epoch: _builtins.int
     """lower ones are fenced"""
     serial: _builtins.int
+    first_offset: _builtins.int
+    """in a marker: no record of the transaction is below it"""
     def __init__(
         self,
         *,
@@ -3287,12 +3290,15 @@ class TransactionControl(_message.Message):
         producer_id: _builtins.int = ...,
         epoch: _builtins.int = ...,
         serial: _builtins.int = ...,
+        first_offset: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "first_offset", b"first_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "epoch", b"epoch", "producer_id", b"producer_id", "serial", b"serial", "transactional_id", b"transactional_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset", "action", b"action", "epoch", b"epoch", "first_offset", b"first_offset", "producer_id", b"producer_id", "serial", b"serial", "transactional_id", b"transactional_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__first_offset: _TypeAlias = _typing.Literal["first_offset"]  # noqa: Y015
+    _WhichOneofArgType__first_offset: _TypeAlias = _typing.Literal["_first_offset", b"_first_offset"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__first_offset) -> _WhichOneofReturnType__first_offset | None: ...
 
 Global___TransactionControl: _TypeAlias = TransactionControl  # noqa: Y015
 

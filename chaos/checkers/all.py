@@ -16,6 +16,7 @@ from quorumlog.chaos.checkers import (
     reads,
     register,
     replicas,
+    transactions,
     values,
 )
 from quorumlog.chaos.checkers.anomaly import Checker
@@ -41,6 +42,7 @@ CHECKERS: Final[Mapping[str, Checker]] = {
     "K18": replicas.zombies,
     "K19": values.wrong_acknowledgements,
     "K23": values.circles,
+    **transactions.CHECKERS,
     "K28": register.group_registers,
     "K29": groups.fenced_commits,
     "K30": groups.double_owners,
@@ -56,4 +58,4 @@ CHECKERS: Final[Mapping[str, Checker]] = {
     "Q5": queues.wrong_timers,
     "Q6": queues.wrong_order,
 }
-"""K20 to K22 and K25 to K27 are about transactions, which there are none; K24 is counted where there are."""
+"""There is no K24: records of concurrent transactions may interleave."""

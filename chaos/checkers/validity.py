@@ -60,6 +60,7 @@ def gates(evidence: Evidence) -> list[Gate]:
         *_stalls(evidence),
         *_bites(evidence),
         *_compactions(evidence.history),
+        *_transactions(evidence.history),
         _final_reads(evidence),
         *_drained(evidence),
         _own_values(evidence),
@@ -85,6 +86,13 @@ def _compactions(history: History) -> Iterator[Gate]:
     if "compaction" in (history.run.get("workloads") or ()):
         seen = len({one.details["compacted"] for one in history.keyed_events if one.details.get("compacted")})
         yield Gate("compactions", seen, 2, f"readers saw the results of {seen} compactions")
+
+
+def _transactions(history: History) -> Iterator[Gate]:
+    if "transactions" in (history.run.get("workloads") or ()):
+        done = [one.action for one in history.transaction_events if one.ok]
+        checked = done.count("commit") if "final" in done else 0
+        yield Gate("transactions", checked, 10, f"{checked} committed transactions were compared with the output")
 
 
 def _reads(history: History) -> Gate:

@@ -28,6 +28,8 @@ with any other `e` are for people. By function:
                   redelivered, timestamp, key or priority), dead, end (left, attempts)
     keyed         topic, action. By action: append (offset, key, value; ok: at); with "ok" alone: read (node, from,
                   rows[[off, key, val]], compacted, tombstones, end), end (node, reached)
+    txn           action, name. By action: init (id), commit (instance, count); with "ok" alone: read (values),
+                  final (output[[val]], offsets {partition: off}, open)
     final_read    a line with "ok" alone: node, tp, recs[[off, term, pid, epoch, seq, val, digest]], start, hw, commit;
                   with "fail" alone (node, tp) where it could not be read
     catalogue     a line with "ok" alone, in the end: node, version, told (the nodes and topics that it knows)

@@ -201,6 +201,15 @@ class KeyedEvent(Operation):
 
 
 @dataclass(slots=True)
+class TransactionEvent(Operation):
+    """A step of a copier, or a read of its output; `quorumlog.chaos.history` lists actions and details."""
+
+    action: str
+    name: str
+    details: dict[str, Any]
+
+
+@dataclass(slots=True)
 class FinalRead(Operation):
     """All that one replica has of a partition after everything was healed; failed where it could not be read.
 
@@ -256,6 +265,7 @@ class History:
     metas: list[Meta] = field(default_factory=list)
     queue_events: list[QueueEvent] = field(default_factory=list)
     keyed_events: list[KeyedEvent] = field(default_factory=list)
+    transaction_events: list[TransactionEvent] = field(default_factory=list)
     final_reads: list[FinalRead] = field(default_factory=list)
     catalogues: list[Catalogue] = field(default_factory=list)
     faults: list[Nemesis] = field(default_factory=list)

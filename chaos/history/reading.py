@@ -30,6 +30,7 @@ from quorumlog.chaos.history.events import (
     Produce,
     QueueEvent,
     Record,
+    TransactionEvent,
 )
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.text import read_text
@@ -150,6 +151,7 @@ class _Collector:
             "meta": self._meta,
             "queue": self._queue_event,
             "keyed": self._keyed_event,
+            "txn": self._transaction_event,
             "final_read": self._final_read,
             "catalogue": self._catalogue,
             "nemesis": self._nemesis,
@@ -204,6 +206,7 @@ class _Collector:
         _sort(history.metas)
         _sort(history.queue_events)
         _sort(history.keyed_events)
+        _sort(history.transaction_events)
         _sort(history.final_reads)
         _sort(history.catalogues)
         _sort(history.faults)
@@ -222,6 +225,11 @@ class _Collector:
     def _keyed_event(self, head: Head, began: Line, ended: Line) -> None:
         details = {name: value for name, value in (began | ended).items() if name not in ("t", "p", "s", "e", "f")}
         self._history.keyed_events.append(KeyedEvent(*head, details.pop("action"), details.pop("topic"), details))
+
+    def _transaction_event(self, head: Head, began: Line, ended: Line) -> None:
+        details = {name: value for name, value in (began | ended).items() if name not in ("t", "p", "s", "e", "f")}
+        event = TransactionEvent(*head, details.pop("action"), details.pop("name"), details)
+        self._history.transaction_events.append(event)
 
     def _produce(self, head: Head, began: Line, ended: Line) -> None:
         told = began | ended

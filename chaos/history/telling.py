@@ -44,6 +44,8 @@ def _words(operation: events.Operation) -> tuple[str, str]:
             return f"{action} {value!r} in {queue}", str(details or "done")
         case events.KeyedEvent(action=action, topic=topic, details=details):
             return f"{action} in {topic}", f"{details!s:.300}"
+        case events.TransactionEvent(action=action, name=name, details=details):
+            return f"{action} {name}", f"{details!s:.300}"
         case events.FinalRead(tp=tp, node=node, records=records, committed=end):
             return f"{tp}, as node {node} has it", f"{_range(records)}, committed up to {end}"
         case events.Catalogue(node=node, version=version):

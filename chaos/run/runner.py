@@ -24,7 +24,7 @@ from quorumlog.chaos.run import schedule
 from quorumlog.chaos.run.final_reads import read_catalogue, read_replica
 from quorumlog.chaos.run.nemesis import Nemesis
 from quorumlog.chaos.run.setup import serving_cluster, until_whole
-from quorumlog.chaos.workloads import compaction
+from quorumlog.chaos.workloads import compaction, transactions
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, Workload
 from quorumlog.chaos.workloads.groups import finish
 from quorumlog.chaos.workloads.producing import send_record
@@ -138,6 +138,9 @@ class Run:
                 )
             if "compaction" in self._orders.workloads:
                 await client.topics.create(compaction.TOPIC, replicas=self._replicas, configs=compaction.CONFIGS)
+            if "transactions" in self._orders.workloads:
+                partitions = transactions.OUTPUT_PARTITIONS
+                await client.topics.create(transactions.OUTPUT, partitions=partitions, replicas=self._replicas)
             if "queues" in self._orders.workloads:
                 await create_queues(client, self._replicas)
 
@@ -248,7 +251,7 @@ class Run:
             QuorumlogError: the client's own consumer has given up.
         """
         for workload in self._workloads:
-            if workload.groups or workload.name == "queues":
+            if workload.groups or workload.name in ("queues", "transactions"):
                 orders = ClientOrders(
                     directory=self._orders.directory,
                     bootstrap=tuple(_addresses(scene)),
@@ -259,7 +262,8 @@ class Run:
                     seed=self._rng.getrandbits(32),
                 )
                 if not workload.groups:
-                    await drain_queues(Stage(orders), CATCH_UP_SECONDS)
+                    last_read = drain_queues if workload.name == "queues" else transactions.read_output
+                    await last_read(Stage(orders), CATCH_UP_SECONDS)
                     continue
                 for group in await finish(Stage(orders), CATCH_UP_SECONDS):
                     self._say(f"group {group} has not caught up after {CATCH_UP_SECONDS:g} s")

@@ -10,6 +10,7 @@ from quorumlog.chaos.sim.checks.final import FinalChecks
 from quorumlog.chaos.sim.checks.invariants import Invariants
 from quorumlog.chaos.sim.checks.queues import occupied
 from quorumlog.chaos.sim.clients.compaction_load import CompactionLoad
+from quorumlog.chaos.sim.clients.copiers import CopierLoad
 from quorumlog.chaos.sim.clients.load import GROUPS, Load
 from quorumlog.chaos.sim.clients.queue_checks import DEAD, TOPIC
 from quorumlog.chaos.sim.clients.queue_load import QueueLoad
@@ -24,7 +25,7 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.chaos.sim.faults import processes, schedule
 from quorumlog.chaos.sim.faults.context import FaultContext
 from quorumlog.chaos.sim.faults.schedule import Stroke
-from quorumlog.chaos.workloads import compaction
+from quorumlog.chaos.workloads import compaction, transactions
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.storage.log.reads import find_damage
@@ -312,3 +313,26 @@ class RunWithCompaction(RunWithQueues):
         """See Run."""
         super().converge()
         self._wait(self._compaction.read_everywhere, "a replica of the compacted topic cannot be read")
+
+
+class RunWithTransactions(RunWithCompaction):
+    """A run that also has an exactly-once copier."""
+
+    def prepare(self) -> None:
+        """See Run."""
+        super().prepare()
+        self._copiers = CopierLoad(self.world, self.swarm.replicas)
+        self.field.topics[transactions.OUTPUT] = transactions.OUTPUT_PARTITIONS
+
+    def strike(self) -> None:
+        """See Run."""
+        self._copiers.begin()
+        super().strike()
+        self._copiers.copying = False
+
+    def converge(self) -> None:
+        """See Run."""
+        self._wait(self._copiers.is_idle, "the copier's calls are not answered")
+        self._copiers.begin_check()
+        self._wait(self._copiers.is_idle, "the copier's output cannot be read")
+        super().converge()

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from quorumlog.chaos.sim import wall
 from quorumlog.chaos.sim.cluster.failures import Verdict, verdict_of
 from quorumlog.chaos.sim.cluster.swarm import SECONDS, Swarm
-from quorumlog.chaos.sim.run import SETTLING_SECONDS, RunWithCompaction
+from quorumlog.chaos.sim.run import SETTLING_SECONDS, RunWithTransactions
 from quorumlog.chaos.sim.story import replay_command, story
 from quorumlog.chaos.sim.tally import Outcome
 
@@ -35,7 +35,7 @@ class Job(NamedTuple):
 def perform(job: Job) -> Outcome:
     """Run a seed to its outcome. Nothing is raised."""
     began = wall.cpu_seconds()
-    run = RunWithCompaction(Swarm(job.seed, job.nodes, job.seconds), job.strokes)
+    run = RunWithTransactions(Swarm(job.seed, job.nodes, job.seconds), job.strokes)
     failed: BaseException | None = None
     # The garbage of a run is mostly one world, and that goes with it; looking for more in between costs a tenth.
     gc.disable()

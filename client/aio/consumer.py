@@ -40,6 +40,8 @@ class Consumer(Subscription, Typed[V, K]):
         self._chunk: Chunk | None = None
         self._records: Iterator[Record[Any, Any]] = iter(())
         self._close_requested = False
+        self._commit_in_doubt = False
+        """Whether a transaction is committing its offsets, and the program has not heard the outcome."""
         self._stopped = False
         self._loops = Loops()
         self._ended = False

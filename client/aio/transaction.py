@@ -16,6 +16,7 @@ from quorumlog.core.producer.core import ProducerCore
 from quorumlog.core.producer.partition_sender import PartitionSender
 from quorumlog.errors import (
     Closed,
+    Fatal,
     Fenced,
     InvalidRequest,
     Outcome,
@@ -120,7 +121,7 @@ class Transaction:
 
         Raises:
             InvalidRequest: the producer already has an open transaction.
-            TransactionAborted: the previous transaction, whose commit had timed out, was aborted.
+            TransactionAborted: the previous commit had timed out, and has aborted or moved the consumer since.
             Fenced: another producer has taken over the transactional id.
         """
         manager, previous = self._manager, self._manager.current
@@ -136,6 +137,14 @@ class Transaction:
             await manager.wait(self._timeout)
             if previous is not None and previous._state == "committing":
                 previous._report()
+                if previous._consumer is not None:  # it may have delivered those records again in the meantime
+                    message = "the previous commit has succeeded after its timeout"
+                    raise TransactionAborted(message, hint="read on: the consumer continues after that transaction")
+            if self._consumer is not None and self._consumer._commit_in_doubt:
+                raise Fatal(
+                    "the outcome of this consumer's last transaction is not known",
+                    hint="close the consumer together with that transaction's producer, and create both again",
+                )
         except BaseException:
             manager.current = previous
             self._rewind()
@@ -157,6 +166,8 @@ class Transaction:
             self._require("commit", "open")
             self._state = "committing"
             self._core.end_transaction()
+            if self._consumer is not None:
+                self._consumer._commit_in_doubt = True
             self._manager.run(self._commit)
         await self._manager.wait(self._timeout, Outcome.UNKNOWN)
         self._report()
@@ -200,10 +211,11 @@ class Transaction:
     def _report(self) -> None:
         """Report a commit's outcome. The consumer goes back only now, when the caller drops its records."""
         self._state = "committed" if self._failure is None else "aborted"
+        if self._consumer is not None:
+            self._consumer._commit_in_doubt = False
         if self._failure is not None:
             self._rewind()
             raise self._failure
-        self._consumer = None
 
     def _rewind(self) -> None:
         if self._consumer is not None and self._consumer._membership is not None:

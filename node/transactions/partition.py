@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from copy import copy
 
 from quorumlog.node.transactions.participant import Participant, not_open
 from quorumlog.proto import client_pb2 as pb
@@ -70,6 +71,13 @@ class PartitionTransactions:
             current.end_offset = next_offset
             self._hide(base_offset, next_offset)
 
+    def with_first_offset(self, control: TransactionControl, next_offset: int) -> TransactionControl:
+        """A marker's value. With it, even a replica that has lost its snapshots and the begin hides what is aborted."""
+        control = copy(control)
+        if (current := self.participant.open.get(control.producer_id)) is not None:
+            control.first_offset = current.first_offset if current.HasField("first_offset") else next_offset
+        return control
+
     def apply_marker(self, control: TransactionControl, offset: int) -> None:
         """End a transaction."""
         if control.producer_id in self.ending and self.ending[control.producer_id][0] == offset:
@@ -77,8 +85,9 @@ class PartitionTransactions:
         ended = self.participant.apply(control)
         commits = control.action == TransactionControl.COMMIT
         self._hide(offset, offset + 1, ended.end_offset if ended is not None and commits else 0)
-        if ended is not None and ended.HasField("first_offset") and not commits:
-            self.aborted.bounds.setdefault(control.producer_id, array("q")).extend((ended.first_offset, offset))
+        known = ended or control
+        if known.HasField("first_offset") and not commits:
+            self.aborted.bounds.setdefault(control.producer_id, array("q")).extend((known.first_offset, offset))
 
     def forget_below(self, offset: int) -> None:
         """Drop the aborted ranges whose records are all below `offset`."""

@@ -15,6 +15,7 @@ from tests.chaos.model_groups import lawful
 from tests.chaos.tape import Tape
 from tests.chaos.test_compaction_checkers import CASES as COMPACTION_CASES
 from tests.chaos.test_queue_checkers import CASES
+from tests.chaos.test_transaction_checkers import CASES as TRANSACTION_CASES
 
 Breaker = Callable[[Tape], bool]
 
@@ -39,7 +40,7 @@ def code_of(breaker: Breaker) -> str:
 
 
 def test_every_code_is_broken() -> None:
-    cases = CASES + COMPACTION_CASES
+    cases = CASES + COMPACTION_CASES + TRANSACTION_CASES
     assert {code_of(breaker) for breaker in BREAKERS} | {code for code, _ in cases if code} == set(CHECKERS)
 
 

@@ -31,7 +31,25 @@ SIMULATED: Final = (
 )
 """Classes whose mutants one of `CLUSTERS` has to kill, each one of them, whatever else kills it."""
 
-OTHERS: Final = ("R7", "R8", "R22", "D2", "D4", "D8", "D9", "D10", "L4", "X1", "X2", "X5")
+OTHERS: Final = (
+    "R7",
+    "R8",
+    "R22",
+    "D2",
+    "D4",
+    "D8",
+    "D9",
+    "D10",
+    "L2",
+    "L4",
+    "L6",
+    "L7",
+    "L8",
+    "L11",
+    "X1",
+    "X2",
+    "X5",
+)
 """Classes that any test may kill."""
 
 

@@ -141,7 +141,7 @@ def test_a_second_program_fences_the_first(client):
 
 
 @pytest.mark.slow
-def test_a_producer_goes_on_after_either_timeout(client):
+def test_a_producer_goes_on_after_a_transaction_has_timed_out(client):
     name = topic(client)
     with client.producer(transactional_id=name, transaction_timeout=2) as producer:
         (transaction := producer.transaction()).begin()
@@ -149,11 +149,29 @@ def test_a_producer_goes_on_after_either_timeout(client):
         until(lambda: not client.transactions.list(), pause=0.2)
         with pytest.raises(TransactionAborted, match="timeout is 2 s"):
             transaction.commit()
-        with pytest.raises(TimedOut) as raised, producer.transaction(timeout=0):
-            producer.send(name, b"a")
+        write(producer, name, b"a")
+    assert read(client, name) == [b"a"]
+
+
+def test_a_commit_that_succeeds_after_its_timeout_copies_nothing_twice(client, producer):
+    source, sink = topic(client, b"a", b"b"), topic(client)
+    write(producer, sink)
+
+    def copy(through, **options):
+        for record in consumer:
+            with through.transaction(consumer, **options):
+                through.send(sink, record.value)
+
+    with client.consumer(source, group=source, commit="manual", stop="latest") as consumer:
+        with pytest.raises(TimedOut) as raised:
+            copy(producer, timeout=0)
         assert raised.value.outcome is quorumlog.Outcome.UNKNOWN
-        write(producer, name, b"b")
-    assert read(client, name) == [b"a", b"b"]
+        with pytest.raises(quorumlog.Fatal, match="not known"), client.producer(transactional_id=sink) as other:
+            copy(other)
+        with pytest.raises(TransactionAborted, match="after its timeout"):
+            copy(producer)
+        copy(producer)
+    assert read(client, sink) == [b"a", b"b"]
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from __future__ import annotations
 from quorumlog.chaos.sim.cluster.logs import Stored, records_of
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header, payload_of
-from quorumlog.proto.batch import BatchHeader, read_stored_header
+from quorumlog.proto.batch import CONTROL, BatchHeader, read_stored_header
 from quorumlog.proto.internal_pb2 import QueueCommand
 from quorumlog.raft import Entry, EntryKind
 
@@ -41,7 +41,7 @@ class Replay:
         return self._take_batch(read_stored_header(entry.data, HEADER_BYTES), header.base_offset)
 
     def _take_batch(self, batch: BatchHeader, base_offset: int) -> str:
-        if not batch.producer_id:
+        if not batch.producer_id or batch.flags & CONTROL:
             return ""
         epoch, batches = self._producers.get(batch.producer_id, (batch.producer_epoch, []))
         if batch.producer_epoch < epoch:

@@ -79,7 +79,8 @@ class Participants:
         if control.action == TransactionControl.BEGIN:
             kind, payload = EntryKind.COMMAND, control.SerializeToString()
         else:
-            marker = make_marker(control)
+            assert replica.partition is not None
+            marker = make_marker(replica.partition.transactions.with_first_offset(control, replica.high_watermark))
             kind, payload = EntryKind.RECORDS, pack_stored(header_of(marker), marker.payload)
         try:
             replica.propose(
