@@ -21,10 +21,10 @@ from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.queues.job import Job
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
-from quorumlog.node.broker.handlers.partition_reader import entry_to_wire
 from quorumlog.node.queues.state import QueueState
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.scheduling.table import ENTRY
+from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
 from quorumlog.proto.rows import batch_to_rows
