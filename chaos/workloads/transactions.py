@@ -14,7 +14,7 @@ from quorumlog import Record, aio
 from quorumlog.chaos.history.writer import Recorder
 from quorumlog.chaos.workloads.consuming import SESSION_SECONDS
 from quorumlog.chaos.workloads.producing import Producer
-from quorumlog.chaos.workloads.program import OPERATION_SECONDS, Stage, run
+from quorumlog.chaos.workloads.program import OPERATION_SECONDS, Stage, note_taken, run
 from quorumlog.chaos.workloads.reading import Reader
 from quorumlog.errors import DeliveryFailed, Fenced, Outcome, QuorumlogError, Retriable, TimedOut
 from quorumlog.util.clock import monotonic
@@ -79,6 +79,8 @@ class _Copier:
             with self._recorded("init", instance, id=self._id):
                 async with producer.transaction(timeout=OPERATION_SECONDS):
                     pass
+            if stage.orders.twin_of:
+                note_taken(self._name, f"transactional id {self._id}")
             while await stage.pause(0.1) and self._rng.random() > 0.01:  # leaving causes a rebalance
                 records: list[Record] = []
                 while len(records) < 100 and (more := await source.poll(timeout=0)):
