@@ -34,6 +34,7 @@ RULES: Final = {
     **_rules(Role.CLIENT, "quorumlog.v1.Groups", "ListGroups DescribeGroup DeleteGroup"),
     **_rules(Role.CLIENT, "quorumlog.v1.Queues", "CreateQueue AlterQueue DeleteQueue ListQueues DescribeQueue"),
     **_rules(Role.CLIENT, "quorumlog.v1.Queues", "Work Receive Settle PeekQueue PurgeQueue RedriveQueue"),
+    **_rules(Role.CLIENT, "quorumlog.v1.Queues", "DescribeAmqp ChangeVirtualHost"),
     **_rules(Role.CLIENT, "quorumlog.v1.Admin", "CreateTopic AlterTopic DeleteTopic DescribeTopic Status"),
     **_rules(Role.CLIENT, "quorumlog.v1.Admin", "InitCluster AddNode RemoveNode DrainNode Reassign Recover"),
     **_rules(Role.CLIENT, "quorumlog.v1.Admin", "TransferLeadership AddPartitions DeleteRecords UpgradeCluster"),
