@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 from quorumlog.cli.amqp import amqp
 from quorumlog.cli.arguments import utf8
 from quorumlog.cli.bench.command import bench
+from quorumlog.cli.bridge import bridge
 from quorumlog.cli.cluster import cluster
 from quorumlog.cli.completion import completion
 from quorumlog.cli.consume import consume
@@ -40,6 +41,7 @@ VERBS = {
         transaction,
         cancel,
         amqp,
+        bridge,
         cluster,
         bench,
         doctor,

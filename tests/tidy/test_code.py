@@ -64,7 +64,12 @@ THIRD_PARTY = {
     "grpc_reflection": ("node/listeners/grpc/",),
     "grpc_status": ("node/net/",),
     "google": ("node/", "client/", "proto/"),
-    "confluent_kafka": ("chaos/workloads/kafka.py",),
+    "pika": ("chaos/workloads/amqp.py", "client/demo/amqp_publisher.py"),
+    "zmq": ("client/cli/zeromq/sockets.py",),
+    "confluent_kafka": (
+        "client/demo/kafka_producer.py",
+        "chaos/workloads/kafka.py",
+    ),
     "matplotlib": ("chaos/report/picture.py",),
     "pyarrow": ("client/util/arrow.py",),
     "pytest": ("client/testing/plugin.py",),

@@ -1,0 +1,54 @@
+"""`quorumlog bridge`: connects programs of other messaging libraries to a cluster."""
+
+import argparse
+import asyncio
+from importlib.util import find_spec
+
+from quorumlog.cli.arguments import add_bootstrap, duration, positive
+from quorumlog.cli.errors import UsageError
+
+MODES = {
+    "pull": "append what PUSH sockets send to a topic; can lose messages",
+    "sub": "append what PUB sockets send to a topic; can lose messages",
+    "pub": "send a topic's new records to SUB sockets; can lose messages",
+    "router": "append what REQ or DEALER sockets send to a topic, and reply after the commit",
+    "jobs": "hand a queue's messages to REQ or DEALER sockets, which acknowledge them",
+}
+
+
+def bridge(parser: argparse.ArgumentParser) -> None:
+    """Connect ZeroMQ programs to topics and queues."""
+    zmq = parser.add_subparsers(metavar="PROTOCOL", required=True).add_parser(
+        "zmq",
+        help="run one ZeroMQ socket",
+        description="Run one ZeroMQ socket, without authentication or encryption. Prints `ready ENDPOINT` once it "
+        "serves. A message is [value] or [key, value]; see docs/zeromq.md.",
+    )
+    modes = zmq.add_subparsers(dest="mode", metavar="MODE", required=True)
+    for name, what in MODES.items():
+        mode = modes.add_parser(name, help=what, description=f"{what[0].upper()}{what[1:]}.")
+        kind = "queue" if name == "jobs" else "topic"
+        mode.add_argument("name", metavar=kind, help=f"{kind} name")
+        where = mode.add_mutually_exclusive_group(required=True)
+        for flag, text in ("--bind", "listen here, such as tcp://127.0.0.1:5555"), ("--connect", "connect to a peer"):
+            where.add_argument(flag, action="append", default=[], metavar="ENDPOINT", help=f"{text}; repeatable")
+        if name == "sub":
+            mode.add_argument("--subscribe", action="append", metavar="PREFIX", help="repeatable (default: everything)")
+        elif name == "jobs":
+            mode.add_argument(
+                "--prefetch", type=positive, default=16, metavar="N", help="unsettled jobs per partition (default 16)"
+            )
+            mode.add_argument(
+                "--ack-timeout", type=duration, default=30.0, metavar="DURATION", help="then retry a job (default 30s)"
+            )
+        add_bootstrap(mode)
+        mode.set_defaults(run=run_zmq)
+
+
+def run_zmq(arguments: argparse.Namespace) -> int:
+    """Run until a signal."""
+    if find_spec("zmq") is None:
+        raise UsageError("bridge zmq needs: pip install '.[zmq]'", "run it in a clone of quorumlog")
+    from quorumlog.cli.zeromq.run import run
+
+    return asyncio.run(run(arguments))

@@ -1,0 +1,1 @@
+"""The ZeroMQ bridge. It needs the `zmq` extra."""

@@ -1,0 +1,60 @@
+"""Starts the bridge, and stops it on a signal."""
+
+import argparse
+import asyncio
+import signal
+from contextlib import closing
+
+from quorumlog import aio
+from quorumlog.cli.arguments import CLIENT_ID
+from quorumlog.cli.errors import INTERRUPTED, CommandFailed
+from quorumlog.cli.waiting import Waiting
+from quorumlog.cli.zeromq import topics
+from quorumlog.cli.zeromq.jobs import JobServer
+from quorumlog.cli.zeromq.sockets import BridgeSocket
+
+STOP_SECONDS = 30.0
+
+
+async def run(arguments: argparse.Namespace) -> int:
+    """Return the exit code. The first signal lets received messages commit; a second one does not wait for that."""
+    loop, code = asyncio.get_running_loop(), 0
+
+    def on_signal(number: int) -> None:
+        nonlocal code
+        code = INTERRUPTED if number == signal.SIGINT else 0
+        loop.call_later(0 if socket.stopping else STOP_SECONDS, abort)
+        socket.stopping = True
+
+    def abort() -> None:
+        serving.cancel()
+        loop.call_later(0.5, abort)  # closing the producer and the client waits for the cluster too
+
+    with closing(BridgeSocket(arguments.mode, arguments.bind, arguments.connect)) as socket:
+        serving = asyncio.create_task(_serve(arguments, socket))
+        for number in signal.SIGINT, signal.SIGTERM:
+            loop.add_signal_handler(number, on_signal, number)
+        try:
+            await serving
+        except asyncio.CancelledError:
+            raise CommandFailed(
+                "stopped before the cluster answered: the last messages may not be stored", "run quorumlog doctor"
+            ) from None
+    return code
+
+
+async def _serve(arguments: argparse.Namespace, socket: BridgeSocket) -> None:
+    mode, name, waiting = arguments.mode, arguments.name, Waiting(patient=True)
+    if mode == "sub":
+        for prefix in arguments.subscribe or [""]:
+            socket.subscribe(prefix)
+    async with aio.connect(arguments.bootstrap, tls=arguments.tls, client_id=CLIENT_ID, on_waiting=waiting) as client:
+        if mode == "jobs":
+            async with client.worker(name, prefetch=arguments.prefetch) as worker:
+                await JobServer(worker, socket, arguments.ack_timeout).run()
+        elif mode == "router":
+            await topics.append_and_reply(client, socket, name)
+        elif mode == "pub":
+            await topics.publish(client, socket, name)
+        else:
+            await topics.append(client, socket, name)

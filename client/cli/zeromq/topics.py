@@ -1,0 +1,82 @@
+"""The modes of the bridge that write or read a topic."""
+
+import asyncio
+from contextlib import suppress
+
+from quorumlog import aio
+from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.output import counted, note
+from quorumlog.cli.zeromq.frames import Frames, error_reply, from_record, split_request, to_record
+from quorumlog.cli.zeromq.sockets import POLL_MS, BridgeSocket
+from quorumlog.errors import DeliveryFailed, InvalidRequest, QuorumlogError, RecordTooLarge
+from quorumlog.futures import SendFuture
+
+COMMIT_SECONDS = 30.0
+UNANSWERED_MAX = 1000
+
+
+async def _send(producer: aio.Producer, topic: str, frames: Frames, timeout: float | None) -> SendFuture:
+    key, headers, value = to_record(frames)
+    return await producer.send(topic, value, key=key, headers=headers, timeout=timeout)
+
+
+async def append(client: aio.Client, socket: BridgeSocket, topic: str) -> None:
+    """PULL or SUB into a topic. Senders cannot be told of a refusal, so it stops instead of dropping all the rest."""
+
+    def on_done(future: SendFuture) -> None:
+        socket.stopping |= future.exception() is not None
+
+    await client.topics.describe(topic)
+    skipped = 0
+    async with client.producer(delivery_timeout=None) as producer:
+        socket.open()
+        async for frames in socket.messages():
+            try:
+                (await _send(producer, topic, frames, None)).add_done_callback(on_done)
+            except (RecordTooLarge, InvalidRequest) as error:
+                skipped += 1
+                note(f"skipped a message: {error}")
+    if skipped:
+        raise CommandFailed(f"skipped {counted(skipped, 'message')}", "the router mode tells senders of such errors")
+
+
+async def append_and_reply(client: aio.Client, socket: BridgeSocket, topic: str) -> None:
+    """ROUTER into a topic. Replies keep the order of the requests, so that a DEALER can match them."""
+    unanswered: asyncio.Queue[tuple[Frames, SendFuture | QuorumlogError] | None] = asyncio.Queue(UNANSWERED_MAX)
+
+    async def reply() -> None:
+        while (request := await unanswered.get()) is not None:
+            await socket.send([*request[0], await _reply_to(request[1])])
+
+    await client.topics.describe(topic)
+    socket.open()
+    with suppress(DeliveryFailed):  # each sender has been told
+        async with client.producer(delivery_timeout=COMMIT_SECONDS) as producer, asyncio.TaskGroup() as tasks:
+            tasks.create_task(reply())
+            async for frames in socket.messages():
+                envelope, body = split_request(frames)
+                try:
+                    await unanswered.put((envelope, await _send(producer, topic, body, COMMIT_SECONDS)))
+                except QuorumlogError as error:
+                    await unanswered.put((envelope, error))
+            await unanswered.put(None)
+
+
+async def _reply_to(sent: SendFuture | QuorumlogError) -> bytes:
+    if isinstance(sent, QuorumlogError):
+        return error_reply(sent)
+    try:
+        appended = await sent
+    except QuorumlogError as error:
+        return error_reply(error)
+    return b"OK %d %d" % (appended.partition, appended.offset)
+
+
+async def publish(client: aio.Client, socket: BridgeSocket, topic: str) -> None:
+    """PUB out of a topic."""
+    async with client.consumer(topic, start="latest", reset="latest", on_diverged="reset") as consumer:
+        await consumer.open()
+        socket.open()
+        while not socket.stopping:
+            for record in await consumer.poll(timeout=POLL_MS / 1000):
+                await socket.send(from_record(record))
