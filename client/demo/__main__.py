@@ -66,6 +66,9 @@ def _exit_code(outcome: Outcome) -> int:
 
 def _tell(outcome: Outcome, screen: Screen) -> None:
     kill, verdict = outcome.kill, outcome.verdict
+    for name, (before, after) in outcome.senders.items():
+        screen.line(f"{name}: {before} acknowledged before the kill, {after} after")
+    screen.line(f"jobs redelivered {verdict['redelivered']} (queues deliver at least once)")
     screen.line(f"killed node {kill.node_id} pid {kill.pid}, leader of partition {kill.partition}")
     screen.line(f"term before {kill.term_before} after {kill.term_after}")
     screen.line(f"acks before the kill {outcome.acks_before} after {outcome.acks_after}")

@@ -11,9 +11,9 @@ from pathlib import Path
 from quorumlog import aio
 from quorumlog.aio.client import bootstrap_addresses
 from quorumlog.aio.cluster import Cluster
-from quorumlog.demo.files import read_acks, read_consumed
+from quorumlog.demo.files import jobs_folder, read_acks, read_consumed
 from quorumlog.demo.replicas import Log, read_replica
-from quorumlog.demo.verdict import Verdict, compare
+from quorumlog.demo.verdict import Verdict, add_jobs, compare
 from quorumlog.errors import QuorumlogError
 from quorumlog.util.clock import monotonic
 
@@ -46,7 +46,9 @@ async def judge(bootstrap: str, topic: str, folder: Path) -> Verdict:
                 )
     finally:
         await cluster.close()
-    return compare(list(read_acks(folder)), replicas, read_consumed(folder))
+    verdict = compare(list(read_acks(folder)), replicas, read_consumed(folder))
+    add_jobs(verdict, list(read_acks(jobs_folder(folder))), read_consumed(jobs_folder(folder)))
+    return verdict
 
 
 def main() -> int:

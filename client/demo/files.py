@@ -34,6 +34,11 @@ class Consumed(NamedTuple):
         return f"{self.partition} {self.offset} {self.identity.producer} {self.identity.sequence}\n"
 
 
+def jobs_folder(folder: Path) -> Path:
+    """Where the queue's publisher and workers keep their files."""
+    return folder / "jobs"
+
+
 def acks_path(folder: Path, producer: int) -> Path:
     """Where a producer notes what was acknowledged."""
     return folder / f"acked-by-producer-{producer}"

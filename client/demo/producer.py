@@ -3,16 +3,17 @@
 import argparse
 import asyncio
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TextIO
 
 from quorumlog import aio
 from quorumlog.demo.files import Ack, acks_path
-from quorumlog.demo.samples import Identity, encode, sample_processes
-from quorumlog.demo.signals import report, stop_event
+from quorumlog.demo.samples import Identity, Sample, encode, sample_processes
+from quorumlog.demo.signals import blocking_stop_event, report, stop_event
 from quorumlog.errors import QuorumlogError
 from quorumlog.futures import SendFuture
-from quorumlog.util.clock import monotonic
+from quorumlog.util.clock import monotonic, sleep
 
 PAUSE_SECONDS = 0.005
 REPORT_SECONDS = 0.25
@@ -36,10 +37,14 @@ class Notes:
                 self.failed += 1
                 return
             appended = future.result()
-            self._out.write(Ack(appended.partition, appended.offset, identity, sent_at, monotonic()).line())
-            self.acked += 1
+            self.acknowledge(appended.partition, appended.offset, identity, sent_at)
 
         future.add_done_callback(done)
+
+    def acknowledge(self, partition: int, offset: int, identity: Identity, sent_at: float) -> None:
+        """Note an acknowledgement. `offset` is -1 if it is not known."""
+        self._out.write(Ack(partition, offset, identity, sent_at, monotonic()).line())
+        self.acked += 1
 
     def tell(self, producer: int) -> None:
         """Flush the file and report."""
@@ -95,15 +100,36 @@ async def _report(notes: Notes, producer_id: int) -> None:
         notes.tell(producer_id)
 
 
-def main() -> int:
-    """Parse the command line and run; returns the exit code."""
-    parser = argparse.ArgumentParser(description=__doc__)
+def paced_samples(notes: Notes, producer_id: int, rate: float) -> Iterator[tuple[Identity, Sample]]:
+    """For blocking clients: yield about `rate` samples per second, and report progress, until told to stop."""
+    stopping, begin, next_report = blocking_stop_event(), monotonic(), 0.0
+    while True:
+        for sample in sample_processes():
+            if stopping.is_set():
+                return
+            notes.sent += 1
+            yield Identity(producer_id, notes.sent - 1), sample
+            if monotonic() >= next_report:
+                next_report = monotonic() + REPORT_SECONDS
+                notes.tell(producer_id)
+            if (ahead := notes.sent / rate - (monotonic() - begin)) > PAUSE_SECONDS:
+                sleep(ahead)
+
+
+def parse_arguments(description: str) -> argparse.Namespace:
+    """Read the flags that the producers of all protocols take."""
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--bootstrap", required=True)
     parser.add_argument("--topic", required=True)
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--producer", type=int, required=True)
     parser.add_argument("--rate", type=float, required=True, help="records per second")
-    arguments = parser.parse_args()
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Parse the command line and run; returns the exit code."""
+    arguments = parse_arguments(__doc__)
     try:
         asyncio.run(run(arguments.bootstrap, arguments.topic, arguments.folder, arguments.producer, arguments.rate))
     except QuorumlogError as error:

@@ -38,8 +38,10 @@ class Screen:
         self._drawn = []
         print(text, flush=True)
 
-    def update(self, producers: Sequence[Mapping[str, Any]], members: Sequence[Mapping[str, Any]]) -> None:
-        """Show how far everybody is; both are the last reports."""
+    def update(
+        self, producers: Sequence[Mapping[str, Any]], members: Sequence[Mapping[str, Any]], jobs: int = 0
+    ) -> None:
+        """Show how far everybody is; `producers` and `members` are their last reports."""
         now = monotonic()
         acked = sum(report.get("acked", 0) for report in producers)
         consumed = sum(report.get("consumed", 0) for report in members)
@@ -49,7 +51,7 @@ class Screen:
         if now < self._next_update:
             return
         self._next_update = now + (LIVE_SECONDS if self._live else SPARSE_SECONDS)
-        summary = f"{acked} records acknowledged, {self._rate:.0f}/s, {consumed} consumed"
+        summary = f"{acked} records acknowledged, {self._rate:.0f}/s, {consumed} consumed, {jobs} jobs done"
         if self._live:
             self._erase()
             self._draw([summary, "", *_members(members), "", *_processes(members)])

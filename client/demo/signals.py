@@ -4,6 +4,7 @@ import asyncio
 import json
 import signal
 import sys
+import threading
 
 
 def stop_event() -> asyncio.Event:
@@ -12,6 +13,14 @@ def stop_event() -> asyncio.Event:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
+    return stopping
+
+
+def blocking_stop_event() -> threading.Event:
+    """Like `stop_event`, for a program without an event loop."""
+    stopping = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: stopping.set())
     return stopping
 
 

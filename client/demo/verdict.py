@@ -29,6 +29,7 @@ class Verdict:
     duplicated: int = 0
     longest_stall: float = 0.0
     examples: list[str] = field(default_factory=list)
+    redelivered: int = 0
 
 
 def compare(acks: Sequence[Ack], replicas: Replicas, consumed: Iterable[Consumed]) -> Verdict:
@@ -59,6 +60,20 @@ def compare(acks: Sequence[Ack], replicas: Replicas, consumed: Iterable[Consumed
         longest_stall=max((ack.acked_at - ack.sent_at for ack in acks), default=0.0),
         examples=[*lost.values(), *doubled.values()][:EXAMPLES_MAX],
     )
+
+
+def add_jobs(verdict: Verdict, acks: Sequence[Ack], done: Iterable[Consumed]) -> None:
+    """Count a queue's jobs too. Queues deliver at least once, so a job is duplicated only if it was stored twice."""
+    given = Counter(done)
+    lost = list(_not_given(acks, given).values())
+    copies = Counter(job.identity for job in given)
+    doubled = [f"{_name(identity)} is in the queue {count} times" for identity, count in copies.items() if count > 1]
+    verdict.records += len(acks)
+    verdict.lost += len(lost)
+    verdict.duplicated += len(doubled)
+    verdict.redelivered = given.total() - len(given)
+    verdict.longest_stall = max([verdict.longest_stall, *(ack.acked_at - ack.sent_at for ack in acks)])
+    verdict.examples = [*verdict.examples, *lost, *doubled][:EXAMPLES_MAX]
 
 
 def _places(log: Log) -> dict[Identity, list[int]]:

@@ -10,7 +10,7 @@ from quorumlog.demo.files import Ack, Consumed, acks_path, consumed_path, read_a
 from quorumlog.demo.replicas import Log
 from quorumlog.demo.samples import Identity, Sample, decode, encode, parse_stat, sample_processes
 from quorumlog.demo.story import Kill, Outcome
-from quorumlog.demo.verdict import compare
+from quorumlog.demo.verdict import Verdict, add_jobs, compare
 from quorumlog.demo.windows import WINDOW_SECONDS, Windows
 
 NODES = (1, 2, 3)
@@ -148,6 +148,12 @@ def test_records_that_were_never_acknowledged_may_be_there_or_not() -> None:
     assert compare([], everywhere({0: Identity(1, 0)}), [consumed(0, 0)]).lost == 0
 
 
+def test_a_job_may_be_delivered_again_but_not_lost_or_stored_twice() -> None:
+    verdict, done = Verdict(records=10), [consumed(0, 0)] * 3 + [consumed(1, 1), consumed(1, 2)]
+    add_jobs(verdict, [ack(0, -1), ack(1, -1), ack(2, -1)], done)
+    assert (verdict.records, verdict.lost, verdict.duplicated, verdict.redelivered) == (13, 1, 1, 2)
+
+
 # -- what a run proves
 
 KILL = Kill(node_id=2, pid=1, partition=3, at=50.0, term_before=1, term_after=2)
@@ -164,6 +170,7 @@ def test_a_good_run_is_a_proof() -> None:
         (Outcome(replace(KILL, term_after=1), 10_000, 20_000, 500, 0, CLEAN), "did not change"),
         (Outcome(KILL, 10_000, 9_999, 500, 0, CLEAN), "19999 records were acknowledged, fewer than 20000"),
         (Outcome(KILL, 10_000, 20_000, 0, 0, CLEAN), "after the kill was acknowledged within 5 s"),
+        (Outcome(KILL, 10_000, 20_000, 500, 0, CLEAN, {"publisher": (9, 0)}), "no acknowledgement after"),
     ],
 )
 def test_a_run_says_why_it_is_no_proof(outcome: Outcome, reason: str) -> None:
