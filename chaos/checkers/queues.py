@@ -39,7 +39,8 @@ def unwanted_messages(evidence: Evidence) -> Iterator[Anomaly]:
         for one in evidence.history.queue_events
         if one.details.get("cancelled") or one.details.get("half") == "rollback"
     }
-    for key, seen in (_by_message(evidence, "dead") | _by_message(evidence, "deliver")).items():
+    delivered = _by_message(evidence, "receive") | _by_message(evidence, "deliver")
+    for key, seen in (_by_message(evidence, "dead") | delivered).items():
         if key not in sends or sends[key].failed or key in withdrawn:
             text = f"{seen.value} must not be in the queue"
             yield anomaly(evidence, "Q2", seen.queue, text, sends.get(key), withdrawn.get(key), seen)
@@ -63,12 +64,17 @@ def wrong_leases(evidence: Evidence) -> Iterator[Anomaly]:
     for first, *others in _deliveries(evidence, lambda one: tuple(one.details["token"])):
         if others:
             yield anomaly(evidence, "Q4", first.queue, "two deliveries have one token", first, *others)
-        if first.queue in limits and first.details["attempt"] > limits[first.queue]:
+        if limits.get(first.queue) and first.details["attempt"] > limits[first.queue]:
             yield anomaly(evidence, "Q4", first.queue, f"{first.value} exceeds max_attempts", first)
     for deliveries in _deliveries(evidence, lambda one: one.details["offset"]):
         for before, one in pairwise(deliveries):
             if not one.details["redelivered"] or one.details["attempt"] < before.details["attempt"]:
                 yield anomaly(evidence, "Q4", one.queue, f"a delivery of {one.value} is forgotten", before, one)
+    unmarked: dict[tuple[str, str], QueueEvent] = {}
+    for one in evidence.history.queue_events:
+        is_first = one.action == "receive" and not one.details["redelivered"]
+        if is_first and (before := unmarked.setdefault(one.message, one)) is not one:
+            yield anomaly(evidence, "Q4", one.queue, f"{one.value} has two first deliveries", before, one)
 
 
 def wrong_timers(evidence: Evidence) -> Iterator[Anomaly]:

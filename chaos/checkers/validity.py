@@ -61,6 +61,7 @@ def gates(evidence: Evidence) -> list[Gate]:
         *_bites(evidence),
         *_compactions(evidence.history),
         *_transactions(evidence.history),
+        *_amqp(evidence.history),
         _final_reads(evidence),
         *_drained(evidence),
         _own_values(evidence),
@@ -93,6 +94,13 @@ def _transactions(history: History) -> Iterator[Gate]:
         done = [one.action for one in history.transaction_events if one.ok]
         checked = done.count("commit") if "final" in done else 0
         yield Gate("transactions", checked, 10, f"{checked} committed transactions were compared with the output")
+
+
+def _amqp(history: History) -> Iterator[Gate]:
+    if "amqp" in (history.run.get("workloads") or ()):
+        received = {one.message for one in history.queue_events if one.action == "receive"}
+        count = sum(one.action == "send" and one.ok and one.message in received for one in history.queue_events)
+        yield Gate("amqp", count, IN_WINDOW_MIN, f"AMQP consumers received {count} confirmed messages")
 
 
 def _reads(history: History) -> Gate:

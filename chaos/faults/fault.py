@@ -56,6 +56,7 @@ class Scene:
     rng: random.Random
     clients: dict[str, ClientProgram] = field(default_factory=dict)
     emptying: asyncio.Lock = field(default_factory=asyncio.Lock)
+    amqp_addresses: tuple[str, ...] = ()
 
     @property
     def numbers(self) -> tuple[int, ...]:

@@ -25,7 +25,7 @@ with any other `e` are for people. By function:
     meta          invoke: cmd, id, args    ok: result
     queue         queue, value, action. By action: send (due, or half: "commit" | "rollback"), commit, rollback, ack,
                   cancel (ok: cancelled); with "ok" alone: deliver (worker, partition, offset, token, attempt,
-                  redelivered, timestamp, key or priority), dead, end (left, attempts)
+                  redelivered, timestamp, key or priority), receive (by AMQP: redelivered), dead, end (left, attempts)
     keyed         topic, action. By action: append (offset, key, value; ok: at); with "ok" alone: read (node, from,
                   rows[[off, key, val]], compacted, tombstones, end), end (node, reached)
     txn           action, name. By action: init (id), commit (instance, count); with "ok" alone: read (values),

@@ -8,8 +8,9 @@ import json
 import math
 import random
 import signal
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -24,13 +25,13 @@ from quorumlog.chaos.run import schedule
 from quorumlog.chaos.run.final_reads import read_catalogue, read_replica
 from quorumlog.chaos.run.nemesis import Nemesis
 from quorumlog.chaos.run.setup import serving_cluster, until_whole
-from quorumlog.chaos.workloads import compaction, transactions
+from quorumlog.chaos.workloads import amqp, compaction, transactions
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, Workload
 from quorumlog.chaos.workloads.groups import finish
 from quorumlog.chaos.workloads.producing import send_record
 from quorumlog.chaos.workloads.program import Orders as ClientOrders
 from quorumlog.chaos.workloads.program import Place, Stage, living
-from quorumlog.chaos.workloads.queues import create_queues, drain_queues
+from quorumlog.chaos.workloads.queues import QUEUES, create_queues, drain_queues
 from quorumlog.chaos.workloads.wire import Wire
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.util.clock import monotonic
@@ -42,6 +43,11 @@ WRITE_SECONDS = 30.0
 READ_SECONDS = 30.0
 CATCH_UP_SECONDS = 60.0
 """A group of a whole cluster that has not read everything by then has stopped; members that vanished hold it up."""
+LAST_READS: dict[str, Callable[[Stage, float], Awaitable[None]]] = {
+    "amqp": partial(drain_queues, queues=amqp.QUEUES),
+    "queues": partial(drain_queues, queues=QUEUES),
+    "transactions": transactions.read_output,
+}
 CREATE_SECONDS = 30.0
 LOOK_SECONDS = 0.1
 
@@ -143,6 +149,8 @@ class Run:
                 await client.topics.create(transactions.OUTPUT, partitions=partitions, replicas=self._replicas)
             if "queues" in self._orders.workloads:
                 await create_queues(client, self._replicas)
+            if "amqp" in self._orders.workloads:
+                await asyncio.to_thread(amqp.declare, scene.amqp_addresses[0])
 
     # ----------------------------------------------------------------------------------------------------- the trouble
 
@@ -171,6 +179,7 @@ class Run:
         told = {
             "directory": self._orders.directory,
             "bootstrap": ",".join(node.client_advertised for node in scene.supervisor.nodes),
+            "amqp": ",".join(scene.amqp_addresses),
             "topic": workload.topic,
             "partitions": workload.partitions,
             "rate": workload.rate,
@@ -251,7 +260,7 @@ class Run:
             QuorumlogError: the client's own consumer has given up.
         """
         for workload in self._workloads:
-            if workload.groups or workload.name in ("queues", "transactions"):
+            if workload.groups or workload.name in LAST_READS:
                 orders = ClientOrders(
                     directory=self._orders.directory,
                     bootstrap=tuple(_addresses(scene)),
@@ -262,8 +271,7 @@ class Run:
                     seed=self._rng.getrandbits(32),
                 )
                 if not workload.groups:
-                    last_read = drain_queues if workload.name == "queues" else transactions.read_output
-                    await last_read(Stage(orders), CATCH_UP_SECONDS)
+                    await LAST_READS[workload.name](Stage(orders), CATCH_UP_SECONDS)
                     continue
                 for group in await finish(Stage(orders), CATCH_UP_SECONDS):
                     self._say(f"group {group} has not caught up after {CATCH_UP_SECONDS:g} s")

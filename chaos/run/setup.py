@@ -21,6 +21,7 @@ from quorumlog.util.clock import monotonic
 
 READY_SECONDS = 60.0
 LOOK_SECONDS = 0.1
+AMQP_PORT = 5672
 KAFKA_PORT = 9092
 CLIENT_PORT = 7070
 """Where nodes have an address of their own."""
@@ -45,6 +46,8 @@ class Place(NamedTuple):
     peer_advertised: str
     kafka_address: str
     kafka_advertised: str
+    amqp_address: str
+    amqp_for_clients: str
     within: tuple[str, ...] = ()
 
 
@@ -74,7 +77,8 @@ async def serving_cluster(
                     client_advertised=place.client_advertised,
                     peer_advertised=place.peer_advertised,
                     settings=SETTINGS
-                    | {"kafka_address": place.kafka_address, "kafka_advertised": place.kafka_advertised},
+                    | {"kafka_address": place.kafka_address, "kafka_advertised": place.kafka_advertised}
+                    | {"amqp_address": place.amqp_address, "amqp_remote_guest": True},
                     within=place.within,
                     preload=Preload(library, folder / "preload", folder) if library else None,
                 )
@@ -83,7 +87,8 @@ async def serving_cluster(
         try:
             async with Supervisor(nodes) as supervisor:
                 await _found(nodes, sight)
-                yield Scene(supervisor, between, sight, random.Random(rng.getrandbits(32)))
+                amqp = tuple(place.amqp_for_clients for place in places)
+                yield Scene(supervisor, between, sight, random.Random(rng.getrandbits(32)), amqp_addresses=amqp)
         finally:
             await sight.close()
 
@@ -107,6 +112,7 @@ async def _proxied(count: int, nodes: list[Node], rng: random.Random) -> AsyncIt
             peer = client + PEER_PORT_DISTANCE
             for_clients = await proxy.listen(number, ("127.0.0.1", client), for_clients=True)
             for_kafka = await proxy.listen(number, ("127.0.0.1", client + count), for_clients=True)
+            for_amqp = await proxy.listen(number, ("127.0.0.1", peer + count), for_clients=True)
             for_peers = await proxy.listen(number, ("127.0.0.1", peer))
             places.append(
                 Place(
@@ -116,6 +122,8 @@ async def _proxied(count: int, nodes: list[Node], rng: random.Random) -> AsyncIt
                     peer_advertised=f"127.0.0.1:{for_peers}",
                     kafka_address=f"127.0.0.1:{client + count}",
                     kafka_advertised=f"127.0.0.1:{for_kafka}",
+                    amqp_address=f"127.0.0.1:{peer + count}",
+                    amqp_for_clients=f"127.0.0.1:{for_amqp}",
                 )
             )
         yield proxy, places
@@ -130,7 +138,10 @@ async def _separate(count: int, _: list[Node], __: random.Random) -> AsyncIterat
             peer_address = namespaces.address(number, CLIENT_PORT + PEER_PORT_DISTANCE)
             client_address = namespaces.address(number, CLIENT_PORT)
             kafka, within = namespaces.address(number, KAFKA_PORT), namespaces.within(number)
-            places.append(Place(client_address, peer_address, client_address, peer_address, kafka, kafka, within))
+            amqp = namespaces.address(number, AMQP_PORT)
+            places.append(
+                Place(client_address, peer_address, client_address, peer_address, kafka, kafka, amqp, amqp, within)
+            )
         yield namespaces, places
 
 

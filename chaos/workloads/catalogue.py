@@ -47,6 +47,7 @@ WORKLOADS: dict[str, Workload] = {
         Workload("short", "quorumlog.chaos.workloads.log", "recent", 4, 100.0, kept_bytes=30_000),
         Workload("large", "quorumlog.chaos.workloads.log", "large", 2, 4.0, padding=700_000),
         Workload("kafka", "quorumlog.chaos.workloads.kafka", "events", 4, 200.0),
+        Workload("amqp", "quorumlog.chaos.workloads.amqp", "mail", 2, 100.0),
         Workload("compaction", "quorumlog.chaos.workloads.compaction", "changes", 2, 60.0),
         Workload("transactions", "quorumlog.chaos.workloads.transactions", "originals", 3, 60.0),
         Workload("queues", "quorumlog.chaos.workloads.queues", "jobs", 2, 100.0),

@@ -41,6 +41,8 @@ class Orders:
     seed: int
     life: int = 1
     twin_of: int = 0
+    amqp: tuple[str, ...] = ()
+    """The AMQP addresses of all nodes."""
 
     @property
     def name(self) -> str:
@@ -160,6 +162,7 @@ def run(what: str, play: Callable[[Stage], Coroutine[Any, Any, None]]) -> int:
     parser = argparse.ArgumentParser(description=what)
     parser.add_argument("--directory", type=Path, required=True, help="folder of the run")
     parser.add_argument("--bootstrap", required=True, help="client addresses of all nodes, from number 1 on")
+    parser.add_argument("--amqp", type=lambda text: tuple(text.split(",")), default=(), help="their AMQP addresses")
     parser.add_argument("--topic", required=True)
     parser.add_argument("--partitions", type=int, required=True)
     parser.add_argument("--rate", type=float, required=True, help="operations per second")

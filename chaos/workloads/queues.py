@@ -53,7 +53,7 @@ async def play(stage: Stage) -> None:
         for number in range(SENDERS):
             group.create_task(_send(stage, client, f"{name}-sender-{number}", rate * 0.2 / SENDERS))
         for number, queue in enumerate(QUEUES * 2):
-            group.create_task(_work(stage, client, f"{name}-worker-{number}", queue, failures=0.2))
+            group.create_task(work(stage, client, f"{name}-worker-{number}", queue, failures=0.2))
 
 
 @contextmanager
@@ -101,7 +101,8 @@ async def _send(stage: Stage, client: aio.Client, name: str, rate: float) -> Non
         await producer.close(timeout=OPERATION_SECONDS)
 
 
-async def _work(stage: Stage, client: aio.Client, name: str, queue: str, *, failures: float) -> None:
+async def work(stage: Stage, client: aio.Client, name: str, queue: str, *, failures: float) -> None:
+    """Run a worker until it is time to end. It fails that share of its jobs."""
     rng, worker = stage.rng(name), client.worker(queue, prefetch=PREFETCH)
 
     async def handle_jobs(number: int) -> None:
@@ -135,13 +136,13 @@ def _details(job: Job) -> dict[str, Any]:
     return details | {"priority": int(dict(job.headers).get(PRIORITY) or 0)}
 
 
-async def drain_queues(stage: Stage, seconds: float) -> None:
+async def drain_queues(stage: Stage, seconds: float, queues: tuple[str, ...]) -> None:
     """Ack all that is left, then record what each queue still holds, and the dead letters. Raises QuorumlogError."""
     left, deadline = {}, monotonic() + seconds
     async with aio.connect(list(stage.orders.bootstrap), client_id="chaos") as client:
-        workers = asyncio.gather(*(_work(stage, client, f"last-{queue}", queue, failures=0) for queue in QUEUES))
+        workers = asyncio.gather(*(work(stage, client, f"last-{queue}", queue, failures=0) for queue in queues))
         try:
-            for queue in QUEUES:
+            for queue in queues:
                 while True:
                     left[queue] = (await client.queues.describe(queue)).delayed + len(await client.queues.peek(queue))
                     if not left[queue] or monotonic() > deadline:
@@ -151,12 +152,13 @@ async def drain_queues(stage: Stage, seconds: float) -> None:
             stage.stopping.set()
             with suppress(TimeoutError):
                 await asyncio.wait_for(workers, seconds)
-        with closing(Recorder(stage.orders.directory, "last-queues")) as recorder:
-            for letter in await client.queues.peek(DEAD, limit=1 << 30):
+        with closing(Recorder(stage.orders.directory, f"last-{stage.orders.name}-queues")) as recorder:
+            for letter in await client.queues.peek(DEAD, limit=1 << 30) if queues == QUEUES else ():
                 origin, value = dict(letter.headers)[DEAD_QUEUE] or b"", letter.value or b""
                 recorder.tell("queue", action="dead", queue=origin.decode(), value=value.decode())
-            for queue in QUEUES:
-                recorder.tell("queue", action="end", queue=queue, value="", left=left[queue], attempts=MAX_ATTEMPTS)
+            for queue in queues:
+                attempts = (await client.queues.describe(queue)).max_attempts
+                recorder.tell("queue", action="end", queue=queue, value="", left=left[queue], attempts=attempts)
 
 
 if __name__ == "__main__":
