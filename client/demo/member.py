@@ -17,6 +17,8 @@ from quorumlog.records import Record
 from quorumlog.util.clock import monotonic
 
 OPEN_SECONDS = 30.0
+SESSION_SECONDS = 12.0
+"""A member that leaves during an election may keep its partitions this long. The demo must outwait that."""
 POLL_SECONDS = 0.25
 REPORT_SECONDS = 0.5
 TOP = 5
@@ -28,7 +30,10 @@ async def run(bootstrap: str, topic: str, group: str, folder: Path, member: int)
     windows = Windows()
     consumed = 0
     with consumed_path(folder, member).open("a") as out:
-        async with aio.connect(bootstrap) as client, client.consumer(topic, group=group) as consumer:
+        async with (
+            aio.connect(bootstrap) as client,
+            client.consumer(topic, group=group, session_timeout=SESSION_SECONDS) as consumer,
+        ):
             # By itself first: the short wait of a poll is not for finding the topic and the group.
             await consumer.open(timeout=OPEN_SECONDS)
             next_report = monotonic()

@@ -34,10 +34,11 @@ JOIN_AT = 13.0
 RESTART_AT = 17.0
 LEAVE_AT = 21.0
 END_AT = 27.0
-"""Seconds after the producers have begun."""
+"""Seconds after all clients have begun to work."""
 
 POLL_SECONDS = 0.1
 ELECTION_SECONDS = 15.0
+START_SECONDS = 30.0
 DRAIN_SECONDS = 30.0
 REVIVAL_SECONDS = 5.0
 RECORDS_MIN = 20_000
@@ -133,13 +134,15 @@ class Story:
             await self._join()
         for number in range(1, WORKERS + 1):
             await self._start_worker(number)
-        self._begin = monotonic()
         first, second, publisher = names = [child.name for child in self._producers]
         self._screen.event(
             f"a {first} and a {second} send samples of this machine's processes to {PARTITIONS} partitions; a group of "
             f"{MEMBERS} aggregates them"
         )
         self._screen.event(f"a {publisher} sends jobs to a queue; {WORKERS} workers share them")
+        deadline = monotonic() + START_SECONDS
+        await self._while(lambda: not self._all_work() and monotonic() < deadline)
+        self._begin = monotonic()
         await self._until(KILL_AT)
         kill = await self._kill_leader(client)
         await self._until(JOIN_AT)
@@ -217,6 +220,10 @@ class Story:
             self._watch()
             await asyncio.sleep(POLL_SECONDS)
 
+    def _all_work(self) -> bool:
+        sending = all(child.last.get("acked") for child in self._producers)
+        return sending and all(child.last.get("partitions") for child in self._members)
+
     def _watch(self) -> None:
         for child in [*self._producers, *self._members, *self._workers]:
             child.check()
@@ -225,7 +232,8 @@ class Story:
     def _update(self) -> None:
         members = sorted([*self._members, *self._left], key=lambda child: child.name)
         jobs = sum(child.last.get("done", 0) for child in self._workers)
-        self._screen.update([child.last for child in self._producers], [child.last for child in members], jobs)
+        if self._begin:
+            self._screen.update([child.last for child in self._producers], [child.last for child in members], jobs)
 
     # -- the turns of the story
 
