@@ -106,7 +106,9 @@ class Routes:
                     names[binding.destination] = None
             if not matched and exchange.definition.HasField("alternate"):
                 pending.append(exchange.definition.alternate)
-        return targets + [target for name in names if (target := self.queue(vhost, name) or self._reply_address(name))]
+        targets += [target for name in names if (target := self.queue(vhost, name) or self._reply_address(name))]
+        # Queues that are attached to one topic share its records.
+        return targets if len(targets) < 2 else list({one.topic_id or one.name: one for one in targets}.values())
 
     def _topics(self, keys: list[bytes]) -> list[Target]:
         topics = (self._catalogue.topic(to_text(key)) for key in dict.fromkeys(keys))

@@ -183,9 +183,11 @@ class AmqpSession:
         return counts.messages
 
     def route(self, message: Message, keys: list[bytes], received_at: float) -> list[Target] | None:
-        """A message's targets. None if it has none, but that may be out of date: `sync`, then ask again."""
+        """A message's targets. None if they may be out of date: `sync`, then ask again."""
         name = to_text(message.exchange)
         self._authorize("amqp_publish", name)
+        if not self._cluster.may_route(received_at):
+            return None
         exchange = self._catalogue.amqp.exchanges.get((self.vhost, name))
         if exchange is not None and exchange.definition.internal:
             raise AmqpError(
@@ -195,7 +197,7 @@ class AmqpSession:
             return targets
         # A new binding waits for this node. A queue or topic that was made through another protocol does not.
         by_bindings = exchange is not None and name not in ("", TOPICS_EXCHANGE)
-        if self._cluster.synced_at < received_at - (PROPAGATION_SECONDS if by_bindings else 0):
+        if not by_bindings and self._cluster.synced_at < received_at:
             return None
         if exchange is None:
             raise not_found("exchange", self.vhost, name)

@@ -58,6 +58,17 @@ def test_a_partitioned_topic_is_written_and_read(site, cluster):
         channel.basic_publish("ql.topics", "__groups", b"", mandatory=True)
 
 
+def test_two_bound_queues_on_one_topic_get_one_copy_each(site, cluster):
+    channel, topic, queues = site.channel(), cluster.topic(1), [site.name(site.queues) for _ in range(2)]
+    exchange = site.exchange(channel, "fanout")
+    for queue in queues:
+        cluster.native.queues.create(queue, topic=topic, dead_letters=None)
+        channel.queue_bind(queue, exchange)
+    channel.basic_publish(exchange, "", b"once")
+    for queue in queues:
+        holds(channel, queue, [b"once"])
+
+
 def test_alternate_exchanges_cycles_and_copies(site):
     channel = site.channel()
     rest, inner = site.exchange(channel, "fanout"), site.exchange(channel, "topic", internal=True)

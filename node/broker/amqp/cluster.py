@@ -83,6 +83,16 @@ class Cluster:
         """Whether a node was heard lately."""
         return node_id == self.node_id or self.liveness.is_alive(node_id)
 
+    def may_route(self, received_at: float) -> bool:
+        """Whether the catalogue has the topology changes that were answered before that time.
+
+        A change stops waiting for a silent node after PROPAGATION_SECONDS, so a sync is good for only that long.
+        It is renewed early, so that a busy publisher never waits for it.
+        """
+        if self.synced_at < received_at - PROPAGATION_SECONDS / 2 and not self._syncing:
+            self._join_sync(lambda _: None)
+        return self.synced_at >= received_at - PROPAGATION_SECONDS
+
     async def try_sync(self, since: float) -> bool:
         """Catch up with the changes committed before `since`. All who wait share one request."""
         while self.synced_at < since:

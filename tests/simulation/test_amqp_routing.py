@@ -1,0 +1,29 @@
+"""A confirmed message is in every queue that was bound before it was published."""
+
+import pytest
+
+from quorumlog.node.listeners.amqp.codec import Method
+from tests.simulation.scenes import isolate
+from tests.simulation.test_amqp import with_queue
+
+
+def bind(client, queue):
+    assert client.call(Method.QUEUE_BIND, queue, "amq.fanout", b"", False, b"").name == "Queue.BindOk"
+
+
+@pytest.mark.parametrize("queue", ["added", "t"])
+def test_a_node_that_missed_a_change_does_not_route_by_the_old_topology(queue):
+    world, writer, admin = with_queue()
+    bind(admin, "t")
+    writer.call(Method.CONFIRM_SELECT, False)
+    isolate(world, writer.node)
+    admin.call(Method.QUEUE_DELETE, queue, False, False, False)
+    admin.declare(queue)
+    bind(admin, queue)
+    writer.publish(b"a", b"b", exchange=b"amq.fanout")
+    world.run(0.5)
+    world.cut.clear()
+    world.run_until(lambda: len(writer.confirmed) == 2, 20, "no confirms")
+    assert admin.declare(queue).message_count == 2
+    admin.consume(queue)
+    assert admin.bodies(2) == [b"a", b"b"]
