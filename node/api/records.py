@@ -8,10 +8,10 @@ from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS, produce_lim
 from quorumlog.node.broker.handlers.partition_reader import epoch_end
 from quorumlog.node.broker.handlers.produce import PRESSURE_MAX
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.replica.leader_epochs import kafka_epoch, term_of
+from quorumlog.node.replica.leader_epochs import epoch_at, kafka_epoch, term_of
 from quorumlog.proto import client_pb2 as pb
 
-__all__ = ["OPEN_LIMITS", "is_throttling", "kafka_epoch_end", "produce_limits", "requires_keys"]
+__all__ = ["OPEN_LIMITS", "is_throttling", "kafka_epoch_at", "kafka_epoch_end", "produce_limits", "requires_keys"]
 
 
 def is_throttling(api: ClientApi, context: RequestContext) -> bool:
@@ -23,6 +23,15 @@ def requires_keys(api: ClientApi, context: RequestContext, topic: str) -> bool:
     """Whether a topic is compacted, and so refuses records without a key."""
     found = api.admit(context, "produce").catalogue.topic(topic)
     return found is not None and is_compacted(found.configs)
+
+
+def kafka_epoch_at(api: ClientApi, context: RequestContext, listed: pb.ListedOffset) -> int:
+    """Return the Kafka epoch of the record at a result of `list_offsets`, or -1 if it is unknown."""
+    with api.serving(context, "list_offsets") as broker:
+        found = broker.router.find(listed.topic_id, "", listed.partition)
+        if isinstance(found, pb.Error) or found.replica is None or not found.replica.leads:
+            return -1
+        return epoch_at(listed.offset, found.replica)
 
 
 def kafka_epoch_end(

@@ -3,6 +3,7 @@
 After `cluster recover` the upper bits of a term hold the time and the node, which needs 54 bits.
 """
 
+from bisect import bisect_right
 from typing import Final
 
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
@@ -19,6 +20,15 @@ def kafka_epoch(term: int) -> int:
         return term
     era, elections = divmod(term, RECOVERED_TERMS)
     return min(RECOVERED_TERMS + max(0, era // _ERAS_PER_SECOND - _FIRST_SECOND) + elections, _EPOCH_MAX)
+
+
+def epoch_at(offset: int, leader: Replica) -> int:
+    """Return the Kafka epoch of the record at an offset; the current one at the end of the log; -1 if unknown."""
+    log = leader.log
+    if offset < log.first_offset:  # compacted records can be older than the epoch table
+        return -1
+    terms = range(leader.raft.term)
+    return kafka_epoch(bisect_right(terms, offset, key=lambda term: (log.epoch_end_offset(term) or (0, 0))[1]))
 
 
 def term_of(epoch: int, replica: Replica) -> int:

@@ -1,6 +1,7 @@
 """Producing and fetching with real clients, and across protocols. The expected values are Apache Kafka's."""
 
 import asyncio
+from contextlib import closing
 
 import aiokafka
 import confluent_kafka as ck
@@ -135,6 +136,19 @@ def test_offsets_by_time(cluster):
     assert [listed(cluster, topic, spec) for spec in specs] == [(4, -1), (6, -1), (5, 5000)]
 
 
+def test_a_consumer_that_rewinds_to_an_earlier_leader_epoch_can_commit(cluster):
+    topic = cluster.topic()
+    for at in (1000, 2000):
+        cluster.send(topic, [{"value": b"x", "timestamp": at}], enable_idempotence=True)
+        cluster.native.cluster.transfer(topic, 0, cluster.leaders(topic)[0] % 3 + 1)
+    with closing(cluster.consumer()) as consumer:
+        found = [consumer.offsets_for_times([ck.TopicPartition(topic, 0, at)], WAIT)[0] for at in (1000, 2000)]
+        consumer.assign(found[:1])
+        consumer.commit(offsets=found[:1], asynchronous=False)
+        assert [one.leader_epoch() for one in consumer.consume(2, WAIT)] == [one.leader_epoch for one in found]
+        assert consumer.commit(asynchronous=False)[0].offset == 2
+
+
 def test_log_append_time_replaces_the_producers(cluster):
     topic = cluster.topic(message_timestamp_type="LogAppendTime")
     (sent,) = cluster.send(topic, [{"value": b"x", "timestamp": 5}])
@@ -168,7 +182,7 @@ def test_idempotence(cluster):
     with cluster.wire(topic) as wire:
         who = wire.call("InitProducerId", 4)["producer_id"]
         for value, epoch, sequence, expected in [
-            (b"x", 0, 1, (Code.UNKNOWN_PRODUCER_ID, -1)),
+            (b"x", 0, 1, (Code.OUT_OF_ORDER_SEQUENCE_NUMBER, -1)),
             (b"a", 0, 0, (0, 0)),
             (b"b", 0, 1, (0, 1)),
             (b"a", 0, 0, (0, 0)),
@@ -179,6 +193,14 @@ def test_idempotence(cluster):
             assert produce(wire, topic, batch_of(value, (who, epoch, sequence))) == expected
     assert values(cluster.read(topic)) == [b"a", b"b", b"c"]
     assert listed(cluster, topic, OffsetSpec.for_timestamp(1000)) == (0, 5000), "the node finds the largest timestamp"
+
+
+def test_librdkafka_is_told_that_its_producer_id_is_unknown(cluster):
+    topic = cluster.topic()
+    with cluster.wire(topic) as wire:
+        wire.call("ApiVersions", 3, client_software_name="librdkafka", client_software_version="2")
+        who = wire.call("InitProducerId", 4)["producer_id"]
+        assert produce(wire, topic, batch_of(b"x", (who, 0, 1))) == (Code.UNKNOWN_PRODUCER_ID, -1)
 
 
 def test_fetch_errors(cluster):

@@ -92,6 +92,11 @@ class Call:
         """The client's IP address."""
         return self.connection.link.host
 
+    @property
+    def from_librdkafka(self) -> bool:
+        """Whether the client is built on librdkafka, which handles some errors unlike other clients."""
+        return any(name in self.connection.client_software for name in ("rdkafka", "confluent-kafka"))
+
     def brokers(self, grace_seconds: float = 0.0) -> dict[int, Endpoint]:
         """The live nodes, with their addresses for the listener that this client came through."""
         return live_endpoints(self.api, self.context, grace_seconds)

@@ -51,7 +51,7 @@ def _offset_fetch(call: Call) -> None:
     def fetch(name: str, done: Callable[[Message], None]) -> None:
         def fetched(result: OffsetsResult) -> None:
             offsets = result.offsets
-            if result.error == GroupError.NOT_COORDINATOR and wanted[name] and _is_librdkafka(call):
+            if result.error == GroupError.NOT_COORDINATOR and wanted[name] and call.from_librdkafka:
                 # It would not ask again, and never start these partitions. After a disconnect it does.
                 raise ProtocolError("the group's coordinator has moved; the client will reconnect")
             if result.error:  # aiokafka ignores the group's error, and would reset its position
@@ -72,10 +72,6 @@ def _offset_fetch(call: Call) -> None:
         for_each(call, wanted, fetch, answer)
     else:
         fetch(call.request["group_id"], call.reply)
-
-
-def _is_librdkafka(call: Call) -> bool:
-    return any(name in call.connection.client_software for name in ("rdkafka", "confluent-kafka"))
 
 
 def _row(call: Call, offset: Offset, error: int) -> Message:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from quorumlog.node.api.records import kafka_epoch_end
+from quorumlog.node.api.records import kafka_epoch_at, kafka_epoch_end
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code
@@ -53,8 +53,9 @@ def _look_up(name: str, index: str, describe: Callable[[Call, Message, pb.Listed
     call.api.list_offsets(call.context, request, call.then(lambda response: call.run(respond(response))))
 
 
-def _offset(_: Call, wanted: Message, listed: pb.ListedOffset) -> Message:
-    position = {"offset": listed.offset, "leader_epoch": kafka_epoch(listed.leader_epoch)}
+def _offset(call: Call, wanted: Message, listed: pb.ListedOffset) -> Message:
+    # The record's epoch, not the leader's: librdkafka orders positions by epoch, and commits only later ones.
+    position = {"offset": listed.offset, "leader_epoch": kafka_epoch_at(call.api, call.context, listed)}
     if wanted["timestamp"] in (_LATEST, _EARLIEST):
         return position
     return position | {"timestamp": listed.timestamp_ms} if listed.found else {}

@@ -106,6 +106,10 @@ class _Produce:
 
     def _fail(self, response: Message, error: pb.Error) -> None:
         code = code_of(error)
+        if code == Code.UNKNOWN_PRODUCER_ID and not self._call.from_librdkafka:
+            # Java would retry until its delivery timeout. A log start offset ends that, but lets clients reuse
+            # sequences within an epoch. This code makes them start a new epoch.
+            code = Code.OUT_OF_ORDER_SEQUENCE_NUMBER
         response.update(error_code=_PRODUCE_CODES.get(code, code), error_message=text_of(error))
         if not self._call.request["acks"]:  # only this makes such a producer refresh its metadata
             self._call.connection.link.close(f"a produce with acks=0 failed: {text_of(error)}")
