@@ -163,7 +163,8 @@ class Dispatcher:
             with suppress(NotLoaded):
                 if step is not None:
                     step()
-        self._seen_end = self.log.end
+        if not (self.workers.waiting and self._window_full):  # waiting for our own commit must not expire a message
+            self._seen_end = self.log.end
         self._report_open()
         self._commit()
 
@@ -236,7 +237,7 @@ class Dispatcher:
                     table.take(message)
                     table.kill(message, "expired")
                     continue
-                if self.backlogs.taken - self._committed_taken >= self._window:
+                if self._window_full:
                     self._commit_at = -inf
                     return False
                 record, _ = self.log.read(message.offset)
@@ -256,6 +257,10 @@ class Dispatcher:
                 if worker.wants_more:
                     waiting[worker] = None
         return True
+
+    @property
+    def _window_full(self) -> bool:
+        return self.backlogs.taken - self._committed_taken >= self._window
 
     @property
     def table_full(self) -> bool:

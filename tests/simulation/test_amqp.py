@@ -51,6 +51,17 @@ def test_confirms_and_close_ok_wait_for_the_commit_and_connections_share_a_batch
     assert values_on(world, leader(world)) == NUMBERS
 
 
+def test_a_ttl_of_zero_drops_only_what_no_consumer_waits_for():
+    world, writer, reader = with_queue(arguments={"x-message-ttl": 0})
+    writer.publish(b"too early")
+    world.run(1.5)
+    reader.consume(prefetch=2)
+    world.run(0.2)
+    writer.publish(*NUMBERS[:3])
+    world.run(0.5)
+    assert (reader.bodies(0), writer.declare(passive=True).message_count) == (NUMBERS[:2], 0)
+
+
 def lose_relay_packets(world, rng):
     send = world.send
 
