@@ -209,6 +209,15 @@ def test_used_up_epochs_and_an_expired_id_get_new_producer_ids(world, monkeypatc
     assert Producer(world).identity.producer_id > producer.identity.producer_id
 
 
+def test_a_delayed_batch_is_refused_in_a_transaction(world):
+    producer, request = Producer(world), pb.ProduceRequest()
+    producer.add(0)
+    rows = pb.Rows(records=[pb.Record(value=b"x")], transaction=producer.identity)
+    request.batches.add(topic="t", delayed=pb.DelayedBatch(rows=rows, delay_ms=[1]))
+    error = answer(world, start(leader(world), lambda one: one.producing.produce, request)).error
+    assert (error.code, error.outcome) == (pb.INVALID_REQUEST, pb.NOT_APPENDED)
+
+
 def test_a_deleted_topic_does_not_hold_a_transaction_up(world):
     producer = Producer(world)
     producer.write(b"a")
