@@ -138,6 +138,7 @@ class DevCluster:
         self._first_ports = {"kafka": kafka_port, "amqp": amqp_port}
         self._usual_ports = port is None
         self._addresses: dict[str, list[str]] = {}
+        """Of the listeners that the cluster's feature level allows."""
         self._ready = False
         self._data = Path(tempfile.mkdtemp(prefix="quorumlog-dev-")) if data is None else data.resolve()
         self._nodes = _kept_nodes(self._data, nodes, port) or [
@@ -173,13 +174,11 @@ class DevCluster:
                 self._say(f"node {node.node_id} pid {node.process.pid} {node.client_address}")
             if members := await self._until_ready(stopping):
                 self._ready = True
-                for listener, (name, port) in PROTOCOLS.items():
+                for listener in PROTOCOLS:
                     if addresses := self._addresses.get(listener):
                         self._say(f"{listener} {','.join(addresses)}")
                     else:
-                        self._advise(
-                            f"{name} is off: it needs --{listener}-port {port}, and `quorumlog cluster upgrade`"
-                        )
+                        self._advise(self._why_off(listener))
                 self._say(f"ready {','.join(node.client_address for node in self._nodes if node.node_id in members)}")
                 self._advise_of_changes(members)
                 if self._temporary:
@@ -212,6 +211,15 @@ class DevCluster:
             if saved.get(node) != f"localhost:{port}":
                 node.new_ports[listener] = port
         return ports
+
+    def _why_off(self, listener: str) -> str:
+        """Name the steps that a folder of release 0.1 still needs."""
+        (name, port), steps = PROTOCOLS[listener], []
+        if listener not in self._addresses:
+            steps.append(f"run `quorumlog cluster upgrade -b {self._nodes[0].client_address}`")
+        if not any(getattr(load_config(node.config, {}), f"{listener}_address") for node in self._nodes):
+            steps.append(f"restart with --{listener}-port {port}")
+        return f"{name} is off: {', then '.join(steps)}"
 
     def _advise_of_changes(self, members: set[int]) -> None:
         """Tell where the nodes here are not the members of their cluster."""
@@ -273,7 +281,8 @@ class DevCluster:
                 upgraded = [one for one in serving.values() if one.feature_level >= FeatureLevel.KAFKA]
                 known = {(n.node_id, n.endpoints.get("kafka", "")) for one in upgraded for n in one.nodes}
                 if all(address and kafka[node_id] in ("", address) for node_id, address in known if node_id in kafka):
-                    self._addresses["kafka"] = [address for node_id, address in sorted(known) if node_id in kafka]
+                    if upgraded:
+                        self._addresses["kafka"] = [address for node_id, address in sorted(known) if node_id in kafka]
                     if all(one.feature_level >= FeatureLevel.AMQP for one in serving.values()):
                         amqp = [one.amqp_address for one in configs if one.amqp_address and one.node_id in members]
                         self._addresses["amqp"] = [address.replace("localhost:", "127.0.0.1:") for address in amqp]
