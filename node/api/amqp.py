@@ -203,9 +203,9 @@ class AmqpSession:
             raise not_found("exchange", self.vhost, name)
         return []
 
-    async def sync(self) -> None:
-        """Catch up with the topology."""
-        await self._cluster.sync()
+    async def sync(self, since: float) -> None:
+        """Catch up with the topology as of that time."""
+        await self._cluster.sync(since)
 
     def publish(self, targets: list[Target], record: pb.Record, channel: int, done: Reply[pb.Error | None]) -> None:
         """Store a record in the targets that `route` gave. `done` is called later, after the commits."""

@@ -27,3 +27,17 @@ def test_a_node_that_missed_a_change_does_not_route_by_the_old_topology(queue):
     assert admin.declare(queue).message_count == 2
     admin.consume(queue)
     assert admin.bodies(2) == [b"a", b"b"]
+
+
+def test_slow_metadata_answers_delay_a_publish_but_do_not_fail_it(monkeypatch):
+    world, *clients = with_queue()
+    writer = next(client for client in clients if not client.broker.cluster.decides)
+    answer = writer.broker.cluster.on_forwarded_result
+    monkeypatch.setattr(
+        writer.broker.cluster, "on_forwarded_result", lambda result: writer.call_later(2, lambda: answer(result))
+    )
+    writer.call(Method.CONFIRM_SELECT, False)
+    world.run(1.5)
+    writer.publish(b"a")
+    world.run_until(lambda: bool(writer.confirmed), 15, "no confirm")
+    assert writer.declare().message_count == 1

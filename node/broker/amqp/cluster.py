@@ -18,7 +18,7 @@ from quorumlog.node.amqp.routing import Queue, Routes
 from quorumlog.node.amqp.tasks import Callback, Task
 from quorumlog.node.broker.amqp.relay import Relay
 from quorumlog.node.broker.core.liveness import Liveness
-from quorumlog.node.broker.core.metadata_group import MetadataGroup
+from quorumlog.node.broker.core.metadata_group import CATCH_UP_SECONDS, MetadataGroup
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.catalogue import Catalogue
@@ -30,6 +30,8 @@ from quorumlog.proto.relay_pb2 import Request, Response
 
 TIMEOUT_SECONDS: Final = 30.0
 """How long an operation waits for a leader."""
+SYNC_SECONDS: Final = 10.0
+"""For one attempt at a sync that a client needs. An overloaded cluster may take seconds to answer."""
 PROPAGATION_SECONDS: Final = 1.0
 """How long a topology change waits for each live node to apply it."""
 
@@ -61,7 +63,8 @@ class Cluster:
     rng: random.Random
     synced_at: float = -inf
     """The catalogue has every change that was committed before this time."""
-    _syncing: list[Callable[[bool], None]] = field(default_factory=list)
+    _syncing: dict[float, list[Callable[[bool], None]]] = field(default_factory=dict)
+    """Who waits for each running sync, by its timeout."""
 
     def later(self, seconds: float, action: Callable[[], None]) -> Timer:
         """Set a timer."""
@@ -90,34 +93,33 @@ class Cluster:
         It is renewed early, so that a busy publisher never waits for it.
         """
         if self.synced_at < received_at - PROPAGATION_SECONDS / 2 and not self._syncing:
-            self._join_sync(lambda _: None)
+            self._join_sync(SYNC_SECONDS, lambda _: None)
         return self.synced_at >= received_at - PROPAGATION_SECONDS
 
-    async def try_sync(self, since: float) -> bool:
+    async def try_sync(self, since: float, timeout: float = CATCH_UP_SECONDS) -> bool:
         """Catch up with the changes committed before `since`. All who wait share one request."""
         while self.synced_at < since:
-            if not await Callback(self._join_sync):
+            if not await Callback[bool](partial(self._join_sync, timeout)):
                 return False
         return True
 
-    async def sync(self) -> None:
-        """Catch up, as is needed before saying that something does not exist. Raises AmqpError."""
+    async def sync(self, since: float = inf) -> None:
+        """Catch up with the changes committed before `since`, by default now. Raises AmqpError."""
         began = self.clock.now()
-        while not await self.try_sync(began):
+        while not await self.try_sync(min(since, began), SYNC_SECONDS):
             if self.clock.now() > began + TIMEOUT_SECONDS:
                 raise unavailable("the cluster metadata")
             await self.sleep(0.1)
 
-    def _join_sync(self, done: Callable[[bool], None]) -> None:
-        self._syncing.append(done)
-        if len(self._syncing) == 1:
-            self.metadata.catch_up(partial(self._on_synced, self.clock.now()))
+    def _join_sync(self, timeout: float, done: Callable[[bool], None]) -> None:
+        self._syncing.setdefault(timeout, []).append(done)
+        if len(self._syncing[timeout]) == 1:
+            self.metadata.catch_up(partial(self._on_synced, timeout, self.clock.now()), timeout)
 
-    def _on_synced(self, began: float, up_to_date: bool) -> None:
+    def _on_synced(self, timeout: float, began: float, up_to_date: bool) -> None:
         if up_to_date:
-            self.synced_at = began
-        waiting, self._syncing = self._syncing, []
-        for done in waiting:
+            self.synced_at = max(self.synced_at, began)
+        for done in self._syncing.pop(timeout):
             done(up_to_date)
 
     async def change(self, request: AmqpRequest) -> None:

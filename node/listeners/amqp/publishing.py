@@ -54,7 +54,7 @@ class Publishing:
         self._client.add_pending(size_bytes := len(message.body))
         try:
             while (targets := self._client.session.route(message, keys, since)) is None:
-                await self._client.session.sync()
+                await self._client.session.sync(since)
         finally:
             self._client.add_pending(-size_bytes)
         if self._accept(message, targets, mandatory):
