@@ -151,7 +151,7 @@ def test_a_part_of_the_package_that_is_missing_is_a_bug(monkeypatch: pytest.Monk
         (["bench", "failover", "-b", "a:1"], "its own temporary cluster", "leave -b/--bootstrap out"),
         (["bench", "produce", "-p", "99999999999"], "-p/--partitions: '99999999999' is not", "see"),
         (["topic", "create", "x", "-c", "k"], "'k' is not key=value", "see quorumlog topic create --help"),
-        (["topic", "alter", "x"], "nothing to change", "give -c KEY=VALUE or --reset KEY"),
+        (["topic", "alter", "x"], "nothing to change", "give -c KEY=VALUE, --reset KEY or"),
         (["consume", "x", "-g", "g", "-o", "5"], "a group assigns partitions", "quorumlog group reset"),
         (["consume", "x", "--until", "start"], "--until start would consume nothing", "--until end"),
         (["consume", "x", "--format", "%q"], "--format has %q", "use %k"),

@@ -1,4 +1,4 @@
-"""What is told of partitions that nobody leads, and what to do about it."""
+"""What is told of partitions that no leader for, and what to do about it."""
 
 import asyncio
 import json
@@ -38,7 +38,7 @@ async def presence(connection: Connection, seconds: float) -> None:
 def hint_of(
     *, leaderless: int = 1, down: tuple[int, ...] = (), silent: tuple[int, ...] = (), waited_seconds: float = 0.0
 ) -> tuple[str, str]:
-    """Message and hint for a topic of which nobody leads the first partitions; they have their replicas on the nodes 1
+    """Message and hint for a topic of which no leader for the first partitions; they have their replicas on the nodes 1
     to 3 of four."""
     told: list[Wait] = []
     cluster = Cluster([address_of(1)], "test", random.Random(0), told.append)
@@ -61,9 +61,9 @@ def hint_of(
 
 
 def test_without_a_node_that_is_down_an_election_is_under_way() -> None:
-    assert hint_of() == ("nobody leads orders[0]", ELECTION)
-    assert hint_of(down=(4,)) == ("nobody leads orders[0]", ELECTION)
-    assert hint_of(leaderless=5) == ("nobody leads orders[0], orders[1], orders[2] and 2 more", ELECTION)
+    assert hint_of() == ("no leader for orders[0]", ELECTION)
+    assert hint_of(down=(4,)) == ("no leader for orders[0]", ELECTION)
+    assert hint_of(leaderless=5) == ("no leader for orders[0], orders[1], orders[2] and 2 more", ELECTION)
 
 
 def test_what_lasts_longer_than_any_election_is_not_called_one() -> None:
@@ -72,17 +72,17 @@ def test_what_lasts_longer_than_any_election_is_not_called_one() -> None:
 
 def test_nodes_that_are_down_are_named() -> None:
     fix = "start the nodes that are down (2, 3): a majority of the replicas must run"
-    assert hint_of(down=(2, 3)) == ("nobody leads orders[0]", fix)
-    assert hint_of(down=(3,), silent=(2,)) == ("nobody leads orders[0]", fix)
+    assert hint_of(down=(2, 3)) == ("no leader for orders[0]", fix)
+    assert hint_of(down=(3,), silent=(2,)) == ("no leader for orders[0]", fix)
 
 
 def test_the_same_wait_is_told_again_when_there_is_something_else_to_do(capsys: pytest.CaptureFixture[str]) -> None:
     waiting = Waiting()
     for hint in (ELECTION, ELECTION, "start the nodes that are down (2)", ELECTION):
-        waiting(Wait(NoLeader("nobody leads orders[0]", hint=hint), 2.0, hopeless=False))
+        waiting(Wait(NoLeader("no leader for orders[0]", hint=hint), 2.0, hopeless=False))
     assert capsys.readouterr().err.splitlines() == [
-        "quorumlog: waiting: nobody leads orders[0] (an election is under way)",
-        "quorumlog: waiting: nobody leads orders[0] (start the nodes that are down (2))",
+        "quorumlog: waiting: no leader for orders[0] (an election is under way)",
+        "quorumlog: waiting: no leader for orders[0] (start the nodes that are down (2))",
     ]
 
 
@@ -119,7 +119,7 @@ def test_the_creation_of_a_topic_fails_when_it_has_waited_for_leaders_in_vain(
 
 @pytest.mark.parametrize(
     ("outcome", "code", "then"),
-    [(None, 0, ""), (NoLeader("nobody leads orders[0]"), 1, "quorumlog: nobody leads orders[0]")],
+    [(None, 0, ""), (NoLeader("no leader for orders[0]"), 1, "quorumlog: nobody leads orders[0]")],
 )
 def test_a_terminal_is_shown_a_transfer_while_it_is_under_way(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, outcome: NoLeader | None, code: int, then: str
@@ -194,9 +194,9 @@ def test_a_command_gives_up_at_its_timeout_and_says_what_is_left(
 def test_a_command_gives_up_at_its_timeout_though_no_node_answers(
     admin: MagicMock, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    admin.moving.side_effect = [NoLeader("nobody leads __cluster[0]")]
+    admin.moving.side_effect = [NoLeader("no leader for __cluster[0]")]
     assert main(["cluster", "drain", "4", "--timeout", "1e-9"]) == 1
-    assert "not done within 1e-09 s: nobody leads __cluster[0]" in capsys.readouterr().err
+    assert "not done within 1e-09 s: no leader for __cluster[0]" in capsys.readouterr().err
 
 
 def test_without_a_timeout_a_move_is_waited_for_however_long_it_takes(

@@ -50,9 +50,9 @@ async def answer(server: HttpServer, request: bytes) -> bytes:
     [
         (b"GET /livez?verbose HTTP/1.1", b"200", b"ok\n"),
         (b"HEAD /livez HTTP/1.0", b"200", b"\r\n\r\n"),
-        (b"GET /health HTTP/1.1", b"404", b"ask for one of /livez\n"),
-        (b"POST /livez HTTP/1.1", b"405", b"ask with GET\n"),
-        (b"\xff\x00", b"405", b"ask with GET\n"),
+        (b"GET /health HTTP/1.1", b"404", b"use one of /livez\n"),
+        (b"POST /livez HTTP/1.1", b"405", b"use GET\n"),
+        (b"\xff\x00", b"405", b"use GET\n"),
     ],
 )
 def test_a_request_is_answered_and_its_connection_closed(request_line: bytes, status: bytes, end: bytes) -> None:

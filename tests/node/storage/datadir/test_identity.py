@@ -7,6 +7,7 @@ import pytest
 
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.storage.datadir.identity import (
+    READABLE_VERSION,
     FormatTooNew,
     Founder,
     Founding,
@@ -151,9 +152,10 @@ def test_every_cut_is_noticed() -> None:
 
 
 def test_a_folder_that_only_a_newer_version_may_open_is_refused() -> None:
-    newer = sealed(b'{"format_version": 9, "oldest_version": 8, "what": "nobody knows"}\n')
+    newer = sealed(b'{"format_version": 99, "oldest_version": 98, "what": "nobody knows"}\n')
     with pytest.raises(
-        FormatTooNew, match=r"/data has format version 9 .* version 8 or newer; this program reads version 5"
+        FormatTooNew,
+        match=rf"/data has format version 99 .* version 98 or newer; this program reads version {READABLE_VERSION}",
     ):
         decode_identity(newer, "/data")
 
