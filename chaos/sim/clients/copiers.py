@@ -58,6 +58,7 @@ class CopierLoad:
         self._events: list[TransactionEvent] = []
         self._clock = count()
         self._running = 0
+        self._last_end: pb.EndTransactionRequest | None = None
         # Faults must know of every group, so `__transactions` is created before they begin.
         self._start(self._instance())
         world.run_until(self.is_idle, 20.0, "transactions cannot be initialized")
@@ -165,7 +166,7 @@ class CopierLoad:
         try:
             offset = yield from self._committed()
             while self.copying:
-                yield self._rng.expovariate(4.0)
+                yield self._rng.expovariate(10.0)
                 if rows := (yield from self._fetch(INPUT, 0, offset, max_bytes=100)).rows.records:
                     producer, committed = yield from self._copy(init.name, producer, [row.offset for row in rows])
                     offset += len(rows) if committed else 0
@@ -175,7 +176,7 @@ class CopierLoad:
             self._world.count("copiers_fenced")
 
     def _successor(self) -> _Steps[None]:
-        while self.copying and self._rng.random() < 0.9:
+        while self.copying and self._rng.random() < 0.95:
             yield self._rng.expovariate(1.0)
         if self.copying:
             yield from self._instance()
@@ -211,6 +212,8 @@ class CopierLoad:
                 TransactionsApi.add, add(partitions=[pb.TopicPartition(topic=OUTPUT, partition=partition)])
             )
             yield from self._produce(OUTPUT, partition, rows)
+            if self._last_end is not None and self._rng.random() < 0.3:
+                self._start(self._repeat_late(self._last_end))
         yield from self._coordinate(TransactionsApi.add, add(groups=[GROUP]))
         request = pb.CommitOffsetsRequest(group=GROUP, transaction=producer)
         request.offsets.add(partition=pb.TopicPartition(topic=INPUT), offset=offsets[-1] + 1)
@@ -219,13 +222,11 @@ class CopierLoad:
     def _end(self, producer: pb.ProducerIdentity, *, commit: bool) -> _Steps[pb.ProducerIdentity]:
         request = pb.EndTransactionRequest(transactional_id=ID, producer=producer, commit=commit)
         answer = yield from self._coordinate(TransactionsApi.end, request)
-        if self._rng.random() < 0.2:
-            self._start(self._repeat_late(request))
+        self._last_end = request
         return answer
 
     def _repeat_late(self, request: pb.EndTransactionRequest) -> _Steps[None]:
         """A copy that the network has delayed into the next transaction."""
-        yield self._rng.expovariate(3.0)
         with suppress(_Refused):
             yield from self._coordinate(TransactionsApi.end, request)
 
