@@ -100,7 +100,7 @@ def living(directory: Path) -> list[Place]:
 
 def note_taken(name: str, identity: str) -> None:
     """Say in the program's log that one of its processes has taken the identity of another program's."""
-    logging.getLogger(__name__).warning("%s %s %s", name, TAKES, identity)
+    logging.getLogger(__name__).error("%s %s %s", name, TAKES, identity)  # some workloads hide warnings
 
 
 class Stage:
