@@ -88,7 +88,7 @@ def test_topics_that_may_be_there_at_the_end_are_noted(tmp_path: Path) -> None:
 def test_workloads_that_there_are_not_are_answered_with_those_there_are(names: tuple[str, ...]) -> None:
     with pytest.raises(InvalidRequest) as refused:
         check_workloads(names)
-    assert "groups, large, log, many, metadata" in refused.value.hint
+    assert ", ".join(sorted(WORKLOADS)) in refused.value.hint
 
 
 @pytest.mark.parametrize("module", sorted({one.module for one in WORKLOADS.values()}))
