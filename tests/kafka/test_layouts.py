@@ -13,6 +13,7 @@ from kio.index import load_request_schema, load_response_schema
 from kio.schema.errors import ErrorCode
 from kio.serial import entity_writer
 
+from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.listeners.kafka.codec import Reader, decoder, encoder
 from quorumlog.node.listeners.kafka.errors import CODES, Code, code_of
 from quorumlog.node.listeners.kafka.registry import APIS
@@ -79,7 +80,8 @@ def test_every_version_is_read_and_written_as_kio_does(api):
 
 
 def test_error_codes_have_kafkas_numbers_and_stay_retriable():
-    assert {code.name: code.value for code in Code} == {code.name: ErrorCode[code.name.lower()].value for code in Code}
+    for code in (*Code, *GroupError):
+        assert code.value == ErrorCode[code.name.lower()].value, code.name
     for code, kind in ERRORS.items():
         if kind.retriable and code != pb.OUT_OF_ORDER_SEQUENCE:
             assert ErrorCode(CODES[code]).retriable, kind.name

@@ -15,8 +15,7 @@ LAYERS = {
     " < server"
     " < dev dev_ports commands __main__",
     "node/storage": "kv < log < datadir < startup",
-    "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < amqp < components"
-    " < broker",
+    "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < amqp < components < broker",
     "client": "errors records descriptions < util < waiting futures codecs < core < aio < sync < testing < cli"
     " < demo __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"

@@ -186,12 +186,6 @@ class Call:
             self.cancel()  # half a message may have been sent
             raise
 
-    async def done_writing(self) -> None:
-        """Tell the server that no more messages follow."""
-        connection, stream = await self._stream()
-        if not stream.sent_all:
-            await connection.send(stream, b"", last=True)
-
     async def read(self) -> Any:
         """Return the next message, or `grpc.aio.EOF` if the call has ended with OK."""
         _, stream = await self._stream()

@@ -185,7 +185,7 @@ class PartitionReader:
                 self._read_cold(found, replica, wanted, further, told, limit, fetch_format, reservation, done)
 
         self._cold.submit(
-            partial(_read_or_say, plan=plan), on_read, reservation, lambda: done(_failed(wanted, no_room()))
+            partial(try_read_records, plan=plan), on_read, reservation, lambda: done(_failed(wanted, no_room()))
         )
 
     def _in_bounds(self, replica: Replica, wanted: client_pb2.FetchPartition) -> bool:
@@ -275,7 +275,8 @@ def parsed_bytes(result: client_pb2.FetchedPartition) -> int:
     return 128 * (len(result.batches) + len(rows)) + 64 * sum(len(row.headers) for row in rows)
 
 
-def _read_or_say(storage: Storage, plan: ReadPlan) -> Sequence[Entry] | StorageCorrupt:
+def try_read_records(storage: Storage, plan: ReadPlan) -> Sequence[Entry] | StorageCorrupt:
+    """For a reader thread: corruption is returned, not raised."""
     try:
         return read_records(storage, plan)
     except StorageCorrupt as error:

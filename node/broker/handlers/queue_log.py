@@ -12,14 +12,14 @@ from quorumlog.node.broker.core.cold_reads import TimedReads
 from quorumlog.node.broker.core.request_memory import UNLIMITED
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.handlers.partition_reader import try_read_records
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import EntryDamaged, ReplicaStopped, StorageCorrupt
 from quorumlog.node.queues.log import NO_RECORD, NotLoaded
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.replica import RECOVERED_TERMS, Committed, Replica
-from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.batches import entry_to_wire
-from quorumlog.node.storage.log.reads import ReadPlan, read_records
+from quorumlog.node.storage.log.reads import ReadPlan
 from quorumlog.node.timers import Timers
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -176,7 +176,8 @@ class ReplicaQueueLog:
         if entries is None and len(self._loading) < LOADS_MAX:
             self._loading.add(offset)
             plan = plan_read(self.replica, offset, self.end, READ_BYTES)
-            self._cold.submit(partial(_read, plan), partial(self._on_read, plan, self._passes), UNLIMITED, self._wake)
+            read = partial(try_read_records, plan=plan)
+            self._cold.submit(read, partial(self._on_read, plan, self._passes), UNLIMITED, self._wake)
         raise NotLoaded
 
     def _on_read(self, plan: ReadPlan, passes: int, result: Sequence[Entry] | StorageCorrupt) -> None:
@@ -247,10 +248,3 @@ class ReplicaQueueLog:
             self._timers.at(self._clock.now() + PROPOSE_RETRY_SECONDS, partial(self.propose, command, done))
         else:
             self._router.touch(self.replica)
-
-
-def _read(plan: ReadPlan, storage: Storage) -> Sequence[Entry] | StorageCorrupt:
-    try:
-        return read_records(storage, plan)
-    except StorageCorrupt as error:
-        return error

@@ -87,7 +87,7 @@ class HeartbeatCoordinator(GroupCoordinator):
             self._check_fields(beat)
             member = self._identify(name, beat)
             kafka = _updated(member, beat)
-            if epoch < 0 and not kafka.away:
+            if epoch <= LEAVE_EPOCH and not kafka.away:
                 left = HeartbeatResult(GroupError.NONE, None, member_id, epoch)
                 self._remove_now(name, [member_id], "left", lambda error: reply(replace(left, error=error)))
                 return
