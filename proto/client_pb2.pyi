@@ -1491,6 +1491,7 @@ class ListedOffset(_message.Message):
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
     FOUND_FIELD_NUMBER: _builtins.int
     HIGH_WATERMARK_FIELD_NUMBER: _builtins.int
+    VISIBLE_END_EPOCH_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
@@ -1501,6 +1502,8 @@ class ListedOffset(_message.Message):
     """a search by time found a record"""
     high_watermark: _builtins.int
     """set in a partition with transactions"""
+    visible_end_epoch: _builtins.int
+    """replaces leader_epoch if the offset was moved back over markers"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -1515,10 +1518,11 @@ class ListedOffset(_message.Message):
         timestamp_ms: _builtins.int = ...,
         found: _builtins.bool = ...,
         high_watermark: _builtins.int = ...,
+        visible_end_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "found", b"found", "high_watermark", b"high_watermark", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "found", b"found", "high_watermark", b"high_watermark", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id", "visible_end_epoch", b"visible_end_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

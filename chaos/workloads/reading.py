@@ -155,7 +155,7 @@ async def list_offsets(stage: Stage, name: str, rate: float) -> None:
             wire.led_by(topic, partition, refused.leader)
             await asyncio.sleep(0)
             return
-        operation.ok(start=start.offset, hw=end.offset, term=end.leader_epoch, node=node)
+        operation.ok(start=start.offset, hw=end.offset, term=end.leader_epoch or end.visible_end_epoch, node=node)
 
     try:
         await stage.at_rate(rate, step)

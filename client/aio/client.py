@@ -156,6 +156,9 @@ class Client:
             )
         if transactional_id is not None:
             text("transactional_id", transactional_id, "pass a name that stays the same across restarts")
+        if not limit("transaction_timeout", transaction_timeout):
+            message = f"transaction_timeout={transaction_timeout!r}: the timeout cannot be turned off"
+            raise InvalidRequest(message, hint="give more than 0 seconds and at most 15 minutes")
         settings = ProducerSettings(
             linger=seconds("linger", linger),
             batch_size=min(batch_size, 1 << 20),

@@ -7,10 +7,12 @@ from typing import Any, NamedTuple
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.routes import pause_for_topic
+from quorumlog.aio.send_tracer import SendTracer
 from quorumlog.aio.timeouts import within
 from quorumlog.core.consumer.positions import whole_number
 from quorumlog.core.metadata import Topic
-from quorumlog.core.producer.batch import Headers
+from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers
 from quorumlog.core.producer.core import ProducerSettings
 from quorumlog.core.producer.encoding import compress
 from quorumlog.core.producer.partitioner import StickyPartitioner
@@ -45,9 +47,10 @@ class ConditionalWriter:
     So a retry is recognized as a duplicate instead of conflicting with itself, and a refusal leaves no sequence gap.
     """
 
-    def __init__(self, cluster: Cluster, compression: int) -> None:
+    def __init__(self, cluster: Cluster, settings: ProducerSettings, tracer: SendTracer | None) -> None:
         self._cluster = cluster
-        self._compression = compression
+        self._settings = settings
+        self._tracer = tracer
         self._producer_id = self._epoch = 0
         self._locks: defaultdict[tuple[str, int], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._topics: set[str] = set()
@@ -56,7 +59,12 @@ class ConditionalWriter:
         """Return once the records are committed. Raises OffsetConflict, or another error with its outcome."""
         append = _checked(append)
         topic = self._cluster.cache.topics.get(append.topic) if append.topic in self._topics else None
-        topic = topic or await self._cluster.topic(append.topic, deadline.left())
+        while topic is None:
+            try:
+                topic = await self._cluster.topic(append.topic, deadline.left())
+            except UnknownTopic as error:
+                if not self._settings.wait_for_topics or not await pause_for_topic(self._cluster, error, deadline):
+                    raise
         self._topics.add(topic.name)
         partition = self._partition_of(append, topic)
         if not self._producer_id:
@@ -88,26 +96,85 @@ class ConditionalWriter:
         return chosen.pop()
 
     async def _append(self, append: Append, topic: Topic, partition: int, deadline: Deadline) -> BatchCompletion:
-        self._epoch += 1
-        count = len(append.values)
         stamp = wall_ms() if append.timestamp is None else timestamp_ms("timestamp", append.timestamp)
-        codec, payload = compress(encode_columns(append.values, append.keys, {0: append.headers}), self._compression)
+        done = BatchCompletion(topic.name, partition)
+        done.timestamps_ms = [stamp] * len(append.values)
+        append = self._traced(append, topic, done, deadline.began)
+        try:
+            while True:
+                try:
+                    result = await self._send(self._batch(append, topic, partition, stamp), deadline)
+                    break
+                except OffsetConflict as conflict:
+                    if not await self._has_no_records(
+                        topic, partition, append.expected_offset, conflict.end_offset, deadline
+                    ):
+                        raise
+                    append = append._replace(expected_offset=conflict.end_offset)
+        except QuorumlogError as error:
+            done.finish(error)
+            done.call_back()
+            raise
+        done.base_offset, done.timestamps_ms = result.base_offset, [result.append_time_ms or stamp] * len(append.values)
+        done.finish(None)
+        done.call_back()
+        return done
+
+    def _traced(self, append: Append, topic: Topic, done: BatchCompletion, began: float) -> Append:
+        if (tracer := self._tracer) is None:
+            return append
+        keys = append.keys or [None]
+
+        def fits(_: str, first_bytes: int) -> bool:
+            others = sum(RECORD_OVERHEAD_BYTES + len(part or b"") for part in (*append.values[1:], *keys[1:]))
+            return first_bytes + others <= (topic.max_message_bytes or self._settings.record_size_max)
+
+        headers, follow = tracer.begin(fits, topic.name, append.values[0], keys[0], append.headers)
+        if follow is not None:
+            follow(done, 0, len(append.values))
+        done.on_done(lambda: tracer.count_since(done, began))
+        return append._replace(headers=headers)
+
+    async def _has_no_records(self, topic: Topic, partition: int, start: int, end: int, deadline: Deadline) -> bool:
+        """Whether these offsets hold only transaction markers and aborted records, which readers do not see."""
+
+        async def call(connection: Connection, seconds: float) -> pb.ListedOffset:
+            request = pb.ListOffsetsRequest(partitions=[wanted])
+            listed: pb.ListedOffset = (await connection.log.ListOffsets(request, timeout=seconds)).offsets[0]
+            if listed.HasField("error"):
+                raise from_wire(listed.error)
+            return listed
+
+        if end <= start:
+            return False
+        wanted = pb.ListOffsetsPartition(topic_id=topic.topic_id, topic=topic.name, partition=partition, latest=True)
+        try:
+            # In this order: what is below the last stable offset cannot become visible later.
+            wanted.isolation = pb.READ_COMMITTED
+            stable = await self._cluster.ask_partition_leader(topic.name, partition, call, deadline.left())
+            if not stable.high_watermark or stable.offset < end:  # it is set only where there are transactions
+                return False
+            wanted.isolation = pb.LAST_VISIBLE_RECORD
+            visible = await self._cluster.ask_partition_leader(topic.name, partition, call, deadline.left())
+        except QuorumlogError:
+            return False  # the conflict stands
+        return visible.offset <= start
+
+    def _batch(self, append: Append, topic: Topic, partition: int, stamp: int) -> pb.PartitionBatch:
+        self._epoch += 1
+        columns = encode_columns(append.values, append.keys, {0: append.headers})
+        codec, payload = compress(columns, self._settings.compression)
         if len(payload) > BATCH_BYTES_MAX:  # the transport would refuse it with an error that looks temporary
-            raise too_large(topic.name, len(payload), topic.max_message_bytes or ProducerSettings().record_size_max)
+            raise too_large(topic.name, len(payload), topic.max_message_bytes or self._settings.record_size_max)
         header = header_for(
-            count,
+            len(append.values),
             first_timestamp_ms=stamp,
             compression=codec,
             producer_id=self._producer_id,
             producer_epoch=self._epoch,
         )
         data = pb.ConditionalBatch(expected_offset=append.expected_offset, batch=seal(header, payload))
-        batch = pb.PartitionBatch(topic_id=topic.topic_id, topic=topic.name, partition=partition, conditional=data)
-        result = await self._send(batch, deadline)
-        done = BatchCompletion(topic.name, partition)
-        done.base_offset, done.timestamps_ms = result.base_offset, [result.append_time_ms or stamp] * count
-        done.finish(None)
-        return done
+        return pb.PartitionBatch(topic_id=topic.topic_id, topic=topic.name, partition=partition, conditional=data)
 
     async def _send(self, batch: pb.PartitionBatch, deadline: Deadline) -> pb.ProduceResult:
         request, in_doubt = pb.ProduceRequest(batches=[batch]), 0

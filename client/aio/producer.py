@@ -4,19 +4,20 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.conditional import Append, ConditionalWriter, behind_earlier_sends, init_producer
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.dispatch import Dispatcher
-from quorumlog.aio.routes import Route, TopicLookups, has_partition, not_looked_up
+from quorumlog.aio.routes import Route, TopicLookups, has_partition, not_looked_up, pause_for_topic
+from quorumlog.aio.send_tracer import SendTracer
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.timers import HalfMessage, Preparing
 from quorumlog.aio.transaction import Transaction, TransactionManager
 from quorumlog.aio.transactional_id import TransactionalId
 from quorumlog.core.metadata import Topic
-from quorumlog.core.producer.batch import Headers, PendingBatch
+from quorumlog.core.producer.batch import Headers
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
 from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.partitioner import StickyPartitioner
@@ -51,28 +52,6 @@ from quorumlog.waiting import timed_out
 # What was sent before gets this long to leave where nothing else in the program waits. The next record is not in the
 # buffer yet: whoever is cancelled meanwhile can be sure of that.
 LEAVING_SECONDS = 0.001
-# With `wait_for_topics`: half of this is the pause, and half is left for the next answer.
-TOPIC_POLL_SECONDS = 0.5
-
-
-Follow = Callable[[BatchCompletion, int, int], None]
-"""Is told where records are in the buffer: batch, first position, count."""
-
-
-class SendTracer(Protocol):
-    """Telemetry. A call in Python costs a twentieth of a `send`, so the producer itself finds out that most records are
-    not traced: those sent before `root_at` (monotonic seconds) while `context()` is empty."""
-
-    root_at: float
-    context: Callable[[], object]
-
-    def begin(
-        self, core: ProducerCore, topic: str, value: object, key: object, headers: Headers
-    ) -> tuple[Headers, Follow | None]:
-        """Return the headers that a record is to have, and whom to tell once it is in the buffer."""
-
-    def count(self, batch: PendingBatch) -> None:
-        """A batch was acknowledged or given up."""
 
 
 class Producer(Typed[SentV, SentK]):
@@ -93,7 +72,7 @@ class Producer(Typed[SentV, SentK]):
         self._core: ProducerCore | None = None
         self._dispatcher: Dispatcher | None = None
         self._opening = asyncio.Lock()
-        self._conditional = ConditionalWriter(cluster, settings.compression)
+        self._conditional = ConditionalWriter(cluster, settings, tracer)
         self._lookups = TopicLookups()
         self._closed = False
         self._transactions: TransactionManager | None = None
@@ -158,7 +137,7 @@ class Producer(Typed[SentV, SentK]):
             ttl: a queue dead-letters the message once it has waited this long.
             tag: for queues that filter by `tags`.
             expected_offset: append only if the partition ends at this offset. The call then waits for the result, up to
-                `timeout` or else `delivery_timeout`.
+                `timeout` or else `delivery_timeout`. Transaction markers and aborted records at the end do not count.
             timeout: how long to wait for room in the buffer and for the topic lookup; the delivery itself has
                 `delivery_timeout`.
 
@@ -268,7 +247,7 @@ class Producer(Typed[SentV, SentK]):
             trigger, stamp = timing
         now, tracer, follow = monotonic(), self._tracer, None
         if tracer is not None and (now >= tracer.root_at or tracer.context()):
-            headers, follow = tracer.begin(core, topic, value, key, headers)
+            headers, follow = tracer.begin(core.fits, topic, value, key, headers)
         try:
             future = core.append(topic, route.topic_id, partition, value, key, headers, stamp, now, trigger)
         except RecordTooLarge:
@@ -381,7 +360,7 @@ class Producer(Typed[SentV, SentK]):
         now, tracer, follow = monotonic(), self._tracer, None
         if tracer is not None and (now >= tracer.root_at or tracer.context()):  # the first record carries it for all
             key = None if chunk.keys is None else chunk.keys[0]
-            first_headers, follow = tracer.begin(core, topic, chunk.values[0], key, ())
+            first_headers, follow = tracer.begin(core.fits, topic, chunk.values[0], key, ())
         part = core.extend(
             topic,
             route.topic_id,
@@ -420,10 +399,8 @@ class Producer(Typed[SentV, SentK]):
             try:
                 await self._lookups.wait(topic, deadline, self._add_route, self._check_usable)
             except UnknownTopic as error:
-                if not self._settings.wait_for_topics or deadline.remaining(TOPIC_POLL_SECONDS) < TOPIC_POLL_SECONDS:
+                if not self._settings.wait_for_topics or not await pause_for_topic(self._cluster, error, deadline):
                     raise
-                self._cluster.mention(error, deadline.began)
-                await asyncio.sleep(TOPIC_POLL_SECONDS / 2)
             return
         if route.limit_doubted:
             await self._ask_for_limit(topic, route, deadline)

@@ -4,7 +4,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Deadline
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.core.producer.partitioner import StickyPartitioner
 from quorumlog.errors import (
     InvalidRequest,
@@ -12,6 +12,7 @@ from quorumlog.errors import (
     QuorumlogError,
     TimedOut,
     UnknownPartition,
+    UnknownTopic,
 )
 from quorumlog.util.clock import monotonic
 
@@ -21,6 +22,8 @@ LIMIT_SECONDS = 1.0
 FAILURE_SECONDS = 60.0
 
 Find = Callable[[str, Deadline], Awaitable[None]]
+# With `wait_for_topics`: half of this is the pause, and half is left for the next answer.
+TOPIC_POLL_SECONDS = 0.5
 
 
 class Route:
@@ -125,4 +128,13 @@ def has_partition(topic: str, route: Route, partition: int) -> bool:
             hint="see quorumlog topic describe NAME",
             code="UNKNOWN_PARTITION",
         )
+    return True
+
+
+async def pause_for_topic(cluster: Cluster, error: UnknownTopic, deadline: Deadline) -> bool:
+    """Wait before looking for a missing topic again. Returns False if there is no time for that."""
+    if deadline.remaining(TOPIC_POLL_SECONDS) < TOPIC_POLL_SECONDS:
+        return False
+    cluster.mention(error, deadline.began)
+    await asyncio.sleep(TOPIC_POLL_SECONDS / 2)
     return True

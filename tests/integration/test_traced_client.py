@@ -78,6 +78,17 @@ def test_every_record_within_a_span_is_traced(program: Program) -> None:
     assert [(span.attributes or {})["messaging.quorumlog.offset"] for span in program.spans("send")] == [0, 1, 2]
 
 
+def test_conditional_appends_are_traced(program: Program) -> None:
+    with program.client.producer() as producer, program.tracer.start_as_current_span(f"request {program.topic}"):
+        producer.send_many(program.topic, [b"a", b"b"], expected_offset=0)
+        with pytest.raises(quorumlog.OffsetConflict):
+            producer.send(program.topic, b"c", expected_offset=0)
+    assert parent_ids(program.spans("send")) == 2 * span_ids(program.spans("request"))
+    assert [(span.attributes or {}).get("error.type") for span in program.spans("send")] == [None, "OffsetConflict"]
+    with program.client.consumer(program.topic, stop="latest") as consumer:
+        assert [len(record.headers) for record in consumer] == [1, 0]
+
+
 def test_of_the_others_only_a_few_begin_a_trace(program: Program) -> None:
     with program.client.producer() as producer:
         producer.send_many(program.topic, [b"v"] * 3)

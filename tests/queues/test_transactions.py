@@ -107,6 +107,8 @@ def test_misuse_is_refused_and_leaves_nothing_visible(client, producer):
         ({}, "no transactional id"),
         ({"transactional_id": ""}, "0 characters"),
         ({"transactional_id": name, "transaction_timeout": "1h"}, "15 minutes"),
+        ({"transactional_id": name, "transaction_timeout": 0}, "cannot be turned off"),
+        ({"transactional_id": name, "transaction_timeout": None}, "cannot be turned off"),
     ):
         with pytest.raises(InvalidRequest, match=message), client.producer(**options) as other:
             other.transaction().begin()
@@ -205,6 +207,32 @@ def test_a_queue_delivers_committed_messages_only(client, producer):
     assert client.queues.peek(name) == []
 
 
+def test_a_conditional_append_conflicts_with_open_and_committed_records_only(client, producer):
+    name = topic(client)
+    with client.producer() as plain:
+        with producer.transaction():
+            producer.send(name, b"a").result()
+            with pytest.raises(quorumlog.OffsetConflict):
+                plain.send(name, b"x", expected_offset=0)
+        write(producer, name, b"x", commit=False)
+        for wrong in (0, 5):
+            with pytest.raises(quorumlog.OffsetConflict):
+                plain.send(name, b"x", expected_offset=wrong)
+        assert plain.send(name, b"b", expected_offset=client.offsets(name)[0]).result().offset == 4
+    assert read(client, name) == [b"a", b"b"]
+
+
+def test_a_conditional_append_waits_for_its_topic(cluster):
+    async def run(name):
+        async with aio.connect(cluster.bootstrap) as own, own.producer(wait_for_topics=True) as producer:
+            sending = asyncio.create_task(producer.send(name, b"a", expected_offset=0))
+            await asyncio.wait([sending], timeout=0.5)
+            await own.topics.create(name, partitions=1)
+            return await (await sending)
+
+    assert asyncio.run(run(uuid.uuid4().hex)).offset == 0
+
+
 def test_the_command_line_lists_and_aborts(cluster, client, capfd):
     def run(*words, code=0):
         assert main([*words, "-b", cluster.bootstrap]) == code
@@ -244,3 +272,7 @@ def test_the_client_of_release_0_1_reads_committed_records_and_stops(cluster, cl
     with producer.transaction():
         producer.send(name, b"open").result()
         assert release.run("reader", cluster.bootstrap, name).split() == ["abbcc"] * 3
+    write(producer, name, b"d")
+    with client.consumer(name, group=name, stop=client.offsets(name)[0] + 1) as consumer:  # commits past the marker
+        assert [record.value for record in consumer] == [b"open", b"d"]
+    assert release.run("reader", cluster.bootstrap, name).split() == ["abbccopend"] * 2

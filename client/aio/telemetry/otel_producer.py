@@ -12,11 +12,10 @@ from functools import partial
 from opentelemetry import context, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode
 
-from quorumlog.aio.producer import Follow
+from quorumlog.aio.send_tracer import Fits, Follow
 from quorumlog.aio.telemetry.otel_context import with_context
 from quorumlog.aio.telemetry.otel_instruments import Instruments
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, PendingBatch, headers_size_bytes
-from quorumlog.core.producer.core import ProducerCore
 from quorumlog.core.producer.send_plan import check_record
 from quorumlog.errors import QuorumlogError
 from quorumlog.futures import BatchCompletion, BulkFuture
@@ -39,7 +38,7 @@ class ProducerTracer:
         self.context = _context_getter()
 
     def begin(
-        self, core: ProducerCore, topic: str, value: object, key: object, headers: Headers
+        self, fits: Fits, topic: str, value: object, key: object, headers: Headers
     ) -> tuple[Headers, Follow | None]:
         """See SendTracer."""
         within_span = trace.get_current_span() is not trace.INVALID_SPAN
@@ -51,7 +50,7 @@ class ProducerTracer:
             traced = with_context(span, headers)
             size_bytes = sum(len(part or b"") for part in check_record(value, key)) + headers_size_bytes(traced)
             # Whether a record is delivered must not depend on whether it is traced.
-            if core.fits(topic, RECORD_OVERHEAD_BYTES + size_bytes):
+            if fits(topic, RECORD_OVERHEAD_BYTES + size_bytes):
                 headers = traced
         return headers, partial(self._follow, span)
 
@@ -62,10 +61,12 @@ class ProducerTracer:
 
     def count(self, batch: PendingBatch) -> None:
         """See SendTracer."""
+        self.count_since(batch, batch.created)
+
+    def count_since(self, batch: BatchCompletion, began: float) -> None:
+        """See SendTracer."""
         error_type = "" if batch.error is None else _error_type(batch.error)
-        self._instruments.counts.count_sent(
-            batch.topic, error_type, len(batch.timestamps_ms), monotonic() - batch.created
-        )
+        self._instruments.counts.count_sent(batch.topic, error_type, len(batch.timestamps_ms), monotonic() - began)
 
 
 def _context_getter() -> Callable[[], object]:

@@ -260,7 +260,7 @@ class FetchCore:
         if stop is None:
             return
         cursor.stop = stop.offset
-        cursor.in_doubt = cursor.fetch_offset >= stop.offset and cursor.fetch_epoch not in (None, stop.leader_epoch)
+        cursor.in_doubt = cursor.fetch_offset >= stop.offset and cursor.fetch_epoch not in (None, _epoch_of(stop))
         if cursor.in_doubt or cursor.reading.looked_up:  # that was done after the stop, and may well be beyond it
             return
         end = max(stop.offset, stop.high_watermark)
@@ -546,7 +546,11 @@ def list_offsets_partition(topic_id: bytes, topic: str, partition: int, position
 def told_position(offset: int, answer: pb.ListedOffset | pb.Error) -> Offset:
     """Return an offset that a node has told, with the epoch of its answer: without one, nobody would notice that the
     log was recovered since, and has other records before that offset."""
-    return Offset(offset, answer.leader_epoch or None)
+    return Offset(offset, _epoch_of(answer) or None)
+
+
+def _epoch_of(answer: pb.ListedOffset | pb.Error) -> int:
+    return answer.leader_epoch or (answer.visible_end_epoch if isinstance(answer, pb.ListedOffset) else 0)
 
 
 def _is_refusal(listed: pb.ListedOffset) -> bool:

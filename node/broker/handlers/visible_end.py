@@ -57,6 +57,10 @@ def find_visible_end(
             read(start, end, visible_end)
             return
         listed.offset = visible_end
+        if visible_end < stop and listed.leader_epoch:
+            # A group may have committed past the markers. Under the same epoch, the client of release 0.1 takes that
+            # for out of range. Without an epoch it checks its position with a fetch.
+            listed.visible_end_epoch, listed.leader_epoch = listed.leader_epoch, 0
         if visible_end > start:
             done(listed)
         else:
