@@ -103,6 +103,7 @@ class Connection:
         self._client_id = client_id
         self._greeting: asyncio.Task[None] | None = None
         self.was_greeted = False
+        self.refuses_kafka_batches = False
 
     async def greet(self, cluster_id: bytes, timeout: float) -> None:
         """Say hello, once as long as the node stays connected; later calls wait for the first. It goes on when
@@ -153,6 +154,7 @@ class Connection:
         if answer.HasField("error") and answer.error.code != pb.OK:
             raise from_wire(answer.error)
         self.was_greeted = True
+        self.refuses_kafka_batches = False  # it may have been upgraded
 
     def _may_be_of_tls(self, error: aio.AioRpcError) -> bool:
         """Whether a handshake of our own is worth its time, which a client that looks for another leader has not:

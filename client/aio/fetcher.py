@@ -80,7 +80,7 @@ class Fetcher:
         try:
             request = fetch.request(self._core.settings)
             connection = await self._cluster.pool.get(fetch.address, ATTEMPT_SECONDS)
-            response = await connection.log.Fetch(request, timeout=fetch.timeout(self._core.settings))
+            response = await _send_fetch(connection, request, fetch.timeout(self._core.settings))
             self._cluster.heard(fetch.address)
             self._core.fetched(fetch, response, monotonic())
         except aio.AioRpcError as error:
@@ -147,3 +147,16 @@ async def _list_offsets(connection: Connection, request: pb.ListOffsetsRequest) 
     if not request.partitions:
         return pb.ListOffsetsResponse()
     return await connection.log.ListOffsets(request, timeout=ATTEMPT_SECONDS)
+
+
+async def _send_fetch(connection: Connection, request: pb.FetchRequest, seconds: float) -> pb.FetchResponse:
+    """Fetch, without `kafka_batches` if the node refuses that field. Release 0.1 does, and stores no such batches."""
+    if request.kafka_batches and not connection.refuses_kafka_batches:
+        try:
+            return await connection.log.Fetch(request, timeout=seconds)
+        except aio.AioRpcError as error:
+            if rpc_failed(connection.address, error).code != "UNSUPPORTED_VERSION":
+                raise
+            connection.refuses_kafka_batches = True
+    request.kafka_batches = False
+    return await connection.log.Fetch(request, timeout=seconds)
