@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
+from types import ModuleType
 
 from quorumlog import aio
 from quorumlog.chaos.cluster.clients import ClientProgram
@@ -25,7 +26,7 @@ from quorumlog.chaos.run import schedule
 from quorumlog.chaos.run.final_reads import read_catalogue, read_replica
 from quorumlog.chaos.run.nemesis import Nemesis
 from quorumlog.chaos.run.setup import serving_cluster, until_whole
-from quorumlog.chaos.workloads import amqp, compaction, transactions
+from quorumlog.chaos.workloads import compaction, transactions
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, Workload
 from quorumlog.chaos.workloads.groups import finish
 from quorumlog.chaos.workloads.producing import send_record
@@ -44,7 +45,7 @@ READ_SECONDS = 30.0
 CATCH_UP_SECONDS = 60.0
 """A group of a whole cluster that has not read everything by then has stopped; members that vanished hold it up."""
 LAST_READS: dict[str, Callable[[Stage, float], Awaitable[None]]] = {
-    "amqp": partial(drain_queues, queues=amqp.QUEUES),
+    "amqp": lambda stage, seconds: drain_queues(stage, seconds, queues=_amqp().QUEUES),
     "queues": partial(drain_queues, queues=QUEUES),
     "transactions": transactions.read_output,
 }
@@ -150,7 +151,7 @@ class Run:
             if "queues" in self._orders.workloads:
                 await create_queues(client, self._replicas)
             if "amqp" in self._orders.workloads:
-                await asyncio.to_thread(amqp.declare, scene.amqp_addresses[0])
+                await asyncio.to_thread(_amqp().declare, scene.amqp_addresses[0])
 
     # ----------------------------------------------------------------------------------------------------- the trouble
 
@@ -351,3 +352,10 @@ def _version() -> str:
         return version("quorumlog")
     except PackageNotFoundError:
         return "0+unknown"
+
+
+def _amqp() -> ModuleType:
+    """The AMQP workload. It is imported on first use, because it needs pika."""
+    from quorumlog.chaos.workloads import amqp
+
+    return amqp
