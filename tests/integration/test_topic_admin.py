@@ -53,7 +53,7 @@ def test_an_explicit_partition_and_a_group_need_no_periodic_refresh(shared, clie
         reader.consumer("explicit", group="explicit") as consumer,
     ):
         producer.send("explicit", b"0")
-        assert next(iter(consumer)).value == b"0"
+        assert next(consumer).value == b"0"
         client.topics.add_partitions("explicit", total=2)
         producer.send("explicit", b"1", partition=1)
         client.topics.add_partitions("explicit", total=3)
