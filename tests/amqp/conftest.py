@@ -1,4 +1,4 @@
-"""One three-node cluster for the tests of this folder. They share it, so they use fresh names."""
+"""One three-node cluster per test module. Its tests share it, so they use fresh names."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from tests.amqp.site import Site
 from tests.kafka.cluster import KafkaCluster
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")  # with "package" it would run until the whole session ends
 def cluster():
     with KafkaCluster() as started:
         yield started

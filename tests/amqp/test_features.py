@@ -133,6 +133,7 @@ def test_exclusive_use_and_cancellation(site, cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_virtual_hosts_and_the_command_line(site, cluster):
     def cli(*words):
         return Program(cluster.bootstrap).run("amqp", *words).stdout

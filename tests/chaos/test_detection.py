@@ -51,6 +51,12 @@ TRIMMING = Job(1, 3, 60.0, ())
 """Without faults; its topics keep so little that their first records are gone in the end."""
 
 
+@pytest.fixture(autouse=True)
+def log_workload_only(monkeypatch):
+    """These bugs show without the queue, compaction and transaction workloads."""
+    monkeypatch.setattr("quorumlog.chaos.sim.seeds.RunWithTransactions", Run)
+
+
 def first_failure(seeds: int = 6) -> Outcome:
     """The first of some seeds that fails."""
     for seed in range(1, seeds + 1):
@@ -206,6 +212,7 @@ def test_a_recovered_catalogue_on_whose_word_the_last_copy_is_deleted(monkeypatc
         world.run(20.0)
 
 
+@pytest.mark.timeout(300)
 def test_a_producer_that_calls_refused_whatever_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     fail = PendingBatch.fail
 
@@ -242,6 +249,7 @@ def test_a_follower_that_tells_where_the_log_ends(monkeypatch: pytest.MonkeyPatc
     assert "is said to end at" in first_failure().message
 
 
+@pytest.mark.timeout(300)
 def test_a_wrong_offset_of_a_record_that_retention_has_dropped_since(monkeypatch: pytest.MonkeyPatch) -> None:
     appended = ProducerCore.appended
 

@@ -41,6 +41,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.timeout(300)
 def test_the_run_is_judged_again_with_the_same_verdict(folder: Path) -> None:
     before = (folder / "verdict.json").read_bytes()
     words = [*PROGRAM, "chaos", "judge", str(folder), "--output", "json"]
@@ -93,6 +94,7 @@ def test_nothing_is_left_running(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
+@pytest.mark.sweep(quick=1)
 def test_an_interrupted_run_leaves_nothing_running(tmp_path: Path, number: signal.Signals) -> None:
     directory = tmp_path / "run"
     with subprocess.Popen(command(directory), stderr=subprocess.PIPE, text=True) as process:

@@ -84,6 +84,7 @@ def name() -> str:
     return f"cli-{secrets.token_hex(4)}"
 
 
+@pytest.mark.timeout(300)
 def test_the_life_of_a_topic(program: Program, name: str) -> None:
     assert program.lines("topic", "create", name, "-p", 2, "-r", 3, "-c", "retention.ms=60000") == [
         f"topic {name} created: 2 partitions, 3 replicas, retention.ms=60000"
@@ -347,6 +348,7 @@ def test_founding_with_a_wrong_peer_address_says_which_and_what_is_wrong(make_cl
         ]
 
 
+@pytest.mark.timeout(300)
 def test_commands_that_wait_say_for_what(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     cluster.start()

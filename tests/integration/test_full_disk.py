@@ -139,6 +139,7 @@ either_role = pytest.mark.parametrize("leads", [True, False], ids=["leader", "fo
 
 
 @either_role
+@pytest.mark.sweep(quick=1)
 def test_full_disk_ends_one_node_and_loses_nothing(cramped: LocalCluster, small_disk: Path, leads: bool) -> None:
     filler = small_disk / "filler"
 
@@ -149,6 +150,7 @@ def test_full_disk_ends_one_node_and_loses_nothing(cramped: LocalCluster, small_
 
 
 @either_role
+@pytest.mark.sweep(quick=1)
 def test_writes_that_fail_end_one_node_and_lose_nothing(cluster: LocalCluster, leads: bool) -> None:
     """As above wherever it runs: files of node 1 may grow no further, which its database meets like a full disk."""
     node = cluster.node(1)

@@ -41,6 +41,7 @@ def test_stopping_node_hands_over_and_producing_goes_on(trio: LocalCluster) -> N
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.sweep(quick=1)
 def test_all_nodes_stopped_at_once_end_in_order(trio: LocalCluster, number: signal.Signals) -> None:
     topic = f"together-{number.name}"
     trio.create_topic(topic, PARTITIONS)

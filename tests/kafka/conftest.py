@@ -1,11 +1,11 @@
-"""One three-node cluster for all tests of this folder. Tests share it, so they use fresh topic and group names."""
+"""One three-node cluster per test module. Its tests share it, so they use fresh topic and group names."""
 
 import pytest
 
 from tests.kafka.cluster import KafkaCluster
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")  # with "package" it would run until the whole session ends
 def cluster():
     with KafkaCluster() as started:
         yield started

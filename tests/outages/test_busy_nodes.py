@@ -41,6 +41,7 @@ async def keep_sending(scene: Scene, seconds: float) -> None:
 
 
 @pytest.mark.parametrize(("turn_seconds", "late_ms_max"), [(0.03, 1000), (0.06, 2000)])
+@pytest.mark.sweep(quick=1)
 def test_it_does_not_fall_behind_peers_that_say_more_than_it_can_read(turn_seconds: float, late_ms_max: int) -> None:
     async def act(scene: Scene) -> None:
         busy = scene.leader()
@@ -64,6 +65,7 @@ def test_it_does_not_fall_behind_peers_that_say_more_than_it_can_read(turn_secon
 
 
 @pytest.mark.parametrize("turn_seconds", [0.1, 0.4])
+@pytest.mark.sweep(quick=1)
 def test_others_lead_in_its_place_and_records_are_acknowledged_as_soon_as_ever(turn_seconds: float) -> None:
     async def act(scene: Scene) -> None:
         busy = scene.leader()
@@ -98,6 +100,7 @@ def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long(
 
 
 @pytest.mark.parametrize("turn_seconds", [0.11, 0.15])
+@pytest.mark.sweep(quick=1)
 def test_where_all_are_busy_leaders_wait_for_their_followers_and_lead_on(turn_seconds: float) -> None:
     async def act(scene: Scene) -> None:
         before = terms(scene.site.machines[0])

@@ -16,6 +16,7 @@ from tests.outages.scenes import SOON_SECONDS, Scene, play
 
 
 @pytest.mark.parametrize("threads", [{"sync"}, {"votes"}, set()], ids=["a sync", "a vote", "closing"])
+@pytest.mark.sweep(quick=1)
 def test_a_node_that_is_told_to_stop_gives_up_on_its_disk_and_says_so(
     threads: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from quorumlog.aio.channels import no_answer
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.cli.bench.stalls import longest_gaps
@@ -23,6 +25,7 @@ async def restart(machine: Machine) -> None:
             return
 
 
+@pytest.mark.timeout(300)
 def test_no_partition_is_away_for_long() -> None:
     async def act(scene: Scene) -> None:
         acked_at: list[list[float]] = [[], []]

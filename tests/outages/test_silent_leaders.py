@@ -42,6 +42,7 @@ def test_a_topic_is_created_by_the_next_leader_of_the_metadata(fault: str) -> No
     ],
     ids=str,
 )
+@pytest.mark.sweep(quick=2)
 def test_a_topic_that_was_there_before_is_not_taken_for_the_one_asked_for(asked: dict[str, Any]) -> None:
     async def act(scene: Scene) -> None:
         there: dict[str, Any] = {"partitions": 2, "configs": {"retention.ms": 1000}}
@@ -179,6 +180,7 @@ def test_a_member_that_has_nothing_to_say_finds_the_next_coordinator_when_a_ping
 
 
 @pytest.mark.parametrize("fault", ["blocked", "powerless", "alone", "resetting", "dead"])
+@pytest.mark.sweep(quick=2)
 def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_are_read_on(fault: str) -> None:
     async def act(scene: Scene) -> None:
         leaving, staying = (scene.client.consumer("t", group="g") for _ in range(2))

@@ -73,6 +73,7 @@ except BatchInvalid as error:
 
 
 @pytest.mark.parametrize("codec", REAL_CODECS, ids=names)
+@pytest.mark.slow
 def test_a_bomb_is_refused_without_the_memory_it_asks_for(codec: int) -> None:
     payload = bomb(codec)
     assert len(payload) < BOMB_BYTES // 15

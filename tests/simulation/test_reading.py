@@ -57,6 +57,7 @@ def test_a_replica_that_hears_no_leader_sends_its_readers_to_another_one() -> No
 
 
 @pytest.mark.parametrize("offset", [1, 2])
+@pytest.mark.sweep(quick=1)
 def test_a_subscription_at_a_replica_that_is_cut_off_is_told_so(offset: int) -> None:
     world, _ = with_topic()
     acked(world, produce(leader(world), batch([b"a"])))

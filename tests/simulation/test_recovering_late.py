@@ -32,6 +32,7 @@ def left_unawares(staying: int) -> tuple[World, SimNode]:
 
 
 @pytest.mark.parametrize("staying", [0, 2])
+@pytest.mark.sweep(quick=1)
 def test_the_recovered_replica_is_kept_until_the_group_has_moved_to_its_wish_again(staying: int) -> None:
     world, unaware = left_unawares(staying)
     recovered(world, unaware, "t")

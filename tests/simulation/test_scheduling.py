@@ -96,6 +96,7 @@ def test_timers_fire_in_due_order_and_on_time_in_a_quiesced_group():
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sweep(quick=1)
 def test_each_timer_fires_once_or_is_cancelled_while_leaders_fail(seed, many_snapshots):
     world, _ = with_topic(seed)
     due = [world.clock.wall_ms() + 100 + 7 * number for number in range(500)]

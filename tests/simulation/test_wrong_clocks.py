@@ -104,6 +104,7 @@ def test_the_log_of_an_only_replica_that_leads_before_it_hears_other_clocks_bear
 
 
 @pytest.mark.parametrize("seconds", [-YEAR_SECONDS, YEAR_SECONDS])
+@pytest.mark.sweep(quick=1)
 def test_a_node_that_is_down_is_a_witness_still_when_another_comes_back_with_a_wrong_clock(seconds: int) -> None:
     world, _ = with_topic()
     world.run(1.0)

@@ -252,6 +252,7 @@ def test_a_large_announcement_travels_in_small_messages() -> None:
     network.run_until(lambda: all(plane.leader_hint(0) is None for plane in network.planes.values()))
 
 
+@pytest.mark.slow
 def test_the_log_stays_short_for_ever() -> None:
     settings = PlaneSettings()
     network = settled(3, settings=settings)

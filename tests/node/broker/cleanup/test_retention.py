@@ -59,6 +59,7 @@ def test_records_go_when_they_are_too_old(node: LoneBroker) -> None:
     assert replica.partition.log_start_offset == replica.high_watermark == 3
 
 
+@pytest.mark.slow
 def test_without_a_limit_nothing_is_trimmed(node: LoneBroker) -> None:
     node.create("t", retention_ms="-1")
     fill(node, 12)
