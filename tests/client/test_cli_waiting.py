@@ -119,7 +119,7 @@ def test_the_creation_of_a_topic_fails_when_it_has_waited_for_leaders_in_vain(
 
 @pytest.mark.parametrize(
     ("outcome", "code", "then"),
-    [(None, 0, ""), (NoLeader("no leader for orders[0]"), 1, "quorumlog: nobody leads orders[0]")],
+    [(None, 0, ""), (NoLeader("no leader for orders[0]"), 1, "quorumlog: no leader for orders[0]")],
 )
 def test_a_terminal_is_shown_a_transfer_while_it_is_under_way(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, outcome: NoLeader | None, code: int, then: str
