@@ -153,8 +153,8 @@ class Consumer(Subscription, Typed[V, K]):
         """Whether reading has ended because of `stop`. Use it as the condition of a loop around `poll`."""
         return self._stopped
 
-    def _iterate(self, step: Callable[[], Awaitable[Any]]) -> AsyncIterator[Any]:
-        return self._loops.start(AsyncLoopIterator, step, sys._getframe(2), self._redeliver)
+    def _iterate(self, step: Callable[[], Awaitable[Any]], *, iterating: bool = False) -> AsyncIterator[Any]:
+        return self._loops.start(AsyncLoopIterator, step, sys._getframe(2), self._redeliver, iterating=iterating)
 
     def _redeliver(self) -> None:
         self._records = iter(())
@@ -188,7 +188,7 @@ class Consumer(Subscription, Typed[V, K]):
         return chunk is not None
 
     def __aiter__(self) -> AsyncIterator[Record[V, K]]:
-        return self._iterate(self.__anext__)
+        return self._iterate(self.__anext__, iterating=True)
 
     async def __anext__(self) -> Record[V, K]:
         record = self.take_record()

@@ -41,11 +41,13 @@ class Consumer(Typed[V, K]):
         self._portal.call(self._consumer.open(timeout=timeout), timeout)
 
     def __iter__(self) -> Iterator[Record[V, K]]:
-        return self._loop(self.__next__)
+        return self._loop(self.__next__, iterating=True)
 
-    def _loop(self, step: Callable[[], _T]) -> Iterator[_T]:
+    def _loop(self, step: Callable[[], _T], *, iterating: bool = False) -> Iterator[_T]:
         check_process(self._consumer._process, "consumer")
-        return self._consumer._loops.start(LoopIterator, step, sys._getframe(2), self._consumer._redeliver)
+        return self._consumer._loops.start(
+            LoopIterator, step, sys._getframe(2), self._consumer._redeliver, iterating=iterating
+        )
 
     def __next__(self) -> Record[V, K]:
         record = self._take_record()

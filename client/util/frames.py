@@ -1,6 +1,7 @@
 """Two facts that Python reveals only through stack frames: why a loop ended, and whether a signal handler runs."""
 
 import contextlib
+import dis
 import gc
 import inspect
 import opcode
@@ -8,8 +9,8 @@ import signal
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from functools import cache
-from types import FrameType, TracebackType
+from functools import cache, lru_cache
+from types import CodeType, FrameType, TracebackType
 from typing import Any, Self, TypeVar
 
 _L = TypeVar("_L", bound="_LoopEnd")
@@ -28,17 +29,27 @@ class Loops:
         self.open = False
         """Whether the last loop is running, or has ended for an unknown reason."""
         self._count = 0
+        self._looped = False
+        """Whether the last iterator went to a loop or a wrapper. Otherwise it is advanced with `next()`."""
         self._last: Callable[[], _LoopEnd | None] = lambda: None
 
-    def start(self, kind: type[_L], step: Callable[[], Any], frame: FrameType, redeliver: Callable[[], None]) -> _L:
-        """Return the iterator for a loop that `frame` starts."""
+    def start(
+        self,
+        kind: type[_L],
+        step: Callable[[], Any],
+        frame: FrameType,
+        redeliver: Callable[[], None],
+        *,
+        iterating: bool = True,
+    ) -> _L:
+        """Return an iterator for `frame`. `iterating` says whether it has called `__iter__` or `__aiter__`."""
         last = self._last()
         nested = last is not None and last.encloses(frame)
         if not nested:
-            if self.open:
+            if self.open and self._looped:
                 redeliver()
             self._count += 1
-            self.open = True
+            self.open, self._looped = True, False
         number = self._count
 
         def on_end(failed: bool) -> None:
@@ -48,7 +59,13 @@ class Loops:
                 if failed:
                     redeliver()
 
-        iterator = kind(step, on_end, frame)
+        def on_iter(caller: FrameType) -> None:
+            if number == self._count and caller.f_lasti not in _iter_calls(caller.f_code):
+                self._looped = True
+
+        if iterating:
+            on_iter(frame)
+        iterator = kind(step, on_iter, on_end, frame)
         if not nested:
             self._last = weakref.ref(iterator)
         return iterator
@@ -63,19 +80,26 @@ class _LoopEnd:
 
     Args:
         step: the `__next__` or `__anext__` to call. It is stored in a slot of that name, to save a call per record.
+        on_iter: hears of each frame that iterates over this iterator.
         on_end: see above.
         frame: the frame that started the loop.
         outer: the iterator that this loop runs over. It may be kept in a variable, and then outlives the loop.
     """
 
-    __slots__ = ("__weakref__", "_caller", "_codes", "_on_end", "_outer", "_reference", "_start")
+    __slots__ = ("__weakref__", "_caller", "_codes", "_on_end", "_on_iter", "_outer", "_reference", "_start")
     _STEP: str
 
     def __init__(
-        self, step: Callable[[], Any], on_end: Callable[[bool], None], frame: FrameType, outer: object = None
+        self,
+        step: Callable[[], Any],
+        on_iter: Callable[[FrameType], None],
+        on_end: Callable[[bool], None],
+        frame: FrameType,
+        outer: object = None,
     ) -> None:
         setattr(self, self._STEP, step)
         self._outer = outer
+        self._on_iter = on_iter
         self._on_end = on_end
         self._reference = weakref.ref(self)
         self._start = id(frame), frame.f_lasti
@@ -84,6 +108,10 @@ class _LoopEnd:
             frame = frame.f_back
             self._codes.append(frame.f_code)
         self._caller = None if frame.f_back is None else (frame.f_back.f_code, frame.f_back.f_lasti)
+
+    def _inner(self, frame: FrameType) -> Self:
+        self._on_iter(frame)
+        return type(self)(getattr(self, self._STEP), self._on_iter, self._on_end, frame, self)
 
     def encloses(self, frame: FrameType) -> bool:
         """Whether `frame` runs in the body of the `for` statement that created this iterator."""
@@ -123,7 +151,7 @@ class LoopIterator(_LoopEnd):
     _STEP = "__next__"
 
     def __iter__(self) -> Self:
-        return type(self)(self.__next__, self._on_end, sys._getframe(1), self)
+        return self._inner(sys._getframe(1))
 
     def close(self) -> None:
         """Do nothing. Callers may treat this as a generator."""
@@ -137,7 +165,7 @@ class AsyncLoopIterator(_LoopEnd):
     _STEP = "__anext__"
 
     def __aiter__(self) -> Self:
-        return type(self)(self.__anext__, self._on_end, sys._getframe(1), self)
+        return self._inner(sys._getframe(1))
 
     async def aclose(self) -> None:
         """Do nothing. Callers may treat this as a generator."""
@@ -147,6 +175,19 @@ def _stack(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
+
+
+@lru_cache(maxsize=256)
+def _iter_calls(code: CodeType) -> set[int]:
+    """The offsets of the instructions that call `iter` or `aiter` on a variable or an attribute."""
+    offsets: set[int] = set()
+    loaded: list[object] = []
+    for one in dis.get_instructions(code):
+        if one.opname in ("PRECALL", "CALL") and one.arg == 1 and loaded[-2:-1] in (["iter"], ["aiter"]):
+            offsets.add(one.offset)
+        if one.opname not in ("LOAD_ATTR", "PUSH_NULL", "PRECALL", "EXTENDED_ARG"):
+            loaded.append(one.argval if one.opname in ("LOAD_GLOBAL", "LOAD_NAME") else None)
+    return offsets
 
 
 def _instruction(frame: FrameType) -> str:
@@ -173,7 +214,7 @@ def _detects_failed_loops() -> bool:
     ends: list[bool] = []
 
     def fail() -> None:
-        for _ in LoopIterator(int, ends.append, sys._getframe()):
+        for _ in LoopIterator(int, lambda _: None, ends.append, sys._getframe()):
             raise LookupError
 
     with contextlib.suppress(LookupError):

@@ -31,6 +31,9 @@ class Offsets:
     def __iter__(self):
         return self.loops.start(LoopIterator, self.step, sys._getframe(1), self.redeliver)
 
+    def batches(self):
+        return self.loops.start(LoopIterator, self.step, sys._getframe(1), self.redeliver, iterating=False)
+
     def __aiter__(self):
         return self.loops.start(AsyncLoopIterator, self.async_step, sys._getframe(1), self.redeliver)
 
@@ -90,6 +93,13 @@ def test_loop_bodies(body, expected):
         ("[r for r in islice(c, 2)]", 2),
         ("sum(r for r in islice(c, 2))", 2),
         ("(lambda records: list(records))(islice(c, 2))", 2),
+        ("c.kept = iter(c); next(c.kept)", 1),
+        ("c.kept = aiter(c); await anext(c.kept)", 1),
+        ("c.own = c; it = iter(c.own); next(it); it = None", 1),
+        ("c.kept = c.batches(); next(c.kept)", 1),
+        ("c.kept = iter(c); fail(c.kept)", 0),
+        ("c.kept = enumerate(c); fail(c.kept)", 0),
+        ("c.kept = enumerate(c.batches()); fail(c.kept)", 0),
         ("[fail() for r in islice(c, 2)]", 0),
         ("try: fail(map(str, c))\nexcept OSError: pass", 0),
         ("try: fail(r for r in c)\nexcept OSError as error: pass", 0),
