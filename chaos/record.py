@@ -11,7 +11,16 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-COUNTED: Final = ("raft", "node/storage", "node/replica", "node/groups")
+COUNTED: Final = (
+    "raft",
+    "node/storage",
+    "node/replica",
+    "node/groups",
+    "node/queues",
+    "node/scheduling",
+    "node/transactions",
+    "node/compaction",
+)
 """Folders whose change makes earlier runs worthless."""
 
 

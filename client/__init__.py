@@ -1,4 +1,4 @@
-"""quorumlog: a distributed replicated log. This is its client.
+"""quorumlog: a replicated log and message queue. This is its client.
 
     import quorumlog
 

@@ -157,7 +157,7 @@ def full_parser() -> Parser:
 def _parser(found: dict[str, EntryPoint], *, load_extras: bool = False) -> Parser:
     parser = Parser(
         prog="quorumlog",
-        description="A distributed replicated log: topics, records, consumer groups, clusters.",
+        description="A replicated log and message queue: topics, queues, consumer groups, clusters.",
         epilog="`-b` or the environment variable QUORUMLOG_BOOTSTRAP names the cluster; the default is localhost:7070. "
         "Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted, 141 broken pipe.",
     )

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: quorumlog
-description: A distributed replicated log, with mutual TLS
+description: A replicated log and message queue, with mutual TLS
 type: application
 version: 0.2.0
 appVersion: 0.2.0
