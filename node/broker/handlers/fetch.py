@@ -89,7 +89,7 @@ class FetchHandler:
         self._first += 1
         poll.results = [None] * count
         poll.reservation.release(poll.held_bytes)
-        poll.held_bytes = 0
+        poll.held_bytes = poll.payload_bytes = 0
         poll.order = [(self._first + place) % count for place in range(count)]
         poll.left_bytes = min(poll.request.max_bytes or FETCH_SIZE_BYTES_DEFAULT, FETCH_SIZE_BYTES_MAX)
         poll.share = 0.0
@@ -126,6 +126,7 @@ class FetchHandler:
             result.ClearField("batches")
             result.ClearField("rows")
             size_bytes = 0
+        poll.payload_bytes += size_bytes
         held_bytes = size_bytes + parsed_bytes(result)
         poll.held_bytes += held_bytes
         poll.reservation.hold(held_bytes)
@@ -138,9 +139,8 @@ class FetchHandler:
         if poll.over:
             return
         results = [result for result in poll.results if result is not None]
-        size_bytes = sum(_payload_bytes(result) for result in results)
         enough = (
-            size_bytes >= max(poll.request.min_bytes, 1)
+            poll.payload_bytes >= max(poll.request.min_bytes, 1)
             or poll.share >= 1
             or poll.left_bytes <= 0
             or any(_is_cut_short(result) for result in results)  # no wait would bring more into this answer
@@ -180,7 +180,7 @@ class _Poll:
 
     __slots__ = (
         "_owner", "_reply", "deadline", "expired", "going", "held_bytes", "keys", "left_bytes", "moved", "order",
-        "over", "reading", "request", "reservation", "results", "share", "timer",
+        "over", "payload_bytes", "reading", "request", "reservation", "results", "share", "timer",
     )  # fmt: skip
 
     def __init__(
@@ -192,6 +192,8 @@ class _Poll:
         self.reservation = reservation
         self.held_bytes = 0
         """For `results`; once they are answered, for gRPC's copy."""
+        self.payload_bytes = 0
+        """Of `results`. Counted once, because reading a payload copies it."""
         self.deadline = 0.0
         self.expired = False
         self.over = False
@@ -211,7 +213,10 @@ class _Poll:
     def answer(self, results: list[client_pb2.FetchedPartition]) -> None:
         self._end()
         self.results = []
-        self._reply(client_pb2.FetchResponse(partitions=results))
+        response = client_pb2.FetchResponse()
+        for result in results:
+            response.partitions.add().CopyFrom(result)  # the constructor would serialize and parse it
+        self._reply(response)
 
     def give_up(self) -> None:
         if not self.over:

@@ -436,7 +436,7 @@ def _add(
             break
         if aborted.bounds and not batch.flags & CONTROL and aborted.hides(batch, batch.base_offset):
             batch = placeholder_for(batch)
-        answer.batches.append(batch)
+        answer.batches.add().CopyFrom(batch)  # `append` would serialize and parse it
     return None
 
 

@@ -214,7 +214,8 @@ class Subscription:
         self._answer(result)
 
     def _answer(self, result: client_pb2.FetchedPartition) -> None:
-        response = client_pb2.FetchResponse(partitions=[result])
+        response = client_pb2.FetchResponse()
+        response.partitions.add().CopyFrom(result)  # the constructor would serialize and parse it
         self._unwritten_bytes += response.ByteSize()
         self._reservation.hold(parsed_bytes(result))
         self._send(response)
