@@ -73,6 +73,8 @@ def _validate_slice(
 
         if (n := data[start + 1]) < 128:  # timestamp delta
             at = start + 2
+        elif (high := data[start + 2]) < 128:
+            n, at = n - 128 + high * 128, start + 3
         else:
             n, at = _varint(data, start + 1, 10)
         if n != previous_delta:
