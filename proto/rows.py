@@ -26,7 +26,7 @@ def rows_to_batch(rows: pb.Rows, now_ms: int) -> pb.RecordBatch:
     Raises BatchInvalid: no rows, unknown fields, a negative timestamp, a reserved header. Its size is for `check_batch`
     to judge, as that of every batch.
     """
-    records = rows.records
+    records = rows.records[:]  # each pass over a protobuf container would wrap its elements anew
     if not records:
         raise BatchInvalid(pb.BATCH_INVALID, "there are no rows to append", "do not send empty batches")
     size_bytes = rows.ByteSize()
@@ -61,16 +61,19 @@ def rows_to_batch(rows: pb.Rows, now_ms: int) -> pb.RecordBatch:
 
 
 def _headers(row: pb.Record) -> list[tuple[str, bytes | None]]:
-    return [(header.name, header.value if header.HasField("value") else None) for header in row.headers]
+    return [(header.name, header.value if header.HasField("value") else None) for header in row.headers[:]]
 
 
 def batch_to_rows(batch: pb.RecordBatch, limits: BatchLimits) -> list[pb.Record]:
     """Return the records of a fetched batch with their offsets. Raises what `open_batch` raises."""
     columns, headers = open_headers_apart(batch, limits)
     rows = pb.Rows().records  # a message that is made by itself takes far more memory
-    for offset, value, key, timestamp_ms, _ in zip(offsets_of(batch, limits), *columns, strict=True):
-        rows.add(key=key, value=value, timestamp_ms=timestamp_ms, offset=offset, leader_epoch=batch.leader_epoch)
+    add, epoch = rows.add, batch.leader_epoch
+    records = [
+        add(key=key, value=value, timestamp_ms=timestamp_ms, offset=offset, leader_epoch=epoch)
+        for offset, value, key, timestamp_ms, _ in zip(offsets_of(batch, limits), *columns, strict=True)
+    ]
     for one in headers:
-        for header in one.headers:
-            rows[one.record].headers.append(header)
-    return list(rows)
+        for header in one.headers[:]:
+            records[one.record].headers.append(header)
+    return records

@@ -64,7 +64,7 @@ class Backlogs:
         """Read a record; None if it is hidden or filtered out. Malformed options are ignored. Raises NotLoaded."""
         record, appended_ms = self._log.read(offset)
         priority, ttl_ms, key_hash, wanted = 0, NO_TTL, 0, not self._tags
-        for header in record.headers or ():
+        for header in record.headers[:]:  # a slice is faster to iterate than the protobuf container
             name = header.name
             if name == PRIORITY:
                 priority = min(_number(header.value, 0), self._max_priority)
@@ -113,7 +113,8 @@ class Backlogs:
             if backlog.blocks[0] < backlog.cursor // BLOCK_OFFSETS:
                 backlog.blocks.popleft()
                 continue
-            backlog.cursor = max(backlog.cursor, backlog.blocks[0] * BLOCK_OFFSETS)
+            if backlog.cursor < (block_start := backlog.blocks[0] * BLOCK_OFFSETS):
+                backlog.cursor = block_start
             message = self.message_at(backlog.cursor)
             if message is not None and message.priority == backlog.priority:
                 backlog.head = message

@@ -224,20 +224,24 @@ class Dispatcher:
 
     def _choose(self, chosen: dict[Worker, tuple[list[Message], list[pb.Record]]], now_ms: int) -> bool:
         table, waiting, steps = self.table, self.workers.waiting, 0
+        # This loop runs for every message, so what cannot change in it is looked up once.
+        open_max, taken_max = self._open_max, self._committed_taken + self._window
+        leased, blocked, has_ttl = Status.LEASED, Status.BLOCKED, self._ttl_ms != inf
         for backlog in self.backlogs.by_priority.values():
             while waiting and (message := table.front(backlog)) is not None:
-                if message is backlog.head and self.table_full:
+                if message is backlog.head and (len(table.open) >= open_max or table.counts[blocked] >= BLOCKED_MAX):
                     self.wake(FULL_RETRY_SECONDS)  # another queue may make room
                     break
                 if (steps := steps + 1) > STEP_MAX:
                     self.wake()
                     return False
                 # A message that has just arrived has not waited, so even a TTL of 0 lets it reach an idle worker.
-                if self._expires_ms(message) <= now_ms and message.offset < self._seen_end:
+                may_expire = has_ttl or message.ttl_ms != NO_TTL
+                if may_expire and self._expires_ms(message) <= now_ms and message.offset < self._seen_end:
                     table.take(message)
                     table.kill(message, "expired")
                     continue
-                if self._window_full:
+                if self.backlogs.taken >= taken_max:
                     self._commit_at = -inf
                     return False
                 record, _ = self.log.read(message.offset)
@@ -246,7 +250,7 @@ class Dispatcher:
                 if record is NO_RECORD:  # compacted away while it was being reopened
                     table.settle(message)
                     continue
-                table.move(message, Status.LEASED)
+                table.move(message, leased)
                 worker = next(iter(waiting))
                 messages, records = chosen[worker]
                 messages.append(message)
@@ -265,8 +269,11 @@ class Dispatcher:
     @property
     def table_full(self) -> bool:
         """Whether no further message may be opened."""
-        share = max(OPEN_RESERVED, NODE_OPEN_MAX - self._usage.open + self._reported_open)
-        return len(self.table.open) >= min(OPEN_MAX, share) or self.table.counts[Status.BLOCKED] >= BLOCKED_MAX
+        return len(self.table.open) >= self._open_max or self.table.counts[Status.BLOCKED] >= BLOCKED_MAX
+
+    @property
+    def _open_max(self) -> int:
+        return min(OPEN_MAX, max(OPEN_RESERVED, NODE_OPEN_MAX - self._usage.open + self._reported_open))
 
     def _expires_ms(self, message: Message) -> float:
         return message.appended_ms + (self._ttl_ms if message.ttl_ms == NO_TTL else min(message.ttl_ms, self._ttl_ms))

@@ -59,8 +59,17 @@ class Message:
 
     def row(self) -> bytes:
         """The stored form."""
-        fixed = self.priority, self.size_bytes, self.appended_ms, self.ttl_ms, self.key_hash
-        return _ROW.pack(*fixed, self.failures, self.not_before_ms, REASONS.index(self.reason)) + self.error.encode()
+        fixed = _ROW.pack(
+            self.priority,
+            self.size_bytes,
+            self.appended_ms,
+            self.ttl_ms,
+            self.key_hash,
+            self.failures,
+            self.not_before_ms,
+            REASONS.index(self.reason),
+        )
+        return fixed + self.error.encode()
 
     @classmethod
     def from_row(cls, offset: int, row: bytes) -> Message:

@@ -144,6 +144,8 @@ class ReplicaQueueLog:
 
     def read(self, offset: int) -> tuple[pb.Record, int]:
         """See QueueLog."""
+        if self._segments and (row := self._segments[0].rows.get(offset)) and self._cached_passes == self._passes:
+            return row
         return self._segment_at(offset).rows.get(offset) or (NO_RECORD, 0)
 
     def skip_gap(self, offset: int) -> int:

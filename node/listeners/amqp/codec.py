@@ -183,4 +183,7 @@ def add_content(frames: list[bytes], channel: int, message: Message, frame_max: 
     """Append the header and body frames of a message."""
     body, step = message.body, frame_max - FRAME_OVERHEAD
     frames.append(frame(HEADER, channel, CONTENT_HEADER.pack(BASIC, 0, len(body)) + message.encoded))
-    frames += [frame(BODY, channel, body[start : start + step]) for start in range(0, len(body), step)]
+    if len(body) > step:
+        frames += [frame(BODY, channel, body[start : start + step]) for start in range(0, len(body), step)]
+    elif body:
+        frames.append(frame(BODY, channel, body))
