@@ -54,7 +54,8 @@ class _Copier:
     async def run(self) -> None:
         with closing(self._recorder):
             while await self._stage.pause(self._rng.random()):
-                with suppress(Fenced, Retriable):
+                # Closing reports the failed records of a commit that had timed out.
+                with suppress(Fenced, Retriable, DeliveryFailed):
                     await self._run_instance(f"{self._name}.{next(self._numbers)}")
 
     @contextmanager
