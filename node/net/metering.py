@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
 from traceback import clear_frames
-from typing import Any, Final
+from typing import Any, Final, NoReturn, cast
 from urllib.parse import unquote
 
 import grpc
@@ -25,7 +25,7 @@ from quorumlog.node.broker.core.request_memory import (
     Reservation,
     no_room,
 )
-from quorumlog.node.net.grpc_errors import fail
+from quorumlog.node.net.grpc_errors import Context, fail
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.proto import client_pb2
 from quorumlog.proto.errors import make_error
@@ -81,6 +81,7 @@ class _MeteredCall:
         self._handler = handler
         self._context = context
         self._reservation = reservation
+        self._first_write: asyncio.Event | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
@@ -93,7 +94,7 @@ class _MeteredCall:
         elif handler.stream_stream is not None:
             await handler.stream_stream(None, self)
         elif (request := await self.read()) is grpc.aio.EOF:
-            await fail(self._context, make_error(client_pb2.INVALID_REQUEST, "the call has ended without a request"))
+            await self._fail(make_error(client_pb2.INVALID_REQUEST, "the call has ended without a request"))
         elif handler.unary_stream is not None:
             await handler.unary_stream(request, self)
         else:
@@ -116,7 +117,7 @@ class _MeteredCall:
             return parse(data)
         if len(data) > meter.size_bytes_max:
             message = f"a request of {len(data)} bytes; {meter.size_bytes_max} are allowed"
-            await fail(self._context, _invalid(message, "this port is for nodes: connect to client_address"))
+            await self._fail(_invalid(message, "this port is for nodes: connect to client_address"))
         reservation.release(reservation.request_bytes)
         while not reservation.has_room or meter.throttle.is_paused(reservation.account):
             if reservation.account.hung_up:
@@ -129,7 +130,7 @@ class _MeteredCall:
         if isinstance(request, client_pb2.Error):
             if self._handler.request_streaming:
                 request.outcome = client_pb2.OUTCOME_UNKNOWN  # of what came before it
-            await fail(self._context, request)
+            await self._fail(request)
         return request
 
     def _parse(self, kind: type[Message], data: bytes) -> Message:
@@ -151,8 +152,22 @@ class _MeteredCall:
     async def write(self, response: object) -> None:
         data = self._handler.response_serializer(response)
         self._reservation.hold(COPIES * len(data))
-        await self._context.write(data)
+        if self._first_write is None:
+            self._first_write = asyncio.Event()
+        try:
+            await self._context.write(data)
+        finally:
+            self._first_write.set()
         self._reservation.release(COPIES * len(data))
+
+    async def abort(self, *status: Any, **metadata: Any) -> None:
+        # During the first write grpc.aio would send the headers again, fail, and never send the status.
+        if self._first_write is not None:
+            await self._first_write.wait()
+        await self._context.abort(*status, **metadata)
+
+    async def _fail(self, error: client_pb2.Error) -> NoReturn:
+        await fail(cast("Context", self), error)
 
 
 def _is_news(record: logging.LogRecord) -> bool:
