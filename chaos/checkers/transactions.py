@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import partial, wraps
 from typing import Final
 
 from quorumlog.chaos.checkers.anomaly import Anomaly, Checker, anomaly
@@ -109,4 +109,4 @@ def _check(code: str, evidence: Evidence) -> Iterator[Anomaly]:
         yield anomaly(evidence, code, event.name, text, event)
 
 
-CHECKERS: Final[Mapping[str, Checker]] = {code: partial(_check, code) for code in RULES}
+CHECKERS: Final[Mapping[str, Checker]] = {code: wraps(rule)(partial(_check, code)) for code, rule in RULES.items()}
