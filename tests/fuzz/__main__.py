@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -57,10 +58,13 @@ def main() -> int:
     parser.add_argument("--seconds", type=int, required=True, help="for all of them together")
     parser.add_argument("--keep", action="store_true", help="add to the kept inputs the fewest that reach all it has")
     arguments = parser.parse_args()
-    failed = 0
-    for target in arguments.targets:
+
+    def fails(target: str) -> bool:
         with tempfile.TemporaryDirectory() as work:
-            failed += not fuzz(target, Path(work), -(-arguments.seconds // len(arguments.targets)), keep=arguments.keep)
+            return not fuzz(target, Path(work), -(-arguments.seconds // len(arguments.targets)), keep=arguments.keep)
+
+    with ThreadPoolExecutor(2) as pool:  # each target first spends seconds instrumenting its imports
+        failed = sum(pool.map(fails, arguments.targets))
     print(f"targets {len(arguments.targets)} failed {failed}")
     return 1 if failed else 0
 
