@@ -92,7 +92,7 @@ outages: setup ## SEEDS=n FIRST=k: whole servers and clients under virtual time,
 
 fuzz: FUZZ := --seconds 600 --keep
 fuzz-quick: FUZZ := --seconds 60
-fuzz: ## coverage-guided fuzzing of every decoder for ten minutes; keeps new inputs
+fuzz: ## coverage-guided fuzzing of every decoder for ten CPU-minutes; keeps new inputs
 fuzz-quick: ## the same for a minute, and keeps nothing
 fuzz fuzz-quick: setup
 	$(BIN)/pip install --quiet --require-hashes --requirement $(FUZZ_LOCK)

@@ -192,7 +192,7 @@ class Run:
         # Under faults its stream mostly breaks before it is thrown out, so what it commits then would go unseen.
         mute = self.load.mute_member()
         self._wait(self._all_members, "a node is not taken in")
-        self._wait(lambda: self._scrubbed() and self._repaired(), "what is damaged is not found and mended")
+        self._wait(lambda: self._scrubbed() and self._repaired(), "what is damaged is not found and repaired")
         self._check_disks()
         self._wait(lambda: is_placed(self.world, self.dead), "groups do not come to where they are wanted")
         self._wait(lambda: mute.dead, "a member that answers no pings is not thrown out")

@@ -200,7 +200,7 @@ def test_a_node_is_whole_since_its_last_damage_was_mended_and_that_is_certain_on
     assert look(1.0) == (1.0, False)
     assert look(2.0, damaged=1) == (None, False)
     assert look(3.0, mended=1) == (3.0, False)
-    assert look(4.0, mended=2) == (4.0, False), "one was found and mended between two looks"
+    assert look(4.0, mended=2) == (4.0, False), "one was found and repaired between two looks"
     assert look(5.0, mended=2, ago=0.1) == (4.0, True)
 
 

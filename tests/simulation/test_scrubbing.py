@@ -1,4 +1,4 @@
-"""What a disk has damaged is found and mended although nobody reads it."""
+"""What a disk has damaged is found and repaired although nobody reads it."""
 
 from __future__ import annotations
 

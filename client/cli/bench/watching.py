@@ -34,7 +34,7 @@ class Wholeness:
     """Since when a cluster is whole, from one look after the other.
 
     A node does not know what it lacks before it has read its logs through, so `since` is certain only once
-    `read_through`. Damage that is found and mended between two looks shows in the count of mended entries.
+    `read_through`. Damage that is found and repaired between two looks shows in the count of repaired entries.
     """
 
     def __init__(self, topic: str, nodes: int) -> None:
