@@ -29,6 +29,8 @@ class FeatureLevel(IntEnum):
     """Transactions."""
     COMPACTION = 6
     """Compacted topics."""
+    SECURITY = 7
+    """Users, ACLs, quotas, limits, and restoring a backup."""
 
 
 NEWEST: Final = max(FeatureLevel)
