@@ -175,6 +175,15 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeUsage:
+    """A node's totals since it started. `loop_iterations` is 0 if its event loop does not report them."""
+
+    cpu_seconds: float
+    peer_messages: int
+    loop_iterations: int
+
+
+@dataclass(frozen=True, slots=True)
 class NodeStatus:
     """A node's own status, or the reason why it did not answer.
 
@@ -199,6 +208,7 @@ class NodeStatus:
     catching_up: bool = False
     feature_level_max: int | None = None
     """The highest cluster feature level that its version supports."""
+    usage: NodeUsage | None = None
 
     @property
     def reachable(self) -> bool:

@@ -3225,6 +3225,7 @@ class StatusResponse(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_MAX_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     cluster_id: _builtins.bytes
     incarnation: _builtins.bytes
@@ -3273,6 +3274,10 @@ class StatusResponse(_message.Message):
     def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueStats]:
         """of the partitions that this node leads"""
 
+    @_builtins.property
+    def usage(self) -> Global___UsageStatus:
+        """unset unless the node is a member"""
+
     def __init__(
         self,
         *,
@@ -3296,14 +3301,45 @@ class StatusResponse(_message.Message):
         feature_level: _builtins.int = ...,
         feature_level_max: _builtins.int = ...,
         queues: _abc.Iterable[Global___QueueStats] | None = ...,
+        usage: Global___UsageStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_leader", b"cluster_leader", "error", b"error", "produced", b"produced", "storage", b"storage", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "queues", b"queues", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catching_up", b"catching_up", "cluster_id", b"cluster_id", "cluster_leader", b"cluster_leader", "cluster_voters", b"cluster_voters", "error", b"error", "feature_level", b"feature_level", "feature_level_max", b"feature_level_max", "findings", b"findings", "heard_lately", b"heard_lately", "incarnation", b"incarnation", "moving", b"moving", "node_id", b"node_id", "nodes", b"nodes", "produced", b"produced", "queues", b"queues", "replicas", b"replicas", "session_id", b"session_id", "state", b"state", "storage", b"storage", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class UsageStatus(_message.Message):
+    """What a node's process has used since its start."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CPU_SECONDS_FIELD_NUMBER: _builtins.int
+    PEER_MESSAGES_FIELD_NUMBER: _builtins.int
+    LOOP_ITERATIONS_FIELD_NUMBER: _builtins.int
+    cpu_seconds: _builtins.float
+    """user and system time of all threads"""
+    peer_messages: _builtins.int
+    """frames sent to peers, and receipts for them"""
+    loop_iterations: _builtins.int
+    """of the event loop; 0: not known"""
+    def __init__(
+        self,
+        *,
+        cpu_seconds: _builtins.float = ...,
+        peer_messages: _builtins.int = ...,
+        loop_iterations: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_seconds", b"cpu_seconds", "loop_iterations", b"loop_iterations", "peer_messages", b"peer_messages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageStatus: _TypeAlias = UsageStatus  # noqa: Y015
 
 @_typing.final
 class ProducedStatus(_message.Message):

@@ -7,6 +7,7 @@ from quorumlog.descriptions import (
     Finding,
     MovingPartition,
     NodeStatus,
+    NodeUsage,
     PeerDescription,
     PlacementChange,
     ReplicaDescription,
@@ -48,6 +49,11 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
         ),
         draining=node.draining,
         heard_lately=tuple(answer.heard_lately),
+        usage=(
+            NodeUsage(answer.usage.cpu_seconds, answer.usage.peer_messages, answer.usage.loop_iterations)
+            if answer.HasField("usage")
+            else None
+        ),
     )
 
 

@@ -106,6 +106,7 @@ class _Lane:
         """Ends when the peer closes."""
         while isinstance(answer := await call.read(), peer_pb2.HelloAnswer):
             window.on_receipt(answer.receipt)
+            self._link.messages += 1
             if self._queue:
                 self._news.set()
 
@@ -122,6 +123,7 @@ class _Lane:
                         await self._news.wait()
             else:
                 window.on_sent(now())
+                self._link.messages += 1
                 await call.write(frame_of(self._take_packets(), self._link.incarnation))
 
     def _take_packets(self) -> list[Packet]:
@@ -158,6 +160,8 @@ class PeerLink:
         self.unreached: Failure | None = None
         """Why no stream to the peer comes about, once that has been so for some attempts."""
         self._attempts_in_vain = 0
+        self.messages = 0
+        """Frames sent and receipts read, on both lanes."""
 
     def start(self) -> None:
         """Begin to connect."""

@@ -8,6 +8,7 @@ from quorumlog.node.bootstrap.init import ClusterBootstrap, wiped_fix
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.health.findings import findings_of_opening
 from quorumlog.node.peer.links import PeerLink, PeerLinks
+from quorumlog.node.runtime.usage import process_usage
 from quorumlog.node.storage.datadir.opened import NodeState, Opened
 from quorumlog.proto import client_pb2
 
@@ -17,6 +18,8 @@ def member_status(broker: Broker, links: PeerLinks) -> client_pb2.StatusResponse
     told = {link.node_id: tuple(_link_findings(broker, link)) for link in links.all}
     response = broker.reporting.status(speaking=[node_id for node_id, findings in told.items() if findings])
     response.catching_up = broker.catch_up.waits_for is not None
+    if usage := process_usage(sum(link.messages for link in links.all)):
+        response.usage.CopyFrom(usage)
     if links.expelled is not None and response.state != "stopping":
         response.state = "removed"
     for findings in told.values():

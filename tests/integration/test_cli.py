@@ -291,6 +291,8 @@ def test_the_bench_measures_a_cluster_that_is_there(program: Program, shared: Lo
         assert result["records_per_second"] > 0
         assert (result["latency_p50_ms"] is None) == (workload == "consume")
         assert set(result["syncs_per_second"]) == {"1", "2", "3"}
+        for cost in "nodes_cpu_us", "peer_messages", "loop_iterations":
+            assert result["per_record"][cost] > (1 if workload == "latency" else 0)
         assert result["settings"]["durability"] == "durable"
         assert (result["settings"]["partitions"], result["settings"]["own_nodes"]) == (3, 0)
     assert not [topic for topic in program.json("topic", "list") if topic["topic"].startswith("bench-")]

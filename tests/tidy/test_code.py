@@ -45,7 +45,7 @@ THIRD_PARTY = {
     "gevent": ("client/sync/greenlets.py",),
     "greenlet": ("client/sync/greenlets.py",),
     "typing_extensions": ("client/records.py",),  # for type checkers only
-    "uvloop": ("node/commands.py",),
+    "uvloop": ("node/commands.py", "node/runtime/usage.py"),
     "cronsim": ("node/scheduling/cron.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/aio/telemetry/"),

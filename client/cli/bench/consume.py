@@ -1,6 +1,7 @@
 """Throughput of a consumer."""
 
 from quorumlog import aio
+from quorumlog.cli.bench.costs import Costs
 from quorumlog.cli.bench.measure import Figures, Settings, cycle_lists, payload_lists
 from quorumlog.cli.output import Progress
 from quorumlog.util.clock import monotonic
@@ -13,17 +14,18 @@ async def consume(client: aio.Client, topic: str, settings: Settings, progress: 
     """Fill the topic, then read it from beginning to end, again and again for `seconds`; counts values handed out."""
     filled = await _fill(client, topic, settings, progress)
     records = passes = 0
-    begin = now = monotonic()
-    while now - begin < settings.seconds:
-        async with client.consumer(topic, start="earliest", stop="latest") as consumer:
-            async for values in consumer.values():
-                records += len(values)
-                now = monotonic()
-                progress.show(f"{records} records read")
-                if now - begin >= settings.seconds:
-                    break
-        passes += 1
-    return Figures(records, now - begin, (), {"records_in_topic": filled, "passes": passes})
+    async with (costs := Costs(client)):
+        begin = now = monotonic()
+        while now - begin < settings.seconds:
+            async with client.consumer(topic, start="earliest", stop="latest") as consumer:
+                async for values in consumer.values():
+                    records += len(values)
+                    now = monotonic()
+                    progress.show(f"{records} records read")
+                    if now - begin >= settings.seconds:
+                        break
+            passes += 1
+    return Figures(records, now - begin, (), {"records_in_topic": filled, "passes": passes}, costs.totals())
 
 
 async def _fill(client: aio.Client, topic: str, settings: Settings, progress: Progress) -> int:

@@ -1,6 +1,7 @@
 """How long one record takes."""
 
 from quorumlog import aio
+from quorumlog.cli.bench.costs import Costs
 from quorumlog.cli.bench.measure import Figures, Settings, cycle_lists, payload_lists
 from quorumlog.cli.output import Progress
 from quorumlog.util.clock import monotonic
@@ -15,13 +16,16 @@ async def latency(client: aio.Client, topic: str, settings: Settings, progress: 
     async with client.producer() as producer:
         for value, _ in zip(values, range(WARM_UP_RECORDS), strict=False):
             await (await producer.send(topic, value))
-        begin = sent_at = monotonic()
-        for value in values:
-            await (await producer.send(topic, value))
-            now = monotonic()
-            latencies.append(now - sent_at)
-            if now - begin >= settings.seconds:
-                break
-            progress.show(f"{len(latencies)} records acknowledged")
-            sent_at = monotonic()
-    return Figures(len(latencies), now - begin, latencies, {"linger": "default", "records_in_flight": 1})
+        async with (costs := Costs(client)):
+            begin = sent_at = monotonic()
+            for value in values:
+                await (await producer.send(topic, value))
+                now = monotonic()
+                latencies.append(now - sent_at)
+                if now - begin >= settings.seconds:
+                    break
+                progress.show(f"{len(latencies)} records acknowledged")
+                sent_at = monotonic()
+    return Figures(
+        len(latencies), now - begin, latencies, {"linger": "default", "records_in_flight": 1}, costs.totals()
+    )

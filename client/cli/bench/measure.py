@@ -3,7 +3,7 @@
 import math
 import random
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 
 from quorumlog.descriptions import NodeStatus
 
@@ -39,6 +39,7 @@ class Figures:
     seconds: float
     latencies: Sequence[float]
     details: Mapping[str, object]
+    costs: Mapping[str, float | None] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +66,10 @@ class Result:
             "latency_p99_ms": milliseconds(ordered, 0.99),
             "latency_max_ms": milliseconds(ordered, 1.0),
             "syncs_per_second": {str(node): round(rate, 1) for node, rate in self.syncs_per_second.items()},
+            "per_record": {
+                name: float(f"{total / figures.records:.4g}") if total is not None and figures.records else None
+                for name, total in figures.costs.items()
+            },
             "settings": {**asdict(self.settings), **figures.details, **self.environment},
         }
 

@@ -3,8 +3,10 @@
 import asyncio
 import contextlib
 from collections.abc import Callable
+from dataclasses import replace
 
 from quorumlog import aio
+from quorumlog.cli.bench.costs import Costs
 from quorumlog.cli.bench.measure import Figures, Settings, cycle_lists, payload_lists
 from quorumlog.cli.output import Progress
 from quorumlog.errors import DeliveryFailed
@@ -25,9 +27,10 @@ async def produce(client: aio.Client, topic: str, settings: Settings, progress: 
         # Connections, the producer's id and the first sync are not what is measured.
         await producer.send(topic, lists[0][0])
         await producer.flush()
-        if settings.api == "send":
-            return await _by_send(producer, topic, settings, progress, lists)
-        return await _by_send_many(producer, topic, settings, progress, lists)
+        send = _by_send if settings.api == "send" else _by_send_many
+        async with (costs := Costs(client)):
+            figures = await send(producer, topic, settings, progress, lists)
+    return replace(figures, costs=costs.totals())
 
 
 async def _by_send_many(
