@@ -15,7 +15,7 @@ from quorumlog import aio
 from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.fault import Fault, Layout
-from quorumlog.errors import QuorumlogError
+from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.records import TopicPartition
 
 LOOK_SECONDS = 0.2
@@ -146,14 +146,14 @@ class Replace(Drain):
     async def empty(self, cluster: ClusterAdmin, node: Node) -> None:
         """Remove it as soon as the cluster allows that."""
         await insist(lambda: cluster.drain(node.node_id, timeout=CALL_SECONDS))
-        while node.node_id in await _members(cluster):
+        while await _is_member(cluster, node.node_id):
             with contextlib.suppress(QuorumlogError):  # it is not empty yet
                 await cluster.remove(node.node_id, timeout=CALL_SECONDS)
             await asyncio.sleep(LOOK_SECONDS)
 
     async def end(self, cluster: ClusterAdmin, node: Node, node_id: int) -> None:
         """Take it back if it was not removed; otherwise stop it and add its successor."""
-        if node_id in await _members(cluster):
+        if await _is_member(cluster, node_id):
             await super().end(cluster, node, node_id)
             return
         node.hold()
@@ -177,5 +177,14 @@ async def insist(call: Callable[[], Awaitable[A]]) -> A:
             await asyncio.sleep(LOOK_SECONDS)
 
 
-async def _members(cluster: ClusterAdmin) -> set[int]:
-    return {node.node_id for node in (await insist(lambda: cluster.status(timeout=CALL_SECONDS))).nodes}
+async def _is_member(cluster: ClusterAdmin, node_id: int) -> bool:
+    """Ask the metadata leader, which confirms its leadership before it refuses. Any other node may be out of date."""
+
+    async def ask() -> bool:
+        try:
+            await cluster.drain(node_id, end=True, validate_only=True, timeout=CALL_SECONDS)
+        except InvalidRequest:
+            return False
+        return True
+
+    return await insist(ask)

@@ -287,6 +287,7 @@ class Run:
                 if any(replica.topic == compaction.TOPIC for replica in statuses[number].replicas):
                     await compaction.read_to_end(wire, recorder, number, READ_SECONDS)
             places = [Place(workload.topic, workload.partitions) for workload in self._workloads]
+            seconds = READ_SECONDS
             for place in [*places, *living(self._orders.directory)]:
                 for partition in range(place.partitions):
                     held = {
@@ -296,7 +297,8 @@ class Run:
                         if (replica.topic, replica.partition) == (place.topic, partition)
                     }
                     for node in sorted(held):
-                        await read_replica(wire, recorder, node, place, partition, seconds=READ_SECONDS)
+                        if not await read_replica(wire, recorder, node, place, partition, seconds=seconds):
+                            seconds = 1.0  # the run has failed already; do not wait as long for each other replica
         finally:
             recorder.close()
             await wire.close()

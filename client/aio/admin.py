@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets
+from quorumlog.aio.requests import ask_metadata
 from quorumlog.core.consumer.positions import PARTITION_MAX, Where, text, to_start, whole_number
 from quorumlog.core.metadata import describe
 from quorumlog.descriptions import TopicDescription
@@ -113,11 +114,7 @@ class Topics:
 
     async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> "list[TopicDescription]":
         """Return all topics except the internal ones, sorted by name."""
-
-        async def call(connection: Connection, seconds: float) -> pb.MetadataResponse:
-            return await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
-
-        answer = await self._cluster.ask_anyone(call, limit("timeout", timeout))
+        answer = await self._cluster.ask_anyone(ask_metadata, limit("timeout", timeout))
         return sorted((describe(topic) for topic in answer.topics), key=lambda topic: topic.name)
 
     async def describe(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> TopicDescription:

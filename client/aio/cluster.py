@@ -18,6 +18,7 @@ from quorumlog.aio.requests import (
     Call,
     Deadline,
     Requests,
+    ask_metadata,
     ask_nodes,
     ask_status,
     forget_task,
@@ -202,9 +203,7 @@ class Cluster(Requests):
         """Return the metadata version of the node that answers, and all its topics except the internal ones."""
 
         async def call(connection: Connection, seconds: float) -> tuple[int, list[Topic]]:
-            response = await connection.log.Metadata(pb.MetadataRequest(), timeout=seconds)
-            if response.error.code != pb.OK:
-                raise from_wire(response.error)
+            response = await ask_metadata(connection, seconds)
             self.cache.update(response, connection.address)
             known = self.cache.topics
             return response.catalogue_version, [known[one.name] for one in response.topics if one.name in known]

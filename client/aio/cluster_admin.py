@@ -3,11 +3,13 @@
 import asyncio
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes, ask_status
+from quorumlog.aio.requests import ask_metadata
 from quorumlog.core.consumer.positions import PARTITION_MAX, text, whole_number
 from quorumlog.core.status import feature_level, moving_partitions, node_status, placement_changes, reach, unreachable
 from quorumlog.descriptions import (
@@ -53,7 +55,7 @@ class ClusterAdmin:
     async def status(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> ClusterStatus:
         """Return the status of every node. A node that does not answer is listed as unreachable."""
         deadline = Deadline(limit("timeout", timeout))
-        answer = await self._cluster.ask_anyone(ask_nodes, deadline.left())
+        answer = await self._cluster.ask_anyone(partial(ask_metadata, no_topics=True), deadline.left())
         leader = answer.cluster_leader.node_id if answer.HasField("cluster_leader") else None
         members = {node.node_id: node for node in answer.nodes}
         told: dict[str, pb.StatusResponse] = {}

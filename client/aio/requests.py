@@ -20,6 +20,7 @@ from quorumlog.errors import (
     ConnectionFailed,
     NoLeader,
     NotLeader,
+    NotYetAvailable,
     Outcome,
     QuorumlogError,
     TimedOut,
@@ -50,6 +51,17 @@ Call = Callable[[Connection, float], Awaitable[_A]]
 async def ask_nodes(connection: Connection, seconds: float) -> pb.MetadataResponse:
     """The question who the nodes are, and which of them leads the metadata."""
     return await connection.log.Metadata(pb.MetadataRequest(no_topics=True), timeout=seconds)
+
+
+async def ask_metadata(connection: Connection, seconds: float, *, no_topics: bool = False) -> pb.MetadataResponse:
+    """Ask for all nodes and topics. A new or wiped node knows none at first, which must not look like an answer."""
+    answer = await connection.log.Metadata(pb.MetadataRequest(no_topics=no_topics), timeout=seconds)
+    if answer.error.code != pb.OK:
+        raise from_wire(answer.error)
+    if not answer.nodes:
+        message = f"{connection.address} has not received the cluster's metadata yet"
+        raise NotYetAvailable(message, hint="try again, or name other nodes too", code="NOT_YET_AVAILABLE")
+    return answer
 
 
 async def ask_status(connection: Connection, seconds: float) -> pb.StatusResponse:

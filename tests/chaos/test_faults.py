@@ -398,10 +398,12 @@ class Admin:
         return ()
 
     async def status(self, **_: Any) -> Any:
-        return SimpleNamespace(nodes=[SimpleNamespace(node_id=one) for one in self.members])
+        return SimpleNamespace(nodes=[])  # from a node that is out of date
 
-    async def drain(self, node_id: int, *, end: bool = False, **_: Any) -> tuple[str, ...]:
+    async def drain(self, node_id: int, *, end: bool = False, validate_only=False, **_: Any) -> tuple[str, ...]:
         self._check(node_id in self.members)
+        if validate_only:
+            return ()
         self.draining ^= {node_id} if end == (node_id in self.draining) else set()
         self.asked.set()
         return ("a replica",)

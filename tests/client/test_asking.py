@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
 
@@ -70,3 +71,28 @@ def test_a_client_that_only_keeps_up_does_not_say_that_it_waits(monkeypatch: pyt
     monkeypatch.setattr("quorumlog.aio.requests.SLOW_SECONDS", 0.0)
     asyncio.run(main())
     assert not told
+
+
+def test_a_wiped_node_without_metadata_does_not_make_the_cluster_look_empty(monkeypatch):
+    nodes = [pb.NodeInfo(node_id=n, address=f"node-{n}:1", up=True) for n in (1, 2)]
+
+    async def connect(address, timeout):
+        async def metadata(request, timeout):
+            if address == "node-1:1":
+                return pb.MetadataResponse()
+            return pb.MetadataResponse(cluster_id=b"c" * 16, nodes=nodes, topics=[pb.TopicMetadata(name="orders")])
+
+        async def status(request, timeout):
+            return pb.StatusResponse()
+
+        log, admin = SimpleNamespace(Metadata=metadata), SimpleNamespace(Status=status)
+        return SimpleNamespace(address=address, log=log, admin=admin)
+
+    async def main():
+        cluster = Cluster(["node-1:1", "node-2:1"], "test", random.Random(1))
+        monkeypatch.setattr(cluster.pool, "get", connect)
+        assert [node.node_id for node in (await ClusterAdmin(cluster).status()).nodes] == [1, 2]
+        assert [topic.name for topic in (await cluster.list_topics(20.0))[1]] == ["orders"]
+        await cluster.close()
+
+    asyncio.run(main())
