@@ -122,6 +122,19 @@ class NodeConfig:
         "",
         example='"127.0.0.1:7270"',
     )
+    console_address: str = _setting(
+        "The host:port of the web console and its JSON API; off if empty. It needs the extra `console`. If tls is "
+        "set, it serves HTTPS and asks for a user's password instead of a client certificate.",
+        "",
+        example='"127.0.0.1:7370"',
+    )
+    console_hosts: tuple[str, ...] = _setting(
+        "Further host names under which browsers reach the console, such as that of a proxy. Other names are refused, "
+        "against DNS rebinding. IP addresses, localhost, and the hosts of console_address and of the advertised client "
+        "address always work.",
+        (),
+        example='["console.example.org"]',
+    )
     host: str = _setting(
         "The physical machine of this node; by default its host name. Replicas of a partition are placed on different "
         "hosts if possible.",
@@ -373,8 +386,9 @@ class NodeConfig:
         return [name for name in TCP_LISTENERS if getattr(self, f"{name}_address")]
 
     def _listeners(self, suffix: str) -> list[str]:
-        """The settings with this suffix. AMQP has no discovery, and so no advertised address."""
-        return [name + suffix for name in ("client", "peer", *self.tcp_listeners) if name + suffix in FIELDS]
+        """The settings with this suffix. AMQP and the console have no discovery, and so no advertised address."""
+        names = ("client", "peer", *self.tcp_listeners, *(["console"] if self.console_address else []))
+        return [name + suffix for name in names if name + suffix in FIELDS]
 
     def _check_addresses(self) -> None:
         for name in TCP_LISTENERS:
@@ -384,6 +398,9 @@ class NodeConfig:
             split_address(getattr(self, name), name)
         for peer in self.peers:
             split_address(peer, "peers")
+        for host in self.console_hosts:
+            if address_problem(f"{host}:0"):
+                raise ConfigError(f"console_hosts has {host!r}: give a host name without scheme, port or wildcard")
         if self.http_address:
             split_address(self.http_address, "http_address")
         for name in self._listeners("_advertised"):
