@@ -4,31 +4,42 @@ from __future__ import annotations
 
 import argparse
 import base64
+import multiprocessing
 import os
 import re
 import subprocess
 import sys
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 from tests.fuzz.corpus import FOLDER, read_corpus, write_corpus
-from tests.fuzz.targets import TARGETS
+from tests.fuzz.engine import TARGETS, run
 
 LIMITS: Final = ("-max_len=2048", "-rss_limit_mb=512", "-timeout=30")
 """An input of two kilobytes that takes such memory, or such time, is a finding."""
 
 
 def engine(target: str, work: Path, *options: object) -> subprocess.CompletedProcess[str]:
+    """Run libFuzzer in a forked child, so that the slow instrumentation of imports is done once for all targets."""
     here = Path(__file__).parent
-    command = [here / "engine.py", *LIMITS, f"-exact_artifact_path={work / 'found'}", *options]
-    environment = os.environ | {
-        "FUZZ_TARGET": target,
-        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "PYTHONPATH": str(here.parents[1]),
-    }
-    return subprocess.run(list(map(str, command)), env=environment, capture_output=True, errors="replace", check=False)
+    command = list(map(str, [here / "engine.py", *LIMITS, f"-exact_artifact_path={work / 'found'}", *options]))
+
+    def child() -> None:
+        os.environ.update(
+            FUZZ_TARGET=target,
+            PATH=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            PYTHONPATH=str(here.parents[1]),
+        )
+        with (work / "output").open("wb") as output:
+            os.dup2(output.fileno(), 1)
+            os.dup2(output.fileno(), 2)
+        run(target, command)
+
+    process = multiprocessing.get_context("fork").Process(target=child)
+    process.start()
+    process.join()
+    return subprocess.CompletedProcess(command, process.exitcode, (work / "output").read_text(errors="replace"))
 
 
 def fuzz(target: str, work: Path, seconds: int, *, keep: bool) -> bool:
@@ -37,9 +48,9 @@ def fuzz(target: str, work: Path, seconds: int, *, keep: bool) -> bool:
     for number, data in enumerate(read_corpus(target)):
         (grown / str(number)).write_bytes(data)
     done = engine(target, work, f"-max_total_time={seconds}", grown)
-    ran = re.search(r"#(\d+)\s+DONE\s+cov: (\d+)", done.stderr)
+    ran = re.search(r"#(\d+)\s+DONE\s+cov: (\d+)", done.stdout)
     if done.returncode != 0 or ran is None:
-        print(f"{target} FAILED", *(done.stderr + done.stdout).splitlines()[-30:], sep="\n")
+        print(f"{target} FAILED", *done.stdout.splitlines()[-30:], sep="\n")
         if (work / "found").exists():
             line = base64.b64encode((work / "found").read_bytes()).decode()
             print(f"add this line to {FOLDER / target}.base64, and `pytest tests/fuzz` replays it:\n{line}")
@@ -63,8 +74,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as work:
             return not fuzz(target, Path(work), -(-arguments.seconds // len(arguments.targets)), keep=arguments.keep)
 
-    with ThreadPoolExecutor(2) as pool:  # each target first spends seconds instrumenting its imports
-        failed = sum(pool.map(fails, arguments.targets))
+    failed = sum(map(fails, arguments.targets))
     print(f"targets {len(arguments.targets)} failed {failed}")
     return 1 if failed else 0
 

@@ -1,13 +1,21 @@
 #!/usr/bin/env python
 """One target under atheris. A program whose arguments are all libFuzzer's, for that starts it again to merge inputs."""
 
+import io
 import os
 import sys
+from contextlib import redirect_stderr
 
 import atheris
 
-with atheris.instrument_imports(include=["quorumlog"]):
+with redirect_stderr(io.StringIO()), atheris.instrument_imports(include=["quorumlog"]):  # it prints each module
     from tests.fuzz.targets import TARGETS
 
-atheris.Setup(sys.argv, TARGETS[os.environ["FUZZ_TARGET"]])
-atheris.Fuzz()
+
+def run(target: str, arguments: list[str]) -> None:
+    atheris.Setup(arguments, TARGETS[target])
+    atheris.Fuzz()
+
+
+if __name__ == "__main__":
+    run(os.environ["FUZZ_TARGET"], sys.argv)
