@@ -803,6 +803,16 @@ class AdminStub:
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterResponse.FromString,
                 _registered_method=True)
+        self.DescribeQuotas = channel.unary_unary(
+                '/quorumlog.v1.Admin/DescribeQuotas',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeQuotasRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.DescribeQuotasResponse.FromString,
+                _registered_method=True)
+        self.AlterQuotas = channel.unary_unary(
+                '/quorumlog.v1.Admin/AlterQuotas',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.AlterQuotasRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.AlterQuotasResponse.FromString,
+                _registered_method=True)
         self.DescribeTopic = channel.unary_unary(
                 '/quorumlog.v1.Admin/DescribeTopic',
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeTopicRequest.SerializeToString,
@@ -892,6 +902,20 @@ class AdminServicer:
 
     def UpgradeCluster(self, request, context):
         """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeQuotas(self, request, context):
+        """Users' quotas and the cluster's count limits. Any node answers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AlterQuotas(self, request, context):
+        """Changes the values that it names; 0 removes one. Idempotent, and any node takes it. Needs feature level 7.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -989,6 +1013,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.UpgradeCluster,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterResponse.SerializeToString,
+            ),
+            'DescribeQuotas': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeQuotas,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.DescribeQuotasRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeQuotasResponse.SerializeToString,
+            ),
+            'AlterQuotas': grpc.unary_unary_rpc_method_handler(
+                    servicer.AlterQuotas,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.AlterQuotasRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.AlterQuotasResponse.SerializeToString,
             ),
             'DescribeTopic': grpc.unary_unary_rpc_method_handler(
                     servicer.DescribeTopic,
@@ -1223,6 +1257,60 @@ class Admin:
             '/quorumlog.v1.Admin/UpgradeCluster',
             quorumlog_dot_proto_dot_client__pb2.UpgradeClusterRequest.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.UpgradeClusterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeQuotas(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Admin/DescribeQuotas',
+            quorumlog_dot_proto_dot_client__pb2.DescribeQuotasRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.DescribeQuotasResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AlterQuotas(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Admin/AlterQuotas',
+            quorumlog_dot_proto_dot_client__pb2.AlterQuotasRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.AlterQuotasResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -274,6 +274,10 @@ class AdminStub:
     """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2."""
     UpgradeCluster: _grpc.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]
     """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
+    DescribeQuotas: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeQuotasRequest, _client_pb2.DescribeQuotasResponse]
+    """Users' quotas and the cluster's count limits. Any node answers."""
+    AlterQuotas: _grpc.UnaryUnaryMultiCallable[_client_pb2.AlterQuotasRequest, _client_pb2.AlterQuotasResponse]
+    """Changes the values that it names; 0 removes one. Idempotent, and any node takes it. Needs feature level 7."""
     DescribeTopic: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeTopicRequest, _client_pb2.DescribeTopicResponse]
     Status: _grpc.UnaryUnaryMultiCallable[_client_pb2.StatusRequest, _client_pb2.StatusResponse]
     """This node's view of the cluster, with health findings. Call it on every node."""
@@ -309,6 +313,10 @@ class AdminAsyncStub(AdminStub):
     """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2."""
     UpgradeCluster: _aio.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]  # type: ignore[assignment]
     """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
+    DescribeQuotas: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeQuotasRequest, _client_pb2.DescribeQuotasResponse]  # type: ignore[assignment]
+    """Users' quotas and the cluster's count limits. Any node answers."""
+    AlterQuotas: _aio.UnaryUnaryMultiCallable[_client_pb2.AlterQuotasRequest, _client_pb2.AlterQuotasResponse]  # type: ignore[assignment]
+    """Changes the values that it names; 0 removes one. Idempotent, and any node takes it. Needs feature level 7."""
     DescribeTopic: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeTopicRequest, _client_pb2.DescribeTopicResponse]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_client_pb2.StatusRequest, _client_pb2.StatusResponse]  # type: ignore[assignment]
     """This node's view of the cluster, with health findings. Call it on every node."""
@@ -383,6 +391,22 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.UpgradeClusterResponse, _abc.Awaitable[_client_pb2.UpgradeClusterResponse]]:
         """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
+
+    @_abc_1.abstractmethod
+    def DescribeQuotas(
+        self,
+        request: _client_pb2.DescribeQuotasRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.DescribeQuotasResponse, _abc.Awaitable[_client_pb2.DescribeQuotasResponse]]:
+        """Users' quotas and the cluster's count limits. Any node answers."""
+
+    @_abc_1.abstractmethod
+    def AlterQuotas(
+        self,
+        request: _client_pb2.AlterQuotasRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.AlterQuotasResponse, _abc.Awaitable[_client_pb2.AlterQuotasResponse]]:
+        """Changes the values that it names; 0 removes one. Idempotent, and any node takes it. Needs feature level 7."""
 
     @_abc_1.abstractmethod
     def DescribeTopic(

@@ -192,6 +192,7 @@ _ROWS: Final = (
         retriable=True,
         refresh=True,
     ),
+    _kind(pb.LIMIT_EXCEEDED, "RESOURCE_EXHAUSTED", _NOT, "delete some, or raise the limit: quorumlog limit set"),
     _kind(pb.UNKNOWN_QUEUE, "NOT_FOUND", _NONE, "create it: quorumlog queue create NAME"),
     _kind(pb.QUEUE_EXISTS, "ALREADY_EXISTS", _NONE, "choose another name, or pass if_not_exists=True, --if-not-exists"),
     _kind(

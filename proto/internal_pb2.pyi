@@ -293,6 +293,7 @@ class ClusterCommand(_message.Message):
     INHERIT_REPLICA_FIELD_NUMBER: _builtins.int
     RAISE_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ADD_PARTITIONS_FIELD_NUMBER: _builtins.int
+    ALTER_QUOTAS_FIELD_NUMBER: _builtins.int
     CHANGE_QUEUES_FIELD_NUMBER: _builtins.int
     CHANGE_AMQP_FIELD_NUMBER: _builtins.int
     @_builtins.property
@@ -328,6 +329,8 @@ class ClusterCommand(_message.Message):
     @_builtins.property
     def add_partitions(self) -> Global___AddPartitions: ...
     @_builtins.property
+    def alter_quotas(self) -> _client_pb2.QuotaSettings: ...
+    @_builtins.property
     def change_queues(self) -> Global___ChangeQueues: ...
     @_builtins.property
     def change_amqp(self) -> Global___ChangeAmqp: ...
@@ -350,14 +353,15 @@ class ClusterCommand(_message.Message):
         inherit_replica: Global___InheritReplica | None = ...,
         raise_feature_level: Global___RaiseFeatureLevel | None = ...,
         add_partitions: Global___AddPartitions | None = ...,
+        alter_quotas: _client_pb2.QuotaSettings | None = ...,
         change_queues: Global___ChangeQueues | None = ...,
         change_amqp: Global___ChangeAmqp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "change_queues", "change_amqp"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "alter_quotas", "change_queues", "change_amqp"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -369,21 +373,27 @@ class FoundCluster(_message.Message):
 
     FOUNDING_FIELD_NUMBER: _builtins.int
     INTERNAL_PLACEMENTS_FIELD_NUMBER: _builtins.int
+    QUOTAS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def founding(self) -> Global___Founding: ...
     @_builtins.property
     def internal_placements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Placement]:
         """of __groups, decided by the leader"""
 
+    @_builtins.property
+    def quotas(self) -> _client_pb2.QuotaSettings:
+        """the default limits; from feature level 7"""
+
     def __init__(
         self,
         *,
         founding: Global___Founding | None = ...,
         internal_placements: _abc.Iterable[Global___Placement] | None = ...,
+        quotas: _client_pb2.QuotaSettings | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding", "quotas", b"quotas"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding", "internal_placements", b"internal_placements"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding", "internal_placements", b"internal_placements", "quotas", b"quotas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -939,6 +949,8 @@ class ClusterSnapshot(_message.Message):
     VOTERS_VERSION_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    QUOTAS_FIELD_NUMBER: _builtins.int
+    REMOVED_NODES_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
     AMQP_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
@@ -961,6 +973,12 @@ class ClusterSnapshot(_message.Message):
     @_builtins.property
     def draining(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
+    def quotas(self) -> _client_pb2.QuotaSettings: ...
+    @_builtins.property
+    def removed_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """removed at feature level 7 or above, and not added again"""
+
+    @_builtins.property
     def queues(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.Queue]: ...
     @_builtins.property
     def amqp(self) -> Global___ChangeAmqp:
@@ -980,12 +998,14 @@ class ClusterSnapshot(_message.Message):
         voters_version: _builtins.int = ...,
         draining: _abc.Iterable[_builtins.int] | None = ...,
         feature_level: _builtins.int = ...,
+        quotas: _client_pb2.QuotaSettings | None = ...,
+        removed_nodes: _abc.Iterable[_builtins.int] | None = ...,
         queues: _abc.Iterable[_client_pb2.Queue] | None = ...,
         amqp: Global___ChangeAmqp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "founding", b"founding"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "founding", b"founding", "quotas", b"quotas"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "quotas", b"quotas", "removed_nodes", b"removed_nodes", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -515,6 +515,8 @@ class Forwarded(_message.Message):
     SETTLE_FIELD_NUMBER: _builtins.int
     SETTLED_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    IS_MEMBER_FIELD_NUMBER: _builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     command: _builtins.bytes
     """internal.ClusterCommand; empty: only ask for `index`"""
@@ -528,6 +530,10 @@ class Forwarded(_message.Message):
     """client WorkResponse, its answer"""
     transaction: _builtins.bytes
     """instead of a command: an internal.TransactionMessage; from level 5"""
+    is_member: _builtins.int
+    """asks whether a removed node was added again"""
+    member: _builtins.bytes
+    """the answer if so: its internal.NodeDescriptor"""
     @_builtins.property
     def request(self) -> Global___AdminRequest:
         """instead of a command; from feature level 2"""
@@ -543,13 +549,20 @@ class Forwarded(_message.Message):
         settle: _builtins.bytes = ...,
         settled: _builtins.bytes = ...,
         transaction: _builtins.bytes = ...,
+        is_member: _builtins.int = ...,
+        member: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["is_member", b"is_member", "member", b"member", "membership", b"membership", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "leader_of", b"leader_of", "leader_term", b"leader_term", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "is_member", b"is_member", "leader_of", b"leader_of", "leader_term", b"leader_term", "member", b"member", "membership", b"membership", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_membership: _TypeAlias = _typing.Literal["is_member", "member"]  # noqa: Y015
+    _WhichOneofArgType_membership: _TypeAlias = _typing.Literal["membership", b"membership"]  # noqa: Y015
     _WhichOneofReturnType_redrive: _TypeAlias = _typing.Literal["settle", "settled"]  # noqa: Y015
     _WhichOneofArgType_redrive: _TypeAlias = _typing.Literal["redrive", b"redrive"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_membership) -> _WhichOneofReturnType_membership | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_redrive) -> _WhichOneofReturnType_redrive | None: ...
 
 Global___Forwarded: _TypeAlias = Forwarded  # noqa: Y015

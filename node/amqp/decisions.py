@@ -55,10 +55,18 @@ def decide(catalogue: CatalogueState, request: AmqpRequest, place: queues.PlaceT
                 change.remove.bindings.append(request.unbind)
     if not change.ByteSize():
         return None
-    if change.HasField("put") and topology.size_bytes >= TOPOLOGY_BYTES_MAX and not request.HasField("mark_consumed"):
-        raise _refused("the cluster has too many exchanges, queues and bindings: delete some first")
+    if change.HasField("put") and not request.HasField("mark_consumed"):
+        _check_limits(catalogue, change.put)
     change.version = topology.version
     return change
+
+
+def _check_limits(catalogue: CatalogueState, added: pb.AmqpTopology) -> None:
+    counts = {"queues": len(added.queues), "exchanges": len(added.exchanges), "bindings": len(added.bindings)}
+    if (error := catalogue.refuse_growth(**counts)) is not None:
+        raise from_error(error, Code.PRECONDITION_FAILED)
+    if catalogue.amqp.size_bytes >= TOPOLOGY_BYTES_MAX:
+        raise _refused("the cluster has too many exchanges, queues and bindings: delete some first")
 
 
 def is_declared(topology: Topology, request: AmqpRequest) -> bool:

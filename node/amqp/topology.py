@@ -46,7 +46,7 @@ class Topology:
         self.transient: dict[int, pb.AmqpQueue] = {}
         """By id."""
         self._bound_to: dict[tuple[str, str, bool], dict[Binding, None]] = {}
-        self._bindings_bytes = 0
+        self.binding_count = self._bindings_bytes = 0
         topics = pb.AmqpExchange(vhost=DEFAULT_VHOST, name=TOPICS_EXCHANGE, type="direct", durable=True)
         self._put(pb.AmqpTopology(vhosts=[DEFAULT_VHOST], exchanges=[topics]))
         if stored is not None:
@@ -57,6 +57,11 @@ class Topology:
     def size_bytes(self) -> int:
         """An estimate of its memory."""
         return self._bindings_bytes + 2 * _ENTRY_BYTES * (len(self.exchanges) + len(self.queues))
+
+    @property
+    def declared_exchanges(self) -> int:
+        """The number of exchanges without the predeclared ones and `TOPICS_EXCHANGE`."""
+        return len(self.exchanges) - len(self.vhosts) * len(PREDECLARED) - 1
 
     def has(self, binding: Binding) -> bool:
         """Whether the binding exists."""
@@ -101,6 +106,7 @@ class Topology:
             if not self.has(binding) and (source := self.exchanges.get((binding.vhost, binding.source))):
                 source.bindings.add(binding)
                 self._bound_to.setdefault(_destination(binding), {})[binding] = None
+                self.binding_count += 1
                 self._bindings_bytes += _size_of(binding)
 
     def _remove_queue(self, vhost: str, name: str) -> None:
@@ -123,6 +129,7 @@ class Topology:
             del self._bound_to[destination][binding]
             if not self._bound_to[destination]:
                 del self._bound_to[destination]
+            self.binding_count -= 1
             self._bindings_bytes -= _size_of(binding)
             if source := self.exchanges.get((binding.vhost, binding.source)):
                 source.bindings.remove(binding)

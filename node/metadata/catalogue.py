@@ -17,6 +17,7 @@ from quorumlog.node.amqp.topology import Topology
 from quorumlog.node.metadata import membership
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
 from quorumlog.node.metadata.features import NEWEST, loaded_level, stored_level
+from quorumlog.node.metadata.quotas import QuotaTable
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.stored import loaded_topic, sorted_configs, stored_topic
 from quorumlog.node.metadata.topics import (
@@ -52,6 +53,7 @@ class Catalogue(CatalogueState):
             "alter_topic": lambda _, command: self._alter_topic(command.alter_topic),
             "delete_topic": lambda _, command: self._delete_topic(command.delete_topic),
             "allocate_producer_ids": lambda _, command: self._allocate_producer_ids(command.allocate_producer_ids),
+            "alter_quotas": lambda _, command: self._alter_quotas(command.alter_quotas),
             "admit_node": lambda _, command: membership.admit_node(self, command.admit_node),
             "remove_node": lambda _, command: membership.remove_node(self, command.remove_node),
             "drain_node": lambda _, command: membership.drain_node(self, command.drain_node),
@@ -110,6 +112,7 @@ class Catalogue(CatalogueState):
         self.founding.CopyFrom(founding)
         self.feature_level = loaded_level(founding.feature_level)
         self.nodes = nodes
+        self.quotas.apply(command.quotas)
         self.voters = tuple(sorted(founding.voters))
         groups = self._allot(
             index,
@@ -175,6 +178,10 @@ class Catalogue(CatalogueState):
         self.feature_level = max(self.feature_level, command.level)
         self.catalogue_version += 1
         return CatalogueChange(upgraded=True)
+
+    def _alter_quotas(self, change: pb.QuotaSettings) -> Result:
+        self.quotas.apply(change)
+        return CatalogueChange()
 
     def _delete_topic(self, command: internal_pb2.DeleteTopic) -> Result:
         topic = self._find(command.name, command.topic_id)
@@ -279,6 +286,8 @@ class Catalogue(CatalogueState):
             catalogue_version=self.catalogue_version,
             voters=self.voters,
             voters_version=self.voters_version,
+            quotas=self.quotas.stored(),
+            removed_nodes=sorted(self.removed_nodes),
             draining=sorted(self.draining),
             queues=[self.queues[name] for name in sorted(self.queues)],
             amqp=self.amqp.stored(),
@@ -298,6 +307,9 @@ class Catalogue(CatalogueState):
         # A snapshot from before voters could change names none: then they are those of the founding.
         self.voters = tuple(state.voters) or tuple(sorted(state.founding.voters))
         self.voters_version = state.voters_version
+        self.quotas = QuotaTable()
+        self.quotas.apply(state.quotas)
+        self.removed_nodes = set(state.removed_nodes)
         self.draining = set(state.draining)
         self.feature_level = loaded_level(state.feature_level)
         self.topics = {}

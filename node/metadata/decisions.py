@@ -21,6 +21,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import NameInvalid, check_topic_name
+from quorumlog.proto.quotas import DEFAULT_LIMITS
 
 PARTITIONS_MAX = 1024
 """Partitions of one topic: each is a Raft group on every one of its replicas."""
@@ -77,6 +78,7 @@ def create_topic(
         _refuse_assignments(catalogue, request.assignments, partitions, replicas)
         or _refuse_replicas(catalogue, request.name, replicas)
         or check_for_cluster(configs, catalogue.feature_level, replicas)
+        or catalogue.refuse_growth(topics=1, partitions=partitions)
     ):
         return refusal
     return internal_pb2.CreateTopic(
@@ -110,7 +112,8 @@ def add_partitions(
     )
     if added:
         refusal = _refuse_assignments(catalogue, request.assignments, added, replicas)
-        if refusal := refusal or _refuse_replicas(catalogue, topic.name, replicas):
+        refusal = refusal or _refuse_replicas(catalogue, topic.name, replicas)
+        if refusal := refusal or catalogue.refuse_growth(partitions=added):
             return refusal
         existing = (partition.replicas for partition in topic.partitions)
         placed = place(placement_nodes(catalogue, unfit), added, replicas, rng, existing)
@@ -263,6 +266,7 @@ def found_cluster(record: internal_pb2.Founding, *, rng: random.Random) -> inter
     replicas = min(INTERNAL_REPLICAS_MAX, len(candidates))
     return internal_pb2.FoundCluster(
         founding=record,
+        quotas=pb.QuotaSettings(limits=DEFAULT_LIMITS) if record.feature_level >= FeatureLevel.SECURITY else None,
         internal_placements=_placements(candidates, record.groups_partitions, replicas, rng),
     )
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from quorumlog.node.metadata import target_assignment
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import ID_BYTES, HostedGroup, Node, Partition, PlacedReplica, hosted_group
 from quorumlog.proto import internal_pb2
@@ -30,6 +31,7 @@ def admit_node(catalogue: CatalogueState, command: internal_pb2.AdmitNode) -> Re
             f"knows the node {present}"
         )
     catalogue.nodes[node.node_id] = node
+    catalogue.removed_nodes.discard(node.node_id)
     catalogue.catalogue_version += 1
     if known is None:
         return CatalogueChange(node=node)
@@ -67,6 +69,8 @@ def remove_node(catalogue: CatalogueState, command: internal_pb2.RemoveNode) -> 
         return inconsistent(f"node {command.node_id} cannot be removed: {what}")
     node = catalogue.nodes.pop(command.node_id)
     catalogue.draining.discard(command.node_id)
+    if catalogue.feature_level >= FeatureLevel.SECURITY:
+        catalogue.removed_nodes.add(command.node_id)
     catalogue.catalogue_version += 1
     return CatalogueChange(node=node)
 

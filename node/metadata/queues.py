@@ -57,7 +57,8 @@ def create_queue(catalogue: CatalogueState, request: pb.CreateQueueRequest, plac
     if request.name in catalogue.queues:
         return make_error(pb.QUEUE_EXISTS, f"queue {request.name!r} already exists")
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version)
-    return _add(catalogue, change, request, place) or _add_dead_letters(catalogue, change, place) or change
+    error = _add(catalogue, change, request, place) or _add_dead_letters(catalogue, change, place)
+    return error or _within_limits(catalogue, change)
 
 
 def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place: PlaceTopic) -> Decision:
@@ -76,7 +77,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
     given = [field.name for field, _ in request.policy.ListFields() if field.name in request.fields]
     FieldMask(paths=given).MergeMessage(request.policy, policy)
     policy.CopyFrom(with_defaults(request.name, policy))
-    return _check_policy(policy) or _add_dead_letters(catalogue, change, place) or change
+    return _check_policy(policy) or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change)
 
 
 def delete_queue(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> Decision:
@@ -91,6 +92,12 @@ def delete_queue(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> D
         if queue.owns_topic and other is not queue and other.topic_id == queue.topic_id:
             return _invalid(f"queue {other.name!r} reads the topic of queue {queue.name!r}", "delete that one first")
     return ChangeQueues(catalogue_version=catalogue.catalogue_version, remove=[queue.name])
+
+
+def _within_limits(catalogue: CatalogueState, change: ChangeQueues) -> Decision:
+    queues = sum(queue.name not in catalogue.queues for queue in change.put)
+    partitions = sum(len(topic.placements) for topic in change.topics)
+    return catalogue.refuse_growth(queues=queues, topics=len(change.topics), partitions=partitions) or change
 
 
 def _add(

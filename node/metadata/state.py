@@ -10,9 +10,12 @@ from itertools import islice
 from quorumlog.node.amqp.topology import Topology
 from quorumlog.node.metadata.changes import moved_on
 from quorumlog.node.metadata.features import FeatureLevel, require_level
+from quorumlog.node.metadata.quotas import QuotaTable
 from quorumlog.node.metadata.topics import (
     CLUSTER_GROUP_ID,
     FIRST_GROUP_ID,
+    GROUPS_TOPIC,
+    TRANSACTIONS_TOPIC,
     HostedGroup,
     Node,
     Partition,
@@ -49,6 +52,8 @@ class CatalogueState:
         self.voters: tuple[int, ...] = ()
         """Who shall vote in `__cluster`, by node id. Every other member learns."""
         self.voters_version = 0
+        self.quotas = QuotaTable()
+        self.removed_nodes: set[int] = set()
         self.draining: set[int] = set()
         """Nodes on which nothing is placed any more."""
         self.queues: dict[str, pb.Queue] = {}
@@ -67,6 +72,22 @@ class CatalogueState:
         if self.founding is None:
             return make_error(pb.NOT_YET_AVAILABLE, "this node has not loaded the cluster metadata yet")
         return require_level(self.feature_level, needed, feature)
+
+    def counts(self) -> dict[str, int]:
+        """Return what counts toward the limits. Internal topics and predeclared exchanges do not."""
+        internal = [self.topics[name] for name in (GROUPS_TOPIC, TRANSACTIONS_TOPIC) if name in self.topics]
+        return {
+            "topics": len(self.topics) - len(internal),
+            "partitions": len(self._partitions_by_group) - sum(len(topic.partitions) for topic in internal),
+            "queues": len(self.queues) + len(self.amqp.transient),
+            "exchanges": self.amqp.declared_exchanges,
+            "bindings": self.amqp.binding_count,
+        }
+
+    def refuse_growth(self, **added: int) -> pb.Error | None:
+        """Return the error for adding so many of the things in `counts`, if that would pass a limit."""
+        counts = self.counts()
+        return next(filter(None, (self.quotas.refuse_count(name, counts[name], added[name]) for name in added)), None)
 
     def topic(self, name: str) -> Topic | None:
         """Return the topic of this name, if there is one."""

@@ -36,6 +36,7 @@ RULES: Final = {
     **_rules(Role.CLIENT, "quorumlog.v1.Queues", "Work Receive Settle PeekQueue PurgeQueue RedriveQueue"),
     **_rules(Role.CLIENT, "quorumlog.v1.Queues", "DescribeAmqp ChangeVirtualHost"),
     **_rules(Role.CLIENT, "quorumlog.v1.Admin", "CreateTopic AlterTopic DeleteTopic DescribeTopic Status"),
+    **_rules(Role.CLIENT, "quorumlog.v1.Admin", "DescribeQuotas AlterQuotas"),
     **_rules(Role.CLIENT, "quorumlog.v1.Admin", "InitCluster AddNode RemoveNode DrainNode Reassign Recover"),
     **_rules(Role.CLIENT, "quorumlog.v1.Admin", "TransferLeadership AddPartitions DeleteRecords UpgradeCluster"),
     **_rules(Role.CLIENT, "quorumlog.v1.Scheduling", "Resolve ListSchedules Checks Inbox Reply"),

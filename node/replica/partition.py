@@ -155,6 +155,15 @@ class PartitionMachine:
             self.producer_time_ms += min(append_time_ms - self.last_append_time_ms, TIME_STEP_MS_MAX)
             self.last_append_time_ms = append_time_ms
 
+    @property
+    def producer_count(self) -> int:
+        """The producers that it remembers, as far as the log is applied."""
+        return len(self._producers)
+
+    def knows_producer(self, producer_id: int) -> bool:
+        """Whether it remembers the producer, by the log up to its very end."""
+        return producer_id in self._overlay or producer_id in self._producers
+
     def judge(self, batch: BatchHeader) -> Judgement:
         """What the leader does with a batch of an idempotent producer, by the log up to its very end."""
         producer = self._overlay.get(batch.producer_id) or self._producers.get(batch.producer_id)

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Protocol
 
 from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.quotas import QuotasApi
 from quorumlog.node.listeners.grpc.service import ClientService, api_call, checked, reject_unknown_fields
 from quorumlog.node.net.grpc_errors import Context
 from quorumlog.proto import client_pb2
@@ -76,6 +77,18 @@ class AdminService(ClientService, AdminServicer):
     ) -> client_pb2.UpgradeClusterResponse:
         """Raise the cluster's feature level."""
         return await self.unary(request, context, self.api.upgrade_cluster)
+
+    async def DescribeQuotas(  # noqa: N802 # the name in the contract
+        self, request: client_pb2.DescribeQuotasRequest, context: Context
+    ) -> client_pb2.DescribeQuotasResponse:
+        """Quotas and limits."""
+        return await self.unary(request, context, QuotasApi(self.api).describe)
+
+    async def AlterQuotas(  # noqa: N802 # the name in the contract
+        self, request: client_pb2.AlterQuotasRequest, context: Context
+    ) -> client_pb2.AlterQuotasResponse:
+        """Change quotas and limits."""
+        return await self.unary(request, context, QuotasApi(self.api).alter)
 
     async def DescribeTopic(  # noqa: N802 # the name in the contract
         self, request: client_pb2.DescribeTopicRequest, context: Context

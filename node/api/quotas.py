@@ -1,0 +1,64 @@
+"""Reads and changes quotas and limits, on any node. `rate_limiter.py` enforces the quotas."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorumlog.node.api.client_api import ClientApi, Reply
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.broker.core.counts import all_counts
+from quorumlog.node.broker.core.metadata_group import Outcome
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ClusterCommand
+
+TIMEOUT_SECONDS: Final = 3.0
+
+
+class QuotasApi:
+    """It follows the rules of `ClientApi`."""
+
+    def __init__(self, api: ClientApi) -> None:
+        self._api = api
+
+    def describe(
+        self, context: RequestContext, request: pb.DescribeQuotasRequest, reply: Reply[pb.DescribeQuotasResponse]
+    ) -> None:
+        """Everything that is set."""
+
+        def on_caught_up(up_to_date: bool) -> None:
+            if up_to_date:
+                counts = all_counts(broker.catalogue, broker.multi)
+                reply(pb.DescribeQuotasResponse(settings=broker.catalogue.quotas.stored(), counts=counts))
+            else:
+                reply(pb.DescribeQuotasResponse(error=_no_leader()))
+
+        with self._api.serving(context, "describe_quotas") as broker:
+            broker.cluster.catch_up(on_caught_up)
+
+    def alter(
+        self, context: RequestContext, request: pb.AlterQuotasRequest, reply: Reply[pb.AlterQuotasResponse]
+    ) -> None:
+        """Make all the changes or none."""
+
+        def on_caught_up(up_to_date: bool) -> None:
+            catalogue = broker.catalogue
+            error = catalogue.require(FeatureLevel.SECURITY, "setting a quota or limit") if up_to_date else _no_leader()
+            if (error := error or catalogue.quotas.check(request.settings)) or request.validate_only:
+                reply(pb.AlterQuotasResponse(error=error))
+            else:
+                broker.cluster.submit(ClusterCommand(alter_quotas=request.settings), TIMEOUT_SECONDS, on_outcome)
+
+        def on_outcome(outcome: Outcome) -> None:
+            if isinstance(outcome, pb.Error):
+                reply(pb.AlterQuotasResponse(error=outcome))
+            else:
+                broker.cluster.catch_up(lambda _: reply(pb.AlterQuotasResponse()))
+
+        with self._api.serving(context, "alter_quotas") as broker:
+            broker.cluster.catch_up(on_caught_up)
+
+
+def _no_leader() -> pb.Error:
+    return make_error(pb.NO_LEADER, "the leader of __cluster did not answer")

@@ -1,0 +1,25 @@
+"""The names in `QuotaSettings`."""
+
+from typing import Final
+
+PRODUCE_BYTES: Final = "produce_bytes"
+FETCH_BYTES: Final = "fetch_bytes"
+REQUESTS: Final = "requests"
+RATES: Final = (PRODUCE_BYTES, FETCH_BYTES, REQUESTS)
+
+DEFAULT_USER: Final = ""
+ANONYMOUS: Final = "ANONYMOUS"
+"""The user whose quota all unauthenticated clients share."""
+UNLIMITED: Final = 2**63 - 1
+
+DEFAULT_LIMITS: Final = {
+    "topics": 10_000,
+    "partitions": 50_000,
+    "groups": 200_000,
+    "producers": 500_000,
+    "transactional_ids": 200_000,
+    "queues": 20_000,
+    "exchanges": 10_000,
+    "bindings": 50_000,
+}
+"""Of a new cluster. `producers` counts for each partition."""
