@@ -28,6 +28,7 @@ from quorumlog.util import process as _process  # noqa: F401 - notices forks fro
 if TYPE_CHECKING:
     from quorumlog import aio
     from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpQueue, AmqpTopology
+    from quorumlog.aio.quotas import Limit, Quota
     from quorumlog.codecs import JSON, Codec
     from quorumlog.core.queues.job import Job, Reject, SettleFuture
     from quorumlog.core.queues.settings import QueueDescription, QueueInfo
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
         GroupNotEmpty,
         InvalidRequest,
         LeaseLost,
+        LimitExceeded,
         NoLeader,
         NotCoordinator,
         NotLeader,
@@ -102,6 +104,7 @@ if TYPE_CHECKING:
     from quorumlog.waiting import Wait
 
 _HOMES = {
+    "aio.quotas": ("Limit", "Quota"),
     "aio.amqp": ("AmqpBinding", "AmqpExchange", "AmqpQueue", "AmqpTopology"),
     "codecs": ("JSON", "Codec"),
     "core.queues.job": ("Job", "Reject", "SettleFuture"),
@@ -149,6 +152,7 @@ _HOMES = {
         "OffsetOutOfRange",
         "Outcome",
         "QueueExists",
+        "LimitExceeded",
         "QueueFull",
         "QuorumlogError",
         "RecordTooLarge",
@@ -235,6 +239,8 @@ __all__ = [
     "InvalidRequest",
     "Job",
     "LeaseLost",
+    "Limit",
+    "LimitExceeded",
     "MemberDescription",
     "MovingPartition",
     "NoLeader",
@@ -255,6 +261,7 @@ __all__ = [
     "QueueFull",
     "QueueInfo",
     "QuorumlogError",
+    "Quota",
     "Record",
     "RecordMetadata",
     "RecordTooLarge",

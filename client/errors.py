@@ -108,7 +108,7 @@ class WrongCluster(Retriable):
 
 
 class Throttled(Retriable):
-    """The node is overloaded. Retry after `.retry_after_seconds`."""
+    """The node is overloaded, or the user is over a quota. Retry after `.retry_after_seconds`."""
 
 
 class TimedOut(Retriable, TimeoutError):
@@ -154,6 +154,10 @@ class UnknownQueue(Fatal):
 
 class QueueExists(Fatal):
     """A queue of that name exists already."""
+
+
+class LimitExceeded(Fatal):
+    """The cluster may have no more topics, groups or the like. See `client.limits`."""
 
 
 class QueueFull(Fatal):
@@ -330,6 +334,7 @@ _CLASSES: dict[str, type[QuorumlogError]] = {
     "NOT_COORDINATOR": NotCoordinator,
     "GROUP_NOT_EMPTY": GroupNotEmpty,
     "UNKNOWN_GROUP": UnknownGroup,
+    "LIMIT_EXCEEDED": LimitExceeded,
     "THROTTLED": Throttled,
     "TIMED_OUT": TimedOut,
 }

@@ -22,6 +22,7 @@ from quorumlog.aio.lifetime import Lifetime
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.queues import Queues
+from quorumlog.aio.quotas import Limits, Quotas
 from quorumlog.aio.replies import REPLY_SECONDS, Requester, send_reply
 from quorumlog.aio.schedules import Schedules
 from quorumlog.aio.subscription import Commit, ConsumerSettings
@@ -86,6 +87,8 @@ class Client:
         """What producers could not deliver, until a close has told it: one that is cancelled tells nothing."""
         self.topics = Topics(self._cluster)
         self.groups = Groups(self._cluster)
+        self.quotas = Quotas(self._cluster)
+        self.limits = Limits(self._cluster)
         self.amqp = Amqp(self._cluster)
         self.queues = Queues(self._cluster)
         self.schedules = Schedules(self._cluster)

@@ -20,6 +20,7 @@ from quorumlog.cli.examples import examples_section
 from quorumlog.cli.group import group
 from quorumlog.cli.produce import produce
 from quorumlog.cli.queue import queue
+from quorumlog.cli.quota import limit, quota
 from quorumlog.cli.schedule import cancel, schedule
 from quorumlog.cli.topic import topic
 from quorumlog.cli.transaction import transaction
@@ -41,6 +42,8 @@ VERBS = {
         transaction,
         cancel,
         amqp,
+        quota,
+        limit,
         bridge,
         cluster,
         bench,

@@ -30,6 +30,7 @@ from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.producer import Producer
 from quorumlog.sync.queues import Queues, Worker
+from quorumlog.sync.quotas import Limits, Quotas
 from quorumlog.sync.scheduling import Checker, Schedules
 from quorumlog.sync.session import Session
 from quorumlog.sync.table import Table
@@ -54,6 +55,8 @@ class Client:
     ) -> None:
         self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls), timeout)
         self.topics = TopicsFace(self._session)
+        self.quotas = Quotas(self._session)
+        self.limits = Limits(self._session)
         self.amqp = Amqp(self._session)
         self.queues = Queues(self._session)
         self.schedules = Schedules(self._session)

@@ -1,0 +1,123 @@
+"""Manages users' quotas and the cluster's count limits."""
+
+import builtins
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal, TypeAlias
+
+from quorumlog.aio.admin import DEFAULT_TIMEOUT
+from quorumlog.aio.channels import Connection
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.quotas import DEFAULT_LIMITS, DEFAULT_USER, RATES, UNLIMITED
+from quorumlog.util.durations import Timeout, limit
+
+Amount: TypeAlias = int | Literal["unlimited"]
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """A user's rates, per second and node. The default quota has `user=None`. A rate of None is not set."""
+
+    user: str | None
+    produce_bytes: Amount | None = None
+    fetch_bytes: Amount | None = None
+    requests: Amount | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Limit:
+    """How many of something the cluster may have, and has."""
+
+    name: str
+    maximum: Amount
+    count: int
+
+
+class Quotas:
+    """How fast each user may produce, fetch and send requests; `client.quotas`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> builtins.list[Quota]:
+        """Return the quotas that are set, the default first."""
+        return [
+            Quota(one.user or None, **{name: _amount(one.rates[name]) for name in RATES if name in one.rates})
+            for one in (await describe_quotas(self._cluster, timeout)).settings.quotas
+        ]
+
+    async def set(
+        self,
+        user: str | None,
+        *,
+        produce_bytes: Amount | None = None,
+        fetch_bytes: Amount | None = None,
+        requests: Amount | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Set the given rates of a user, or with None the default. "unlimited" exempts a user from the default."""
+        given = zip(RATES, (produce_bytes, fetch_bytes, requests), strict=True)
+        if not (rates := {name: _number(name, value) for name, value in given if value is not None}):
+            raise ValueError("give at least one of produce_bytes, fetch_bytes and requests")
+        await self._change(user, rates, timeout)
+
+    async def delete(self, user: str | None, *rates: str, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+        """Remove the named rates, or all, so that the default applies. With None, remove them from the default."""
+        await self._change(user, dict.fromkeys(rates or RATES, 0), timeout)
+
+    async def _change(self, user: str | None, rates: Mapping[str, int], timeout: Timeout) -> None:
+        if user == DEFAULT_USER:
+            raise ValueError("the user name is empty; pass None for the default quota")
+        quota = pb.UserQuota(user=user or DEFAULT_USER, rates=rates)
+        await alter_quotas(self._cluster, pb.QuotaSettings(quotas=[quota]), timeout)
+
+
+class Limits:
+    """How many topics, partitions, groups and so on the cluster may have; `client.limits`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> builtins.list[Limit]:
+        """Return every limit with its current count."""
+        found = await describe_quotas(self._cluster, timeout)
+        limits = found.settings.limits
+        return [Limit(name, _amount(limits.get(name, UNLIMITED)), found.counts[name]) for name in DEFAULT_LIMITS]
+
+    async def set(self, *, timeout: Timeout = DEFAULT_TIMEOUT, **limits: Amount) -> None:
+        """Set limits by name, as in `set(topics=500, groups="unlimited")`. What already exists keeps working."""
+        if not limits:
+            raise ValueError(f"give at least one of {', '.join(DEFAULT_LIMITS)}")
+        numbers = {name: _number(name, value) for name, value in limits.items()}
+        await alter_quotas(self._cluster, pb.QuotaSettings(limits=numbers), timeout)
+
+
+async def describe_quotas(cluster: Cluster, timeout: Timeout) -> pb.DescribeQuotasResponse:
+    """Return all quotas and limits."""
+
+    async def call(connection: Connection, seconds: float) -> pb.DescribeQuotasResponse:
+        return await connection.admin.DescribeQuotas(pb.DescribeQuotasRequest(), timeout=seconds)
+
+    return await cluster.ask_anyone(call, Deadline(limit("timeout", timeout)).left())
+
+
+async def alter_quotas(cluster: Cluster, settings: pb.QuotaSettings, timeout: Timeout) -> None:
+    """Change the values that `settings` names; 0 removes one."""
+
+    async def call(connection: Connection, seconds: float) -> pb.AlterQuotasResponse:
+        return await connection.admin.AlterQuotas(pb.AlterQuotasRequest(settings=settings), timeout=seconds)
+
+    await cluster.ask_anyone(call, Deadline(limit("timeout", timeout)).left())
+
+
+def _amount(number: int) -> Amount:
+    return "unlimited" if number == UNLIMITED else number
+
+
+def _number(name: str, value: object) -> int:
+    if value == "unlimited":
+        return UNLIMITED
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 < value <= UNLIMITED:
+        raise ValueError(f'{name} must be an integer from 1 to 2**63 - 1, or "unlimited"; got {value!r}')
+    return value
