@@ -17,6 +17,7 @@ from quorumlog.node.metadata.configs import altered, check_for_cluster, is_compa
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC, ID_BYTES, TRANSACTIONS_TOPIC, Node, Topic
+from quorumlog.node.metadata.voters import voter_count
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -27,7 +28,6 @@ PARTITIONS_MAX = 1024
 """Partitions of one topic: each is a Raft group on every one of its replicas."""
 REPLICAS_MAX = 7
 INTERNAL_REPLICAS_MAX = 3
-CLUSTER_VOTERS_MAX = 5
 PRODUCER_ID_BLOCK_SIZE = 1000
 """Producer ids that a node takes at a time: rare enough to cost nothing, few enough to throw away at a restart."""
 
@@ -248,12 +248,11 @@ def founding(
             )
     if cluster_id and len(cluster_id) != ID_BYTES:
         return _bad_founding(f"cluster id {cluster_id.hex()} is not a UUID", f"give {ID_BYTES} bytes, or none")
-    voters = max(count for count in range(1, CLUSTER_VOTERS_MAX + 1, 2) if count <= len(nodes))
     candidates = [PlacementNode(node.node_id, node.host, node.rack) for node in nodes]
     return internal_pb2.Founding(
         cluster_id=cluster_id or draw_id(rng),
         nodes=sorted(nodes, key=lambda node: node.node_id),
-        voters=sorted(place(candidates, 1, voters, rng)[0]),
+        voters=sorted(place(candidates, 1, voter_count(candidates), rng)[0]),
         groups_partitions=GROUPS_PARTITIONS,
         founded_at_ms=now_ms,
         feature_level=stored_level(feature_level),

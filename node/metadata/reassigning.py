@@ -18,6 +18,7 @@ from quorumlog.node.metadata.layout import Layout
 from quorumlog.node.metadata.placement import PlacementNode
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import CLUSTER_TOPIC, Partition, Topic
+from quorumlog.node.metadata.voters import spread_voters, voter_count
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -398,7 +399,8 @@ def voters(
     or on its way there.
 
     Stable: who votes goes on while it is a member that is not drained, even when it is down, because it may come back.
-    Others are added only when they are fit, and none leaves before others can take its place.
+    Others are added only when they are fit, and none leaves before others can take its place. While all are fit,
+    one that shares a host or rack is replaced by a node elsewhere.
 
     A node must not be given a vote again before the group has settled without the one that its earlier incarnation had.
     So the group gets to where it shall be first, unless a node that it waits for cannot get its vote, or no majority
@@ -421,10 +423,11 @@ def voters(
         stuck = away if 2 * len(away) >= len(catalogue.voters) else away - set(voting)
         if not stuck:
             return None
-    most = max(count for count in (1, 3, 5) if count <= len(members) or count == 1)
+    nodes = {node.node_id: node for node in _nodes(catalogue, unfit, catalogue.draining)}
+    most = voter_count(nodes[member] for member in members)
     staying = [voter for voter in catalogue.voters if voter in members and voter not in stuck]
     staying.sort(key=lambda voter: (voter != me, voter in unfit, voter))
-    layout = Layout(_nodes(catalogue, unfit, catalogue.draining), [])
+    layout = Layout(nodes.values(), [])
     while len(staying) < most and (target := layout.best(CLUSTER_TOPIC, staying)) is not None:
         staying.append(target)
     size = max((count for count in (1, 3, 5) if count <= min(most, len(staying))), default=0)
@@ -434,7 +437,7 @@ def voters(
         if not wiped or len(staying) < len(voting) - len(wiped):
             return None
         size = len(staying)
-    chosen = sorted(staying[:size])
+    chosen = spread_voters(nodes, staying[:size], me)
     if tuple(chosen) == catalogue.voters:
         return None
     return internal_pb2.ChangeVoters(voters=chosen, voters_version=catalogue.voters_version)

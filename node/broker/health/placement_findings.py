@@ -42,6 +42,7 @@ def placement_findings(
     silent = {one for one in catalogue.nodes if not is_alive(one)}
     yield from _draining(catalogue, moving, silent, full)
     yield from _single_voter(catalogue)
+    yield from _shared_hosts(catalogue)
     yield from _lost(catalogue, moving)
     stranded = [one for one in moving if _is_stranded(catalogue, one[1])]
     yield from _stranded(stranded)
@@ -87,6 +88,26 @@ def placement_findings(
             f"fewer replicas than the replication factor: {_some(missing)}",
             "bring nodes back, or add one (quorumlog cluster add), and replicas are added automatically; or lower the "
             "replica count: quorumlog cluster reassign",
+        )
+
+
+def _shared_hosts(catalogue: CatalogueState) -> Iterator[client_pb2.Finding]:
+    hosts = {node_id: node.host or node_id for node_id, node in catalogue.nodes.items()}
+    usable = len({host for node_id, host in hosts.items() if node_id not in catalogue.draining})
+    if usable in (1, len(hosts)):
+        return
+    shared = [
+        (topic, partition, len(partition.replicas))
+        for _, topic in sorted(catalogue.topics.items())
+        for partition in topic.partitions
+        if len({hosts.get(one, one) for one in partition.replicas}) < min(usable, len(partition.replicas))
+    ]
+    if shared:
+        yield _finding(
+            client_pb2.WARNING,
+            "placement",
+            f"replicas share a host although another host has none: {_some(shared)}",
+            "spread them with quorumlog cluster reassign --balance",
         )
 
 

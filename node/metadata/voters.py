@@ -1,0 +1,30 @@
+"""Spreads the voters of `__cluster` over machines, so that it survives the loss of one. Pure."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from quorumlog.node.metadata.placement import PlacementNode, crowding
+
+
+def voter_count(nodes: Iterable[PlacementNode]) -> int:
+    """Return 1, 3 or 5: the most that the nodes allow, but 3 if only that keeps a majority off every host."""
+    hosts = Counter(node.host_key for node in nodes)
+    usable = sum(min(2, count) for count in hosts.values()) if len(hosts) >= 3 else hosts.total()
+    return max(count for count in (1, 3, 5) if count <= max(1, usable))
+
+
+def spread_voters(nodes: Mapping[int, PlacementNode], voters: Sequence[int], leader: int) -> list[int]:
+    """Replace voters that share a host or rack with fit nodes elsewhere. Changes nothing while a voter is unfit."""
+    chosen = sorted(voters)
+    while all(nodes[one].fit for one in chosen) and any(now := crowding(nodes, chosen)):
+        swaps = (
+            sorted({*chosen, new} - {old})
+            for old in chosen
+            for new in sorted(nodes)
+            if old != leader and new not in chosen and nodes[new].fit
+        )
+        best = min(swaps, key=lambda swap: crowding(nodes, swap), default=chosen)
+        if crowding(nodes, best) >= now:
+            break
+        chosen = best
+    return chosen
