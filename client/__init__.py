@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     )
     from quorumlog.errors import (
         AlreadyResolved,
+        AuthenticationFailed,
         BatchCorrupt,
         Closed,
         ConnectionFailed,
@@ -68,6 +69,7 @@ if TYPE_CHECKING:
         LeaseLost,
         LimitExceeded,
         NoLeader,
+        NotAuthorized,
         NotCoordinator,
         NotLeader,
         NotYetAvailable,
@@ -90,6 +92,7 @@ if TYPE_CHECKING:
         WrongCluster,
     )
     from quorumlog.futures import BulkFuture, SendFuture
+    from quorumlog.proto.acls import Acl
     from quorumlog.records import (
         AppendedRange,
         Offset,
@@ -131,6 +134,7 @@ _HOMES = {
     ),
     "errors": (
         "AlreadyResolved",
+        "AuthenticationFailed",
         "BatchCorrupt",
         "Closed",
         "ConnectionFailed",
@@ -145,6 +149,7 @@ _HOMES = {
         "InvalidRequest",
         "LeaseLost",
         "NoLeader",
+        "NotAuthorized",
         "NotCoordinator",
         "NotLeader",
         "NotYetAvailable",
@@ -168,6 +173,7 @@ _HOMES = {
         "WrongCluster",
     ),
     "futures": ("BulkFuture", "SendFuture"),
+    "proto.acls": ("Acl",),
     "records": (
         "AppendedRange",
         "Offset",
@@ -206,12 +212,14 @@ def __dir__() -> list[str]:
 
 __all__ = [
     "JSON",
+    "Acl",
     "AlreadyResolved",
     "AmqpBinding",
     "AmqpExchange",
     "AmqpQueue",
     "AmqpTopology",
     "AppendedRange",
+    "AuthenticationFailed",
     "BatchCorrupt",
     "BulkFuture",
     "Checker",
@@ -246,6 +254,7 @@ __all__ = [
     "NoLeader",
     "NodeDescription",
     "NodeStatus",
+    "NotAuthorized",
     "NotCoordinator",
     "NotLeader",
     "NotYetAvailable",

@@ -140,6 +140,14 @@ class InvalidRequest(Fatal, ValueError):
     """An argument is invalid, or conflicts with the state of the cluster."""
 
 
+class AuthenticationFailed(Fatal):
+    """The login is missing or wrong, or its user was deleted or has a new password."""
+
+
+class NotAuthorized(Fatal):
+    """No ACL allows the operation."""
+
+
 class UnknownTopic(Fatal):
     """The topic does not exist."""
 
@@ -316,6 +324,10 @@ _CLASSES: dict[str, type[QuorumlogError]] = {
     "INVALID_CONFIG": InvalidRequest,
     "INVALID_REPLICATION": InvalidRequest,
     "INVALID_TRANSACTION_TIMEOUT": InvalidRequest,
+    "UNKNOWN_USER": InvalidRequest,
+    "USER_EXISTS": InvalidRequest,
+    "UNAUTHENTICATED": AuthenticationFailed,
+    "NOT_AUTHORIZED": NotAuthorized,
     "WRONG_CLUSTER": WrongCluster,
     "UNKNOWN_TOPIC": UnknownTopic,
     "UNKNOWN_PARTITION": UnknownPartition,

@@ -40,6 +40,7 @@ from quorumlog.node.peer.links import PeerLink, PeerLinks
 from quorumlog.node.runtime.coordination_driver import CoordinationDriver
 from quorumlog.node.runtime.disk_monitor import DiskMonitor
 from quorumlog.node.runtime.driver import Driver
+from quorumlog.node.runtime.security import SecurityIo
 from quorumlog.node.runtime.status import member_status, waiting_status
 from quorumlog.node.storage.datadir.database import DatabaseFolder, StorageOpener
 from quorumlog.node.storage.datadir.files import DataFolder
@@ -98,6 +99,7 @@ class NodeServer:
         throttle = Throttle(self._clock)
         authorizer = Authorizer(allow_anonymous=config.tls is None or not config.tls_client_certificates)
         self.api = ClientApi(self, authorizer=authorizer, memory_bytes=budgets_of(config).clients_bytes, meter=throttle)
+        self._security_io = SecurityIo(config, self.api.logins)
         self._servers = Servers(self, self.api, throttle, self._transport, config)
         self._tcp = TcpListeners(
             self.api, config, self._transport, throttle, self._servers.memory, self._servers.connections_max
@@ -236,6 +238,7 @@ class NodeServer:
             endpoints=self._tcp.endpoints.items(),
         )
         self._broker = broker
+        self.api.access.attach(broker)
         self._admission = NodeJoin(broker, self._transport, self.wake, self._meet)
         self._known_peers = KnownPeers(broker)
         broker.start()
@@ -306,6 +309,7 @@ class NodeServer:
                 await asyncio.wait_for(asyncio.to_thread(opened.close), LAST_SYNC_SECONDS)
         except TimeoutError:
             self._on_failure(hangs)
+        self._security_io.close()
 
     async def _hand_over(self, broker: Broker, driver: Driver) -> None:
         deadline = self._clock.now() + self.config.stop_timeout_seconds
@@ -359,6 +363,8 @@ class NodeServer:
         if self._broker is None and hello.to_node_id == self.node_id:
             self._bootstrap.greeted_by[hello.node_id] = hello
         refusal = self._handshake.refuse(hello, self._broker)
+        if refusal is None:
+            self.api.access.on_peer_version(hello.security_version)
         if refusal is None and self._known_peers is not None and self._known_peers.welcome(hello):
             self._on_nodes_changed()
         return refusal

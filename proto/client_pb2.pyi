@@ -12,6 +12,8 @@ gRPC status; its trailing metadata hold a google.rpc.Status (`grpc-status-detail
 perhaps RetryInfo) and, for clients without those types, the Error alone (`quorumlog-error-bin`). The `error` field at the
 top of a unary response is therefore never set on the wire; on a stream it ends the stream.
 
+Login. To log in with a password, add the metadata `authorization: Basic base64(user:password)` to every call.
+
 Message size. gRPC clients accept 4 MiB by default, and a Fetch with max_bytes = 0 stays below that. Raise the client's
 limit if you raise max_bytes, or if a topic's max.message.bytes allows larger batches.
 """
@@ -47,6 +49,10 @@ class _ErrorCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorCode.V
     """protocol version, batch format, flag, enum value or feature this node does not know"""
     WRONG_CLUSTER: _ErrorCode.ValueType  # 5
     NOT_AUTHORIZED: _ErrorCode.ValueType  # 6
+    UNAUTHENTICATED: _ErrorCode.ValueType  # 7
+    """no login, a wrong one, or one that has ended"""
+    UNKNOWN_USER: _ErrorCode.ValueType  # 8
+    USER_EXISTS: _ErrorCode.ValueType  # 9
     UNKNOWN_TOPIC: _ErrorCode.ValueType  # 10
     UNKNOWN_PARTITION: _ErrorCode.ValueType  # 11
     TOPIC_EXISTS: _ErrorCode.ValueType  # 12
@@ -124,6 +130,10 @@ UNSUPPORTED_VERSION: ErrorCode.ValueType  # 4
 """protocol version, batch format, flag, enum value or feature this node does not know"""
 WRONG_CLUSTER: ErrorCode.ValueType  # 5
 NOT_AUTHORIZED: ErrorCode.ValueType  # 6
+UNAUTHENTICATED: ErrorCode.ValueType  # 7
+"""no login, a wrong one, or one that has ended"""
+UNKNOWN_USER: ErrorCode.ValueType  # 8
+USER_EXISTS: ErrorCode.ValueType  # 9
 UNKNOWN_TOPIC: ErrorCode.ValueType  # 10
 UNKNOWN_PARTITION: ErrorCode.ValueType  # 11
 TOPIC_EXISTS: ErrorCode.ValueType  # 12
@@ -351,6 +361,7 @@ class Error(_message.Message):
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
     LOG_END_OFFSET_FIELD_NUMBER: _builtins.int
     ROOM_FIELD_NUMBER: _builtins.int
+    RESOURCE_TYPE_FIELD_NUMBER: _builtins.int
     code: Global___ErrorCode.ValueType
     message: _builtins.str
     """what went wrong"""
@@ -369,6 +380,8 @@ class Error(_message.Message):
     """the high watermark, in the same cases"""
     room: _builtins.int
     """QUEUE_FULL"""
+    resource_type: _builtins.str
+    """NOT_AUTHORIZED: as in Acl"""
     @_builtins.property
     def leader(self) -> Global___Leader:
         """NOT_LEADER, NOT_COORDINATOR"""
@@ -388,10 +401,11 @@ class Error(_message.Message):
         log_start_offset: _builtins.int = ...,
         log_end_offset: _builtins.int = ...,
         room: _builtins.int = ...,
+        resource_type: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "end_offset", b"end_offset", "hint", b"hint", "leader", b"leader", "leader_epoch", b"leader_epoch", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "message", b"message", "outcome", b"outcome", "retriable", b"retriable", "retry_after_ms", b"retry_after_ms", "room", b"room"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "end_offset", b"end_offset", "hint", b"hint", "leader", b"leader", "leader_epoch", b"leader_epoch", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "message", b"message", "outcome", b"outcome", "resource_type", b"resource_type", "retriable", b"retriable", "retry_after_ms", b"retry_after_ms", "room", b"room"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5687,3 +5701,279 @@ class TransactionSummary(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TransactionSummary: _TypeAlias = TransactionSummary  # noqa: Y015
+
+@_typing.final
+class ScramCredential(_message.Message):
+    """As in RFC 5802, from the UTF-8 password without SASLprep."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MECHANISM_FIELD_NUMBER: _builtins.int
+    SALT_FIELD_NUMBER: _builtins.int
+    ITERATIONS_FIELD_NUMBER: _builtins.int
+    STORED_KEY_FIELD_NUMBER: _builtins.int
+    SERVER_KEY_FIELD_NUMBER: _builtins.int
+    mechanism: _builtins.str
+    """SCRAM-SHA-256 or SCRAM-SHA-512"""
+    salt: _builtins.bytes
+    iterations: _builtins.int
+    """4096 to 16384"""
+    stored_key: _builtins.bytes
+    server_key: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        mechanism: _builtins.str = ...,
+        salt: _builtins.bytes = ...,
+        iterations: _builtins.int = ...,
+        stored_key: _builtins.bytes = ...,
+        server_key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["iterations", b"iterations", "mechanism", b"mechanism", "salt", b"salt", "server_key", b"server_key", "stored_key", b"stored_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScramCredential: _TypeAlias = ScramCredential  # noqa: Y015
+
+@_typing.final
+class User(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def credentials(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScramCredential]:
+        """a plain password is checked against the first"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        credentials: _abc.Iterable[Global___ScramCredential] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___User: _TypeAlias = User  # noqa: Y015
+
+@_typing.final
+class Acl(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRINCIPAL_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    RESOURCE_TYPE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PREFIXED_FIELD_NUMBER: _builtins.int
+    DENY_FIELD_NUMBER: _builtins.int
+    principal: _builtins.str
+    """a user, a certificate's common name, or *"""
+    operation: _builtins.str
+    """all, read, write, create, delete, alter, describe, describe-configs, alter-configs"""
+    resource_type: _builtins.str
+    """topic (also for queues), group, transactional-id, exchange, cluster"""
+    name: _builtins.str
+    """* for all, and for the cluster"""
+    prefixed: _builtins.bool
+    deny: _builtins.bool
+    def __init__(
+        self,
+        *,
+        principal: _builtins.str = ...,
+        operation: _builtins.str = ...,
+        resource_type: _builtins.str = ...,
+        name: _builtins.str = ...,
+        prefixed: _builtins.bool = ...,
+        deny: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deny", b"deny", "name", b"name", "operation", b"operation", "prefixed", b"prefixed", "principal", b"principal", "resource_type", b"resource_type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Acl: _TypeAlias = Acl  # noqa: Y015
+
+@_typing.final
+class SecuritySettings(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENABLED_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
+    ACLS_FIELD_NUMBER: _builtins.int
+    enabled: _builtins.bool
+    """permissions are enforced"""
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]: ...
+    @_builtins.property
+    def acls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Acl]: ...
+    def __init__(
+        self,
+        *,
+        enabled: _builtins.bool = ...,
+        users: _abc.Iterable[Global___User] | None = ...,
+        acls: _abc.Iterable[Global___Acl] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acls", b"acls", "enabled", b"enabled", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SecuritySettings: _TypeAlias = SecuritySettings  # noqa: Y015
+
+@_typing.final
+class WhoAmIRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WhoAmIRequest: _TypeAlias = WhoAmIRequest  # noqa: Y015
+
+@_typing.final
+class WhoAmIResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PRINCIPAL_FIELD_NUMBER: _builtins.int
+    ENABLED_FIELD_NUMBER: _builtins.int
+    principal: _builtins.str
+    """empty: anonymous"""
+    enabled: _builtins.bool
+    def __init__(
+        self,
+        *,
+        principal: _builtins.str = ...,
+        enabled: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "principal", b"principal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WhoAmIResponse: _TypeAlias = WhoAmIResponse  # noqa: Y015
+
+@_typing.final
+class DescribeSecurityRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WITH_CREDENTIALS_FIELD_NUMBER: _builtins.int
+    with_credentials: _builtins.bool
+    """with salts and keys; for administrators"""
+    def __init__(
+        self,
+        *,
+        with_credentials: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_credentials", b"with_credentials"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeSecurityRequest: _TypeAlias = DescribeSecurityRequest  # noqa: Y015
+
+@_typing.final
+class DescribeSecurityResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def state(self) -> Global___SecuritySettings: ...
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        state: Global___SecuritySettings | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "state", b"state"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeSecurityResponse: _TypeAlias = DescribeSecurityResponse  # noqa: Y015
+
+@_typing.final
+class AlterSecurityRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATE_USERS_FIELD_NUMBER: _builtins.int
+    UPDATE_USERS_FIELD_NUMBER: _builtins.int
+    DELETE_USERS_FIELD_NUMBER: _builtins.int
+    ADD_ACLS_FIELD_NUMBER: _builtins.int
+    REMOVE_ACLS_FIELD_NUMBER: _builtins.int
+    ENABLED_FIELD_NUMBER: _builtins.int
+    enabled: _builtins.bool
+    @_builtins.property
+    def create_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]: ...
+    @_builtins.property
+    def update_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
+        """users may update themselves"""
+
+    @_builtins.property
+    def delete_users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with their ACLs"""
+
+    @_builtins.property
+    def add_acls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Acl]: ...
+    @_builtins.property
+    def remove_acls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Acl]: ...
+    def __init__(
+        self,
+        *,
+        create_users: _abc.Iterable[Global___User] | None = ...,
+        update_users: _abc.Iterable[Global___User] | None = ...,
+        delete_users: _abc.Iterable[_builtins.str] | None = ...,
+        add_acls: _abc.Iterable[Global___Acl] | None = ...,
+        remove_acls: _abc.Iterable[Global___Acl] | None = ...,
+        enabled: _builtins.bool | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "enabled", b"enabled"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_enabled", b"_enabled", "add_acls", b"add_acls", "create_users", b"create_users", "delete_users", b"delete_users", "enabled", b"enabled", "remove_acls", b"remove_acls", "update_users", b"update_users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__enabled: _TypeAlias = _typing.Literal["enabled"]  # noqa: Y015
+    _WhichOneofArgType__enabled: _TypeAlias = _typing.Literal["_enabled", b"_enabled"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__enabled) -> _WhichOneofReturnType__enabled | None: ...
+
+Global___AlterSecurityRequest: _TypeAlias = AlterSecurityRequest  # noqa: Y015
+
+@_typing.final
+class AlterSecurityResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    changed: _builtins.bool
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AlterSecurityResponse: _TypeAlias = AlterSecurityResponse  # noqa: Y015

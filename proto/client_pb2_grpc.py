@@ -2620,3 +2620,172 @@ class Transactions:
             timeout,
             metadata,
             _registered_method=True)
+
+
+class SecurityStub:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Users and permissions. Any node answers. Changes need feature level 7.
+
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.WhoAmI = channel.unary_unary(
+                '/quorumlog.v1.Security/WhoAmI',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.FromString,
+                _registered_method=True)
+        self.DescribeSecurity = channel.unary_unary(
+                '/quorumlog.v1.Security/DescribeSecurity',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeSecurityRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.DescribeSecurityResponse.FromString,
+                _registered_method=True)
+        self.AlterSecurity = channel.unary_unary(
+                '/quorumlog.v1.Security/AlterSecurity',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.AlterSecurityRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.AlterSecurityResponse.FromString,
+                _registered_method=True)
+
+
+class SecurityServicer:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Users and permissions. Any node answers. Changes need feature level 7.
+
+    """
+
+    def WhoAmI(self, request, context):
+        """Needs no login. A password is always verified.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeSecurity(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AlterSecurity(self, request, context):
+        """Makes all the changes or none. Safe to repeat.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_SecurityServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'WhoAmI': grpc.unary_unary_rpc_method_handler(
+                    servicer.WhoAmI,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.SerializeToString,
+            ),
+            'DescribeSecurity': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeSecurity,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.DescribeSecurityRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeSecurityResponse.SerializeToString,
+            ),
+            'AlterSecurity': grpc.unary_unary_rpc_method_handler(
+                    servicer.AlterSecurity,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.AlterSecurityRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.AlterSecurityResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'quorumlog.v1.Security', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('quorumlog.v1.Security', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Security:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Users and permissions. Any node answers. Changes need feature level 7.
+
+    """
+
+    @staticmethod
+    def WhoAmI(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Security/WhoAmI',
+            quorumlog_dot_proto_dot_client__pb2.WhoAmIRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.WhoAmIResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeSecurity(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Security/DescribeSecurity',
+            quorumlog_dot_proto_dot_client__pb2.DescribeSecurityRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.DescribeSecurityResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AlterSecurity(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorumlog.v1.Security/AlterSecurity',
+            quorumlog_dot_proto_dot_client__pb2.AlterSecurityRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.AlterSecurityResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

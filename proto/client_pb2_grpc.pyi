@@ -12,6 +12,8 @@ gRPC status; its trailing metadata hold a google.rpc.Status (`grpc-status-detail
 perhaps RetryInfo) and, for clients without those types, the Error alone (`quorumlog-error-bin`). The `error` field at the
 top of a unary response is therefore never set on the wire; on a stream it ends the stream.
 
+Login. To log in with a password, add the metadata `authorization: Basic base64(user:password)` to every call.
+
 Message size. gRPC clients accept 4 MiB by default, and a Fetch with max_bytes = 0 stays below that. Raise the client's
 limit if you raise max_bytes, or if a topic's max.message.bytes allows larger batches.
 """
@@ -815,3 +817,61 @@ class TransactionsServicer(metaclass=_abc_1.ABCMeta):
         """The unfinished transactions that this node coordinates."""
 
 def add_TransactionsServicer_to_server(servicer: TransactionsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class SecurityStub:
+    """---------------------------------------------------------------------------------------------------------------------------
+    Users and permissions. Any node answers. Changes need feature level 7.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> SecurityAsyncStub: ...
+    WhoAmI: _grpc.UnaryUnaryMultiCallable[_client_pb2.WhoAmIRequest, _client_pb2.WhoAmIResponse]
+    """Needs no login. A password is always verified."""
+    DescribeSecurity: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeSecurityRequest, _client_pb2.DescribeSecurityResponse]
+    AlterSecurity: _grpc.UnaryUnaryMultiCallable[_client_pb2.AlterSecurityRequest, _client_pb2.AlterSecurityResponse]
+    """Makes all the changes or none. Safe to repeat."""
+
+@_typing.type_check_only
+class SecurityAsyncStub(SecurityStub):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Users and permissions. Any node answers. Changes need feature level 7.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    WhoAmI: _aio.UnaryUnaryMultiCallable[_client_pb2.WhoAmIRequest, _client_pb2.WhoAmIResponse]  # type: ignore[assignment]
+    """Needs no login. A password is always verified."""
+    DescribeSecurity: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeSecurityRequest, _client_pb2.DescribeSecurityResponse]  # type: ignore[assignment]
+    AlterSecurity: _aio.UnaryUnaryMultiCallable[_client_pb2.AlterSecurityRequest, _client_pb2.AlterSecurityResponse]  # type: ignore[assignment]
+    """Makes all the changes or none. Safe to repeat."""
+
+class SecurityServicer(metaclass=_abc_1.ABCMeta):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Users and permissions. Any node answers. Changes need feature level 7.
+    """
+
+    @_abc_1.abstractmethod
+    def WhoAmI(
+        self,
+        request: _client_pb2.WhoAmIRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.WhoAmIResponse, _abc.Awaitable[_client_pb2.WhoAmIResponse]]:
+        """Needs no login. A password is always verified."""
+
+    @_abc_1.abstractmethod
+    def DescribeSecurity(
+        self,
+        request: _client_pb2.DescribeSecurityRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.DescribeSecurityResponse, _abc.Awaitable[_client_pb2.DescribeSecurityResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def AlterSecurity(
+        self,
+        request: _client_pb2.AlterSecurityRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.AlterSecurityResponse, _abc.Awaitable[_client_pb2.AlterSecurityResponse]]:
+        """Makes all the changes or none. Safe to repeat."""
+
+def add_SecurityServicer_to_server(servicer: SecurityServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -65,6 +65,9 @@ _ROWS: Final = (
         retriable=True,
     ),
     _kind(pb.NOT_AUTHORIZED, "PERMISSION_DENIED", _NOT, "connect with a client certificate of this cluster"),
+    _kind(pb.UNAUTHENTICATED, "UNAUTHENTICATED", _NOT, "log in with a user name and password, or a certificate"),
+    _kind(pb.UNKNOWN_USER, "NOT_FOUND", _NONE, "see quorumlog user list"),
+    _kind(pb.USER_EXISTS, "ALREADY_EXISTS", _NONE, "choose another name, or run quorumlog user password NAME"),
     # Not retriable, so that a misspelt name fails at once. A node that may merely be behind says NOT_YET_AVAILABLE.
     _kind(pb.UNKNOWN_TOPIC, "NOT_FOUND", _NOT, "create it: quorumlog topic create NAME", refresh=True),
     _kind(

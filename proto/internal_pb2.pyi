@@ -296,6 +296,7 @@ class ClusterCommand(_message.Message):
     ALTER_QUOTAS_FIELD_NUMBER: _builtins.int
     CHANGE_QUEUES_FIELD_NUMBER: _builtins.int
     CHANGE_AMQP_FIELD_NUMBER: _builtins.int
+    CHANGE_SECURITY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def found_cluster(self) -> Global___FoundCluster: ...
     @_builtins.property
@@ -334,6 +335,8 @@ class ClusterCommand(_message.Message):
     def change_queues(self) -> Global___ChangeQueues: ...
     @_builtins.property
     def change_amqp(self) -> Global___ChangeAmqp: ...
+    @_builtins.property
+    def change_security(self) -> Global___ChangeSecurity: ...
     def __init__(
         self,
         *,
@@ -356,16 +359,53 @@ class ClusterCommand(_message.Message):
         alter_quotas: _client_pb2.QuotaSettings | None = ...,
         change_queues: Global___ChangeQueues | None = ...,
         change_amqp: Global___ChangeAmqp | None = ...,
+        change_security: Global___ChangeSecurity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "alter_quotas", "change_queues", "change_amqp"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "alter_quotas", "change_queues", "change_amqp", "change_security"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
 Global___ClusterCommand: _TypeAlias = ClusterCommand  # noqa: Y015
+
+@_typing.final
+class ChangeSecurity(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    REMOVE_USERS_FIELD_NUMBER: _builtins.int
+    REMOVE_ACLS_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """afterwards; it applies only to the version before"""
+    secret: _builtins.bytes
+    """random, set once; derives the salts that unknown users are shown"""
+    @_builtins.property
+    def put(self) -> _client_pb2.SecuritySettings: ...
+    @_builtins.property
+    def remove_users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def remove_acls(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.Acl]: ...
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        put: _client_pb2.SecuritySettings | None = ...,
+        remove_users: _abc.Iterable[_builtins.str] | None = ...,
+        remove_acls: _abc.Iterable[_client_pb2.Acl] | None = ...,
+        secret: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["put", b"put"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["put", b"put", "remove_acls", b"remove_acls", "remove_users", b"remove_users", "secret", b"secret", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeSecurity: _TypeAlias = ChangeSecurity  # noqa: Y015
 
 @_typing.final
 class FoundCluster(_message.Message):
@@ -953,6 +993,7 @@ class ClusterSnapshot(_message.Message):
     REMOVED_NODES_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
     AMQP_FIELD_NUMBER: _builtins.int
+    SECURITY_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.bytes
     next_group_id: _builtins.int
     next_producer_id: _builtins.int
@@ -984,6 +1025,10 @@ class ClusterSnapshot(_message.Message):
     def amqp(self) -> Global___ChangeAmqp:
         """its version, and everything in `put`; not set before the first change"""
 
+    @_builtins.property
+    def security(self) -> Global___ChangeSecurity:
+        """the same"""
+
     def __init__(
         self,
         *,
@@ -1002,10 +1047,11 @@ class ClusterSnapshot(_message.Message):
         removed_nodes: _abc.Iterable[_builtins.int] | None = ...,
         queues: _abc.Iterable[_client_pb2.Queue] | None = ...,
         amqp: Global___ChangeAmqp | None = ...,
+        security: Global___ChangeSecurity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "founding", b"founding", "quotas", b"quotas"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "founding", b"founding", "quotas", b"quotas", "security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "quotas", b"quotas", "removed_nodes", b"removed_nodes", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp", b"amqp", "catalogue_version", b"catalogue_version", "cluster_id", b"cluster_id", "draining", b"draining", "feature_level", b"feature_level", "founding", b"founding", "next_group_id", b"next_group_id", "next_producer_id", b"next_producer_id", "nodes", b"nodes", "queues", b"queues", "quotas", b"quotas", "removed_nodes", b"removed_nodes", "security", b"security", "topics", b"topics", "voters", b"voters", "voters_version", b"voters_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -55,6 +55,7 @@ class Hello(_message.Message):
     MEMBER_AT_VERSION_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
+    SECURITY_VERSION_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     cluster_id: _builtins.bytes
     node_id: _builtins.int
@@ -71,6 +72,8 @@ class Hello(_message.Message):
     """of the sender, for whoever does not know it yet"""
     lineage: _builtins.bytes
     """internal.Lineage of the sender's data folder, see node/broker/repair/rollback_detection.py"""
+    security_version: _builtins.int
+    """of its users and ACLs, if it enforces permissions"""
     @_builtins.property
     def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"level=N": the highest cluster feature level that the sender supports"""
@@ -90,10 +93,11 @@ class Hello(_message.Message):
         member_at_version: _builtins.int = ...,
         peer_address: _builtins.str = ...,
         lineage: _builtins.bytes = ...,
+        security_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "features", b"features", "incarnation", b"incarnation", "lane", b"lane", "lineage", b"lineage", "member_at_version", b"member_at_version", "node_id", b"node_id", "peer_address", b"peer_address", "protocol_version", b"protocol_version", "session_id", b"session_id", "to_node_id", b"to_node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "features", b"features", "incarnation", b"incarnation", "lane", b"lane", "lineage", b"lineage", "member_at_version", b"member_at_version", "node_id", b"node_id", "peer_address", b"peer_address", "protocol_version", b"protocol_version", "security_version", b"security_version", "session_id", b"session_id", "to_node_id", b"to_node_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

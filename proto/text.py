@@ -60,6 +60,17 @@ def read_text(path: Path, max_bytes: int = FILE_BYTES_MAX) -> str:
     return decode_text(data)
 
 
+def read_password(path: Path) -> str:
+    """Read a file with one line, without the white space around it. Raises TextInvalid, which never quotes it."""
+    try:
+        password = read_text(path, 1 << 16).strip()
+    except OSError as error:
+        raise TextInvalid(error.strerror) from None
+    if not password or "\n" in password:
+        raise TextInvalid("it has several lines" if password else "it is empty")
+    return password
+
+
 def printable(text: str, keep: str = "") -> str:
     r"""Replace control and other invisible characters, except those in `keep`, with escapes such as `\x1b`."""
     if text.isprintable():

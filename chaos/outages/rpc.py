@@ -400,6 +400,10 @@ class _Context:
     def __init__(self, handler: Any, inbox: _Inbox, send: Callable[[bytes], None]) -> None:
         self._handler, self._inbox, self._send = handler, inbox, send
 
+    def peer(self) -> str:
+        """The caller's address."""
+        return "ipv4:127.0.0.1:1"
+
     def auth_context(self) -> dict[str, list[bytes]]:
         return {}
 

@@ -10,6 +10,7 @@ from typing import cast
 import grpc
 from grpc import aio
 
+from quorumlog.aio.credentials import ChannelWithLogin, Credentials
 from quorumlog.aio.http2.channel import Channel
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.tls import ClientTls, lack_of_tls
@@ -82,7 +83,9 @@ class Connection:
         tls: None for plain text.
     """
 
-    def __init__(self, address: str, client_id: str, tls: ClientTls | None) -> None:
+    def __init__(self, address: str, client_id: str, tls: ClientTls | None, login: Credentials | None = None) -> None:
+        if login is not None and tls is None:
+            login.check_plain_text(address)
         self.address = address
         self._tls = tls
         self._files = files = None if tls is None else tls.files
@@ -94,12 +97,14 @@ class Connection:
         else:
             credentials = grpc.ssl_channel_credentials(files.authorities, files.key or None, files.certificate or None)
             self.channel = aio.secure_channel(address, credentials, options=_OPTIONS)
-        self.log = pb_grpc.LogStub(self.channel)
-        self.groups = pb_grpc.GroupsStub(self.channel)
-        self.queues = pb_grpc.QueuesStub(self.channel)
-        self.scheduling = pb_grpc.SchedulingStub(self.channel)
-        self.transactions = pb_grpc.TransactionsStub(self.channel)
-        self.admin = pb_grpc.AdminStub(self.channel)
+        calls = self.channel if login is None else cast("aio.Channel", ChannelWithLogin(self.channel, login))
+        self.log = pb_grpc.LogStub(calls)
+        self.groups = pb_grpc.GroupsStub(calls)
+        self.queues = pb_grpc.QueuesStub(calls)
+        self.scheduling = pb_grpc.SchedulingStub(calls)
+        self.transactions = pb_grpc.TransactionsStub(calls)
+        self.security = pb_grpc.SecurityStub(calls)
+        self.admin = pb_grpc.AdminStub(calls)
         self._client_id = client_id
         self._greeting: asyncio.Task[None] | None = None
         self.was_greeted = False
@@ -203,7 +208,9 @@ class Pool:
         tls: ClientTls | None = None,
         bootstrap: Collection[str] = (),
         trouble: TroubleLog | None = None,
+        login: Credentials | None = None,
     ) -> None:
+        self.login = login
         self._bootstrap = bootstrap
         self._trouble = trouble
         self._process = PROCESS.generation
@@ -231,7 +238,7 @@ class Pool:
             self._outdated.append(connection)
             connection = None
         if connection is None:
-            connection = self._connections[address] = Connection(address, self._client_id, self._tls)
+            connection = self._connections[address] = Connection(address, self._client_id, self._tls, self.login)
         try:
             await connection.greet(self.cluster_id, timeout)
         except QuorumlogError as error:

@@ -16,6 +16,7 @@ from quorumlog.aio.amqp import Amqp
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.aio.consumer import Consumer
+from quorumlog.aio.credentials import Credentials, credentials_of
 from quorumlog.aio.discovery import compile_pattern
 from quorumlog.aio.groups import Groups
 from quorumlog.aio.lifetime import Lifetime
@@ -25,6 +26,7 @@ from quorumlog.aio.queues import Queues
 from quorumlog.aio.quotas import Limits, Quotas
 from quorumlog.aio.replies import REPLY_SECONDS, Requester, send_reply
 from quorumlog.aio.schedules import Schedules
+from quorumlog.aio.security import Acls, Users
 from quorumlog.aio.subscription import Commit, ConsumerSettings
 from quorumlog.aio.table import Table, TableFollower
 from quorumlog.aio.telemetry.switch import make_consumer, make_producer
@@ -72,9 +74,10 @@ class Client:
         client_id: str,
         on_waiting: OnWaiting | None = None,
         tls: TlsFolder | None = None,
+        login: Credentials | None = None,
     ) -> None:
         addresses, files = bootstrap_addresses(bootstrap), tls_of(bootstrap, tls)
-        self._new_cluster = partial(Cluster, addresses, client_id, on_waiting=on_waiting, tls=files)
+        self._new_cluster = partial(Cluster, addresses, client_id, on_waiting=on_waiting, tls=files, login=login)
         self._set_up()
 
     def _set_up(self) -> None:
@@ -89,6 +92,8 @@ class Client:
         self.groups = Groups(self._cluster)
         self.quotas = Quotas(self._cluster)
         self.limits = Limits(self._cluster)
+        self.users = Users(self._cluster)
+        self.acls = Acls(self._cluster)
         self.amqp = Amqp(self._cluster)
         self.queues = Queues(self._cluster)
         self.schedules = Schedules(self._cluster)
@@ -499,6 +504,9 @@ def connect(
     bootstrap: str | Sequence[str] | None = None,
     *,
     tls: TlsFolder | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    insecure: bool = False,
     client_id: str = "quorumlog-python",
     timeout: Timeout = CONNECT_SECONDS,
     on_waiting: OnWaiting | None = None,
@@ -510,6 +518,10 @@ def connect(
             is QUORUMLOG_BOOTSTRAP, or else localhost:7070.
         tls: a folder from `quorumlog cert`, with ca.crt and, for mutual TLS, tls.crt and tls.key. Replaced files apply
             to new connections. The default is plain text, or QUORUMLOG_CLIENT_TLS if `bootstrap` is None too.
+        user: the name to log in with, which takes precedence over a certificate. If `bootstrap` is None, the default
+            is QUORUMLOG_USER.
+        password: its password. If `bootstrap` is None, the default is QUORUMLOG_PASSWORD or QUORUMLOG_PASSWORD_FILE.
+        insecure: send the password to other machines even without TLS, like QUORUMLOG_CLIENT_INSECURE=1.
         client_id: this program's name in node logs and group descriptions.
         timeout: how long to try.
         on_waiting: called repeatedly with a `Wait` while the client retries. It must not block. Without it, failures
@@ -517,9 +529,11 @@ def connect(
 
     Raises:
         ConnectionFailed: no node answered. The message gives the cause for each address.
+        AuthenticationFailed: the login is missing or wrong.
         InvalidRequest: an address or a TLS file is invalid.
     """
-    return Connecting(lambda: Client(bootstrap, client_id, on_waiting, tls), timeout)
+    login = credentials_of(bootstrap, user, password, insecure)
+    return Connecting(lambda: Client(bootstrap, client_id, on_waiting, tls, login), timeout)
 
 
 def tls_of(bootstrap: str | Sequence[str] | None, folder: TlsFolder | None) -> ClientTls | None:

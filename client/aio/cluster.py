@@ -10,6 +10,7 @@ from functools import partial
 from grpc import aio
 
 from quorumlog.aio.channels import Connection, rpc_failed
+from quorumlog.aio.credentials import Credentials
 from quorumlog.aio.requests import (
     ATTEMPT_SECONDS,
     CERTAIN_SECONDS,
@@ -70,8 +71,9 @@ class Cluster(Requests):
         rng: random.Random,
         on_waiting: OnWaiting | None = None,
         tls: ClientTls | None = None,
+        login: Credentials | None = None,
     ) -> None:
-        super().__init__(bootstrap, client_id, rng, on_waiting, tls)
+        super().__init__(bootstrap, client_id, rng, on_waiting, tls, login)
         self._leaderless_since: dict[str, float] = {}
         """By topic; counted anew whenever another node was asked because of it."""
         self._keeping_up: asyncio.Task[None] | None = None

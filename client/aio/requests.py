@@ -12,6 +12,7 @@ from typing import TypeVar
 from grpc import aio
 
 from quorumlog.aio.channels import Connection, Pool, diagnose, is_of_tls, no_answer, rpc_failed
+from quorumlog.aio.credentials import COMMAND_LINE, Credentials
 from quorumlog.aio.timeouts import within
 from quorumlog.aio.tls import ClientTls
 from quorumlog.aio.trouble import TroubleLog
@@ -29,6 +30,7 @@ from quorumlog.errors import (
     from_wire,
 )
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import RECOVERY_USER
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
 from quorumlog.waiting import SLOW_SECONDS, Causes, OnWaiting, Wait, nobody_answers, starts
@@ -122,12 +124,14 @@ class Requests:
         rng: random.Random,
         on_waiting: OnWaiting | None = None,
         tls: ClientTls | None = None,
+        login: Credentials | None = None,
     ) -> None:
         self.bootstrap = bootstrap
         self.client_id = client_id
         self.rng = rng
         self._trouble = TroubleLog()
-        self.pool = Pool(client_id, tls, bootstrap, self._trouble if on_waiting is None else None)
+        login = login or COMMAND_LINE.get()
+        self.pool = Pool(client_id, tls, bootstrap, self._trouble if on_waiting is None else None, login)
         self.cache = MetadataCache()
         self.farewell_missed_at = -math.inf
         """When a member of any group last gave up waiting for a coordinator to hear that it leaves."""
@@ -279,6 +283,8 @@ class Requests:
             await asyncio.sleep(deadline.remaining(full_jitter(failures, self.rng)))
 
     def _candidates(self) -> list[str]:
+        if self.pool.login is not None and self.pool.login.user == RECOVERY_USER:
+            return self.bootstrap  # other nodes do not know it
         nodes = self.cache.addresses()
         first = [self.cache.cluster_leader] if self.cache.cluster_leader else []
         candidates = dict.fromkeys([*first, *nodes, *self.bootstrap])

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.tls import VARIABLE
 from quorumlog.cli.errors import UsageError
+from quorumlog.cli.login import add_login
 from quorumlog.cli.waiting import Waiting
 from quorumlog.proto.paths import user_path
 from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size
@@ -27,7 +28,7 @@ _YEAR_OR_MONTH = re.compile(r"(19|20)\d\d(\.?\d\d)?")
 
 
 def add_bootstrap(parser: argparse.ArgumentParser) -> None:
-    """Add `-b` and `--tls`."""
+    """Add `-b`, `--tls` and the login."""
     parser.add_argument(
         "-b",
         "--bootstrap",
@@ -41,6 +42,7 @@ def add_bootstrap(parser: argparse.ArgumentParser) -> None:
         metavar="FOLDER",
         help=f"folder with ca.crt, tls.crt and tls.key from `quorumlog cert` (default: ${VARIABLE}, else no TLS)",
     )
+    add_login(parser)
 
 
 def add_output(parser: argparse.ArgumentParser) -> None:

@@ -18,10 +18,12 @@ from quorumlog.cli.doctor.command import doctor
 from quorumlog.cli.errors import FAILED, USAGE, CommandFailed, UsageError, describe
 from quorumlog.cli.examples import examples_section
 from quorumlog.cli.group import group
+from quorumlog.cli.login import logged_in
 from quorumlog.cli.produce import produce
 from quorumlog.cli.queue import queue
 from quorumlog.cli.quota import limit, quota
 from quorumlog.cli.schedule import cancel, schedule
+from quorumlog.cli.security import acl, user
 from quorumlog.cli.topic import topic
 from quorumlog.cli.transaction import transaction
 from quorumlog.cli.work import work
@@ -42,6 +44,8 @@ VERBS = {
         transaction,
         cancel,
         amqp,
+        user,
+        acl,
         quota,
         limit,
         bridge,
@@ -103,12 +107,16 @@ class Parser(argparse.ArgumentParser):
                 self.error(str(error))
             setattr(parsed, many[-1].dest, [*getattr(parsed, many[-1].dest), *more])
             return parsed, []
+        if any(word.partition("=")[0] == "--password" for word in left):
+            self.error("a password cannot be an argument: give it in a file, in a variable or at the prompt")
         if left:
             self.error(f"unrecognized arguments: {' '.join(left)}")
         return parsed, left
 
     def _get_option_tuples(self, option_string: str) -> Any:
         matches = super()._get_option_tuples(option_string)
+        # Login flags are never abbreviated: `--password SECRET` must not be taken for a file.
+        matches = [match for match in matches if not match[0].dest.startswith("login_")]
         preferred = _PREFERRED_FLAGS.get(self.prog.partition(" ")[2], ())
         return [match for match in matches if match[1] in preferred] or matches
 
@@ -149,7 +157,8 @@ def _run(given: Sequence[str]) -> int:
     if "run" not in arguments:
         parser.print_help()
         return USAGE
-    return int(arguments.run(arguments))
+    with logged_in(arguments):
+        return int(arguments.run(arguments))
 
 
 def full_parser() -> Parser:
@@ -197,7 +206,8 @@ def _run_extra(name: str, point: EntryPoint | None, rest: Sequence[str]) -> int:
     parser = Parser(prog=f"quorumlog {name}", description=(verb.__doc__ or "").strip())
     verb(parser)
     arguments = parser.parse_args(rest)
-    return int(arguments.run(arguments))
+    with logged_in(arguments):
+        return int(arguments.run(arguments))
 
 
 def _version() -> str:

@@ -9,6 +9,7 @@ from typing import Any, Self
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.client import CONNECT_SECONDS, CompressionName, Isolation
 from quorumlog.aio.client import Client as AsyncClient
+from quorumlog.aio.credentials import Credentials, credentials_of
 from quorumlog.aio.membership import Callback as AsyncCallback
 from quorumlog.aio.membership import callback_failed
 from quorumlog.aio.producer import Producer as AsyncProducer
@@ -32,6 +33,7 @@ from quorumlog.sync.producer import Producer
 from quorumlog.sync.queues import Queues, Worker
 from quorumlog.sync.quotas import Limits, Quotas
 from quorumlog.sync.scheduling import Checker, Schedules
+from quorumlog.sync.security import Acls, Users
 from quorumlog.sync.session import Session
 from quorumlog.sync.table import Table
 from quorumlog.sync.transactions import Transactions
@@ -52,11 +54,14 @@ class Client:
         timeout: Timeout,
         on_waiting: OnWaiting | None = None,
         tls: TlsFolder | None = None,
+        login: Credentials | None = None,
     ) -> None:
-        self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls), timeout)
+        self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls, login), timeout)
         self.topics = TopicsFace(self._session)
         self.quotas = Quotas(self._session)
         self.limits = Limits(self._session)
+        self.users = Users(self._session)
+        self.acls = Acls(self._session)
         self.amqp = Amqp(self._session)
         self.queues = Queues(self._session)
         self.schedules = Schedules(self._session)
@@ -262,10 +267,13 @@ def connect(
     bootstrap: str | Sequence[str] | None = None,
     *,
     tls: TlsFolder | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    insecure: bool = False,
     client_id: str = "quorumlog-python",
     timeout: Timeout = CONNECT_SECONDS,
     on_waiting: OnWaiting | None = None,
 ) -> Client:
     """Connect to a cluster: `with connect("localhost:7070") as client`; for the arguments see
     `quorumlog.aio.connect`."""
-    return Client(bootstrap, client_id, timeout, on_waiting, tls)
+    return Client(bootstrap, client_id, timeout, on_waiting, tls, credentials_of(bootstrap, user, password, insecure))

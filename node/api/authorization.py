@@ -1,22 +1,206 @@
-"""Decides whether a caller may use the API."""
+"""Decides whether a caller may do an operation, by `rules.py` and the cluster's ACLs."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, Protocol
 
-from quorumlog.node.api.context import RequestContext, RequestRejected
-from quorumlog.proto import client_pb2
+from quorumlog.node.api.audit import AuditLog
+from quorumlog.node.api.context import GUEST_LOGIN, RECOVERY_LOGIN, AccessDenied, RequestContext, RequestRejected
+from quorumlog.node.api.rules import ADMINISTRATOR, PUBLIC, RULES
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.security.state import SecurityState
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.errors import make_error
 
+UNKNOWN_IDS_MAX: Final = 4096
+_SHOWN_CHARACTERS: Final = 260
 
-@dataclass(frozen=True, slots=True)
+
+class NamesTopic(Protocol):
+    """A message that names a topic by id, or by name if the id is empty."""
+
+    topic_id: bytes
+    topic: str
+
+
+def amqp_resource(vhost: str, name: str) -> str:
+    """What ACLs call a queue or exchange: NAME in the default virtual host, and /VHOST/NAME in another."""
+    if vhost == "/" and not name.startswith("/"):
+        return name
+    return f"/{vhost.replace('%', '%25').replace('/', '%2F')}/{name}"
+
+
 class Authorizer:
-    """Every authenticated caller may do everything. No listener can bypass the need for a client certificate."""
+    """Until permissions are enabled, every caller may do everything.
 
-    allow_anonymous: bool = True
+    Args:
+        allow_anonymous: False if clients need a certificate, which no listener can then bypass.
+    """
 
-    def check(self, context: RequestContext, operation: str) -> None:
-        """Raise RequestRejected unless the operation is permitted."""
+    def __init__(self, allow_anonymous: bool = True) -> None:
+        self.allow_anonymous = allow_anonymous
+        self.state = SecurityState()
+        self.audit = AuditLog()
+        self.enabled = False
+        """Whether permissions are enforced."""
+        self.behind = False
+        """A peer has newer users or ACLs, so this node must not decide yet."""
+        self.watchers: dict[Callable[[], None], None] = {}
+        """Called after each change. Open streams check themselves again."""
+        self._broker: Broker
+        self._peers_version = 0
+        self._audits_always = False
+        self._unknown_ids: dict[bytes, bool] = {}
+        """Whether the metadata has caught up since the topic id was first seen."""
+
+    def attach(self, broker: Broker) -> None:
+        """The node has become a member of a cluster."""
+        self._broker = self.audit.broker = broker
+        self._audits_always = broker.config.audit_log is not None
+        self.state = broker.catalogue.security
+        self.state.on_change = self._on_change
+        self._on_change()
+
+    def on_peer_version(self, version: int) -> None:
+        """A peer enforces permissions of this version. A new, wiped or restarted node may not have them yet."""
+        if version > max(self.state.version, self._peers_version):
+            self._peers_version = version
+            self._on_change()
+            self._broker.cluster.catch_up(self._on_caught_up)
+
+    def _on_caught_up(self, up_to_date: bool) -> None:
+        broker = self._broker
+        if up_to_date:  # an unsafe recovery may have dropped the peer's version
+            self._peers_version = 0
+            self._on_change()
+        elif self.behind:
+            broker.timers.at(broker.clock.now() + 1, partial(broker.cluster.catch_up, self._on_caught_up))
+
+    def _on_change(self) -> None:
+        self.behind = self.state.version < self._peers_version
+        self.enabled = self.state.enabled or self.behind
+        if self.watchers:  # not while an entry is being applied
+            self._broker.timers.at(self._broker.clock.now(), self._notify)
+
+    def _notify(self) -> None:
+        for watcher in list(self.watchers):
+            watcher()
+
+    def is_current(self, context: RequestContext) -> bool:
+        """False once the caller's user was deleted or got another password."""
+        login = context.login
+        if not login or login == self.state.logins.get(context.principal or ""):
+            return True
+        return login == RECOVERY_LOGIN or (login == GUEST_LOGIN and not self.enabled)
+
+    def check(self, context: RequestContext, operation: str, *names: str) -> None:
+        """Raise RequestRejected unless the operation is permitted on all these resources."""
         if context.principal is None and not self.allow_anonymous:
             message = f"{operation} on the {context.listener} listener needs an authenticated client"
-            raise RequestRejected(make_error(client_pb2.NOT_AUTHORIZED, message))
+            raise RequestRejected(make_error(pb.NOT_AUTHORIZED, message))
+        if not (self.enabled or context.login or self._audits_always):
+            return
+        if (rule := RULES.get(operation, ADMINISTRATOR)) is PUBLIC:
+            return
+        if self.behind and context.login != RECOVERY_LOGIN:
+            raise RequestRejected(make_error(pb.NOT_YET_AVAILABLE, "this node is still loading users and ACLs"))
+        if (self.enabled and not context.principal) or not self.is_current(context):
+            self.audit.refusal(context, "unauthenticated", operation=operation)
+            ended = f"the login of {context.principal!r} has ended: the user was deleted or has a new password"
+            raise RequestRejected(make_error(pb.UNAUTHENTICATED, ended if context.login else "a login is required"))
+        if rule.resource_type == "cluster":
+            names = (WILDCARD,)
+        for name in names:
+            if not self.allows(context, operation, name):
+                raise AccessDenied(self.denial(context, operation, name))
+        if rule.audited:
+            for name in names:
+                resource = f"{rule.resource_type}:{name[:_SHOWN_CHARACTERS]}"
+                self.audit.record(context, "allowed", operation=operation, resource=resource)
+
+    def allows(self, context: RequestContext, operation: str, name: str = WILDCARD) -> bool:
+        """Whether the ACLs permit it, for a caller that has passed `check`. Nothing is logged."""
+        if not self.enabled or context.login == RECOVERY_LOGIN:
+            return True
+        needs, resource_type, _ = RULES.get(operation, ADMINISTRATOR)
+        # The topic that stores an AMQP queue has that queue's permissions.
+        if resource_type == "topic" and (queue := self._broker.catalogue.amqp.replicated.get(name)) is not None:
+            name = amqp_resource(queue.vhost, queue.name)
+        return self.state.policy.allows(context.principal or "", needs, resource_type, name)
+
+    def denial(self, context: RequestContext, operation: str, name: str, shown: str = "") -> pb.Error:
+        """Log a refusal, and return its error. `shown` replaces a name that the caller may not see."""
+        (needs, kind, _), name = RULES.get(operation, ADMINISTRATOR), name[:_SHOWN_CHARACTERS]
+        self.audit.refusal(context, "denied", operation=operation, resource=f"{kind}:{name}", needs=needs)
+        resource, value = ("the cluster", "") if kind == "cluster" else (f"{kind} {shown or repr(name)}", " NAME")
+        error = make_error(
+            pb.NOT_AUTHORIZED,
+            f"user {context.principal!r} has no {needs} permission on {resource}",
+            hint=f"an administrator can grant it: quorumlog acl add USER --operation {needs} --{kind}{value}",
+        )
+        error.resource_type = kind
+        return error
+
+    def topic_errors(self, context: RequestContext, operation: str, items: Iterable[NamesTopic]) -> dict[int, pb.Error]:
+        """By position, the items that must not reach their handler."""
+        errors = {}
+        for position, item in enumerate(items) if self.enabled else ():
+            topic_id = item.topic_id
+            if (topic := self._broker.catalogue.topic_by_id(topic_id)) is None and topic_id:
+                errors[position] = self._unknown_id(item)
+            elif not self.allows(context, operation, name := item.topic if topic is None else topic.name):
+                known = name == item.topic or self.allows(context, "metadata", name)
+                errors[position] = self.denial(context, operation, name, "" if known else f"id {topic_id.hex()}")
+        return errors
+
+    def check_topics(self, context: RequestContext, operation: str, items: Iterable[NamesTopic]) -> None:
+        """Raise AccessDenied if `topic_errors` finds any."""
+        for error in self.topic_errors(context, operation, items).values():
+            raise AccessDenied(error)
+
+    def _unknown_id(self, item: NamesTopic) -> pb.Error:
+        """A handler would wait for the topic and then serve it unchecked, so the client has to ask again."""
+        unknown, topic_id = self._unknown_ids, item.topic_id[:17]
+
+        def on_caught_up(up_to_date: bool) -> None:
+            if unknown.pop(topic_id, None) is not None and up_to_date:
+                unknown[topic_id] = True
+
+        if topic_id not in unknown:
+            if len(unknown) >= UNKNOWN_IDS_MAX:
+                unknown.clear()
+            unknown[topic_id] = False
+            self._broker.cluster.catch_up(on_caught_up)
+        return self._broker.router.no_topic(topic_id, item.topic, up_to_date=unknown.get(topic_id, False))
+
+    def check_queue(self, context: RequestContext, operation: str, name: str) -> None:
+        """Like `check`. A queue that is attached to a topic needs the permission on both."""
+        queue = self._broker.catalogue.queues.get(name) if self.enabled else None
+        self.check(context, operation, name, *(() if queue is None or queue.topic == name else (queue.topic,)))
+
+
+class StreamGuard:
+    """Ends a stream through `fail` when `check` raises RequestRejected, now or after a change of users or ACLs."""
+
+    def __init__(self, access: Authorizer, check: Callable[[], None], fail: Callable[[pb.Error], None]) -> None:
+        self._access = access
+        self._check = check
+        self._fail = fail
+        self.failed = False
+        access.watchers[self.verify] = None
+
+    def verify(self) -> None:
+        """Check now."""
+        try:
+            if not self.failed and self.verify in self._access.watchers:
+                self._check()
+        except RequestRejected as rejected:
+            self.failed = True
+            self._fail(rejected.error)
+
+    def close(self) -> None:
+        """The stream has ended."""
+        self._access.watchers.pop(self.verify, None)

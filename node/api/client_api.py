@@ -8,12 +8,15 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
 
+from quorumlog.node.api.authentication import Authenticator
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import MemoryPool, RequestContext, RequestRejected
+from quorumlog.node.api.filtering import filter_fetch, filter_list_offsets, filter_metadata, filter_produce, filtered
 from quorumlog.node.api.host import ApiHost, WorkMeter
 from quorumlog.node.api.observer import Observer
 from quorumlog.node.api.streams import GroupSession, SubscribeStream
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.handlers.groups import MemberStream
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -44,18 +47,19 @@ class ClientApi:
         self.pool = MemoryPool(memory_bytes)
         """All client listeners reserve from it."""
         self.observer: Observer | None = None
-        self._authorizer = authorizer or Authorizer()
+        self.access = authorizer or Authorizer()
+        self.logins = Authenticator(host, self.access)
         self._meter = meter
 
-    def authorize(self, context: RequestContext, operation: str) -> None:
+    def authorize(self, context: RequestContext, operation: str, *names: str) -> None:
         """Check an operation that an uninitialized node serves too."""
-        self._authorizer.check(context, operation)
+        self.access.check(context, operation, *names)
         if self.host.starting:
             raise RequestRejected(make_error(pb.STARTING, f"node {self.host.node_id} is still opening its database"))
 
-    def admit(self, context: RequestContext, operation: str) -> Broker:
+    def admit(self, context: RequestContext, operation: str, *names: str) -> Broker:
         """Check an operation that needs a cluster member. A removed node would serve stale metadata for ever."""
-        self.authorize(context, operation)
+        self.authorize(context, operation, *names)
         if (broker := self.host.broker) is None:
             raise RequestRejected(make_error(pb.NOT_FOUNDED, f"node {self.host.node_id} belongs to no cluster yet"))
         if (reason := self.host.expelled) is not None:
@@ -83,11 +87,31 @@ class ClientApi:
             self.host.wake()
 
     @contextmanager
-    def serving(self, context: RequestContext, operation: str) -> Iterator[Broker]:
-        """What encloses each call of a handler."""
-        broker = self.admit(context, operation)
+    def serving(self, context: RequestContext, operation: str, *names: str) -> Iterator[Broker]:
+        """What encloses each call of a handler. `names` are the resources that its rule applies to."""
+        broker = self.admit(context, operation, *names)
         with self.working(context):
             yield broker
+
+    def when_current(
+        self, context: RequestContext, operation: str, action: Reply[Broker], fail: Reply[pb.Error]
+    ) -> None:
+        """Run `action` once the metadata has caught up. Nothing is raised: `fail` gets all rejections, also its own."""
+
+        def run(step: Reply[Broker]) -> None:
+            try:
+                with self.serving(context, operation) as broker:
+                    step(broker)
+            except RequestRejected as rejected:
+                fail(rejected.error)
+
+        def on_caught_up(up_to_date: bool) -> None:
+            if up_to_date:
+                run(action)
+            else:
+                fail(make_error(pb.NO_LEADER, "the leader of __cluster did not answer"))
+
+        run(lambda broker: broker.cluster.catch_up(on_caught_up))
 
     def hello(self, context: RequestContext, request: pb.HelloRequest) -> pb.HelloResponse:
         """Check the client's protocol version and cluster id."""
@@ -124,20 +148,24 @@ class ClientApi:
                 reservation.release(share_bytes)
                 reply(result)
 
+            answer: Reply[pb.ProduceResult] = release_and_reply
+            if self.access.enabled and (errors := self.access.topic_errors(context, "produce", request.batches)):
+                answer = filter_produce(request, errors, answer)
             if self.observer is None:
-                broker.producing.produce(request, release_and_reply, validated)
+                broker.producing.produce(request, answer, validated)
             else:
-                self.observer.produce(broker, request, release_and_reply, validated)
+                self.observer.produce(broker, request, answer, validated)
 
     def fetch(self, context: RequestContext, request: pb.FetchRequest, reply: Reply[pb.FetchResponse]) -> Cancel:
         """Read records, with a long poll."""
         with self.serving(context, "fetch") as broker:
+            reply = filter_fetch(self.access, context, request, reply)
             return broker.fetching.fetch(request, self._counted(reply), context.reservation)
 
     def subscribe(self, context: RequestContext, send: Reply[pb.FetchResponse]) -> SubscribeStream:
         """Open a stream of records."""
         handler = self.admit(context, "subscribe").subscribing
-        return SubscribeStream(handler, partial(self.working, context), self._counted(send), context.reservation)
+        return SubscribeStream(handler, partial(self.working, context), self._counted(send), self.access, context)
 
     def _counted(self, send: Reply[pb.FetchResponse]) -> Reply[pb.FetchResponse]:
         if (observer := self.observer) is None:
@@ -154,18 +182,20 @@ class ClientApi:
     ) -> None:
         """The earliest or latest offset, or the first at a time."""
         with self.serving(context, "list_offsets") as broker:
+            reply = filter_list_offsets(self.access, context, request, reply)
             broker.offsets.list_offsets(request, reply, context.reservation)
 
     def group_session(
         self, context: RequestContext, send: Reply[pb.GroupResponse], close: Callable[[], None]
     ) -> GroupSession:
         """Open the stream of a consumer group member. `close` is called when the node ends it."""
-        return GroupSession(self.admit(context, "group_session").groups, partial(self.working, context), send, close)
+        handler = self.admit(context, "group_session").groups
+        return GroupSession(handler, partial(self.working, context), MemberStream(send, close), self.access, context)
 
     def metadata(self, context: RequestContext, request: pb.MetadataRequest, reply: Reply[pb.MetadataResponse]) -> None:
         """Topics and their leaders."""
         with self.serving(context, "metadata") as broker:
-            broker.admin.metadata(request, reply)
+            broker.admin.metadata(request, filter_metadata(self.access, context, request, reply))
 
     def init_producer(
         self, context: RequestContext, request: pb.InitProducerRequest, reply: Reply[pb.InitProducerResponse]
@@ -183,7 +213,7 @@ class ClientApi:
         forward: bool = True,
     ) -> None:
         """Create a topic."""
-        with self.serving(context, "create_topic") as broker:
+        with self.serving(context, "create_topic", request.name) as broker:
             (broker.forwarder if forward else broker.admin).create_topic(request, reply)
 
     def alter_topic(
@@ -195,7 +225,7 @@ class ClientApi:
         forward: bool = True,
     ) -> None:
         """Change a topic's configs."""
-        with self.serving(context, "alter_topic") as broker:
+        with self.serving(context, "alter_topic", request.name) as broker:
             (broker.forwarder if forward else broker.admin).alter_topic(request, reply)
 
     def delete_topic(
@@ -207,7 +237,7 @@ class ClientApi:
         forward: bool = True,
     ) -> None:
         """Delete a topic."""
-        with self.serving(context, "delete_topic") as broker:
+        with self.serving(context, "delete_topic", request.name) as broker:
             (broker.forwarder if forward else broker.admin).delete_topic(request, reply)
 
     def add_partitions(
@@ -219,7 +249,7 @@ class ClientApi:
         forward: bool = True,
     ) -> None:
         """Raise a topic's partition count."""
-        with self.serving(context, "add_partitions") as broker:
+        with self.serving(context, "add_partitions", request.name) as broker:
             (broker.forwarder if forward else broker.admin).add_partitions(request, reply)
 
     def delete_records(
@@ -227,6 +257,9 @@ class ClientApi:
     ) -> None:
         """Delete a partition's records below an offset."""
         with self.serving(context, "delete_records") as broker:
+            self.access.check_topics(context, "delete_records", [request])
+            topic = broker.catalogue.topic_by_id(request.topic_id)
+            self.access.check(context, "delete_records", topic.name if topic else request.topic)  # for the audit log
             broker.record_deletion.delete(request, reply)
 
     def upgrade_cluster(
@@ -245,7 +278,7 @@ class ClientApi:
         self, context: RequestContext, request: pb.DescribeTopicRequest, reply: Reply[pb.DescribeTopicResponse]
     ) -> None:
         """A topic with all its configs."""
-        with self.serving(context, "describe_topic") as broker:
+        with self.serving(context, "describe_topic", request.name) as broker:
             broker.admin.describe_topic(request, reply)
 
     def find_coordinator(
@@ -254,43 +287,50 @@ class ClientApi:
         """The node that coordinates a consumer group or a transactional id."""
         with self.serving(context, "find_coordinator") as broker:
             if request.transactional_id:
+                self.access.check(context, "find_transaction_coordinator", request.transactional_id)
                 reply(broker.transactions.find_coordinator(request.transactional_id))
             else:
+                self.access.check(context, "find_coordinator", request.group)
                 reply(broker.groups.find_coordinator(request))
 
     def commit_offsets(
         self, context: RequestContext, request: pb.CommitOffsetsRequest, reply: Reply[pb.CommitOffsetsResponse]
     ) -> None:
         """Commit offsets without group membership, or in a transaction."""
-        with self.serving(context, "commit_offsets") as broker:
+        with self.serving(context, "commit_offsets", request.group) as broker:
+            self.access.check_topics(context, "consume", (one.partition for one in request.offsets))
             broker.groups.commit_offsets(request, reply)
 
     def fetch_offsets(
         self, context: RequestContext, request: pb.FetchOffsetsRequest, reply: Reply[pb.FetchOffsetsResponse]
     ) -> None:
         """A group's committed offsets."""
-        with self.serving(context, "fetch_offsets") as broker:
-            broker.groups.fetch_offsets(request, reply)
+        with self.serving(context, "fetch_offsets", request.group) as broker:
+            self.access.check_topics(context, "metadata", request.partitions)
+            broker.groups.fetch_offsets(request, reply if request.partitions else self._visible_offsets(context, reply))
+
+    def _visible_offsets(self, context: RequestContext, reply: Reply[T]) -> Reply[T]:
+        return filtered(self.access, context, "metadata", "offsets", "partition.topic", reply)
 
     def list_groups(
         self, context: RequestContext, request: pb.ListGroupsRequest, reply: Reply[pb.ListGroupsResponse]
     ) -> None:
         """The groups that this node coordinates."""
         with self.serving(context, "list_groups") as broker:
-            broker.groups.list_groups(reply)
+            broker.groups.list_groups(filtered(self.access, context, "list_groups", "groups", "group", reply))
 
     def describe_group(
         self, context: RequestContext, request: pb.DescribeGroupRequest, reply: Reply[pb.DescribeGroupResponse]
     ) -> None:
         """A group with its members."""
-        with self.serving(context, "describe_group") as broker:
-            broker.groups.describe_group(request, reply)
+        with self.serving(context, "describe_group", request.group) as broker:
+            broker.groups.describe_group(request, self._visible_offsets(context, reply))
 
     def delete_group(
         self, context: RequestContext, request: pb.DeleteGroupRequest, reply: Reply[pb.DeleteGroupResponse]
     ) -> None:
         """Delete a group that has no members."""
-        with self.serving(context, "delete_group") as broker:
+        with self.serving(context, "delete_group", request.group) as broker:
             broker.groups.delete_group(request, reply)
 
     def remove_node(

@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
 from quorumlog.node.broker.core.request_memory import ITEM_BYTES, UNLIMITED, MemoryPool, Reservation
 from quorumlog.proto import client_pb2
 
-__all__ = ["ITEM_BYTES", "MemoryPool", "RequestContext", "RequestRejected", "Reservation"]
+__all__ = [
+    "GUEST_LOGIN",
+    "ITEM_BYTES",
+    "RECOVERY_LOGIN",
+    "AccessDenied",
+    "MemoryPool",
+    "RequestContext",
+    "RequestRejected",
+    "Reservation",
+]
+
+GUEST_LOGIN: Final = b"guest"
+RECOVERY_LOGIN: Final = b"recovery"
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +31,10 @@ class RequestContext:
     principal: str | None = None
     """The authenticated name; None for an anonymous caller."""
     reservation: Reservation = UNLIMITED
+    host: str = ""
+    """The caller's IP address."""
+    login: bytes = field(default=b"", repr=False)
+    """Identifies the password that the caller gave, as in `SecurityState.logins`; empty for a certificate."""
 
 
 class RequestRejected(Exception):
@@ -26,3 +43,7 @@ class RequestRejected(Exception):
     def __init__(self, error: client_pb2.Error) -> None:
         super().__init__(error.message)
         self.error = error
+
+
+class AccessDenied(RequestRejected):
+    """The caller is logged in, but may not use this resource. Its connection can go on."""

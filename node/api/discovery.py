@@ -45,6 +45,8 @@ def topic_names(
 
         def name_of(topic_id: bytes, up_to_date: bool) -> str | pb.Error:
             topic = broker.catalogue.topic_by_id(topic_id)
+            if topic is not None and not api.access.allows(context, "metadata", topic.name):
+                return api.access.denial(context, "metadata", topic.name, f"id {topic_id.hex()}")
             return broker.router.no_topic(topic_id, "", up_to_date=up_to_date) if topic is None else topic.name
 
         known = all(map(broker.catalogue.topic_by_id, ids))

@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from quorumlog.node.api.authorization import Authorizer, StreamGuard
 from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
-from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.node.api.filtering import filtered
 from quorumlog.node.api.streams import Working
+from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.handlers.queue_admin import QueueChange
+from quorumlog.node.metadata.queues import DEAD_SUFFIX, with_defaults
 from quorumlog.node.queues import calls
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.workers import Worker, Workers
@@ -22,19 +26,35 @@ class WorkStream:
     """A worker's stream on the dispatcher that `find` gives. A response with an error is the last one."""
 
     def __init__(
-        self, find: Find, working: Working, send: Reply[pb.WorkResponse], stopping: Callable[[], bool]
+        self,
+        find: Find,
+        working: Working,
+        send: Reply[pb.WorkResponse],
+        stopping: Callable[[], bool],
+        access: Authorizer,
+        context: RequestContext,
     ) -> None:
+        self._queue: str | None = None
+
+        def check() -> None:
+            if self._queue is not None:
+                access.check_queue(context, "work", self._queue)
+
+        self._guard = StreamGuard(access, check, self.fail)
         self._find = find
         self._working = working
         self._send = send
         self._stopping = stopping
-        self._opened = False
         self._attached: tuple[Workers, Worker] | None = None
 
     def on_request(self, request: pb.WorkRequest) -> None:
         """Handle a message of the worker."""
         with self._working():
-            first, self._opened = not self._opened, True
+            if first := self._queue is None:
+                self._queue = request.open.source.queue
+                self._guard.verify()
+            if self._guard.failed:
+                return
             if first and not request.open.worker_id:
                 self.fail(make_error(pb.INVALID_REQUEST, "the first request needs `open` with a worker_id"))
             elif first and (dispatcher := self._find(request.open.source, self.fail)) is not None:
@@ -62,6 +82,7 @@ class WorkStream:
 
     def close(self) -> None:
         """The connection has ended. If that is because this node stops, the worker may reclaim its messages."""
+        self._guard.close()
         if self._attached is not None:
             workers, worker = self._attached
             with self._working():
@@ -79,38 +100,99 @@ class QueuesApi:
 
     def change_queue(self, context: RequestContext, request: QueueChange, reply: Reply[pb.QueueResponse]) -> None:
         """Create, alter or delete a queue."""
-        with self._api.serving(context, "change_queue") as broker:
+
+        def change(broker: Broker) -> None:
+            self._check_change(context, request, broker)
             broker.queue_admin.change(request, reply)
+
+        self._with_queues(context, change, lambda error: reply(pb.QueueResponse(error=error)))
+
+    def _with_queues(self, context: RequestContext, action: Reply[Broker], fail: Reply[pb.Error]) -> None:
+        """For permissions that depend on a queue's topic or dead letters, which this node may not know yet."""
+        if self._api.access.enabled:
+            self._api.when_current(context, "list_queues", action, fail)
+        else:
+            with self._api.serving(context, "list_queues") as broker:
+                action(broker)
+
+    def _check_change(self, context: RequestContext, request: QueueChange, broker: Broker) -> None:
+        access, name = self._api.access, request.name
+        if isinstance(request, pb.DeleteQueueRequest):
+            access.check(context, "delete_queue", name)
+            return
+        if isinstance(request, pb.AlterQueueRequest):
+            access.check_queue(context, "alter_queue", name)
+            if "dead_letters" not in request.fields:
+                return
+        elif name in broker.catalogue.queues and access.enabled and access.allows(context, "list_queues", name):
+            raise RequestRejected(make_error(pb.QUEUE_EXISTS, f"queue {name!r} already exists"))
+        else:
+            access.check(context, "create_queue", name)
+            if request.topic:  # the queue can refuse the topic's producers, and receive dead letters into it
+                access.check(context, "consume", request.topic)
+                access.check(context, "attach_queue", request.topic)
+        if dead := with_defaults(name, request.policy).dead_letters:
+            if dead != name + DEAD_SUFFIX:
+                access.check_queue(context, "consume", name)
+            access.check_queue(context, "produce" if dead in broker.catalogue.queues else "create_queue", dead)
 
     def list_queues(
         self, context: RequestContext, request: pb.ListQueuesRequest, reply: Reply[pb.ListQueuesResponse]
     ) -> None:
         """All queues, or one."""
-        with self._api.serving(context, "list_queues") as broker:
+        with self._api.serving(context, "list_queues", *filter(None, [request.name])) as broker:
+            reply = filtered(self._api.access, context, "list_queues", "queues", "name", reply)
             broker.queue_admin.list_queues(request, reply)
 
     def work(self, context: RequestContext, send: Reply[pb.WorkResponse]) -> WorkStream:
         """Open a worker's stream."""
         broker = self._api.admit(context, "work")
-        return WorkStream(broker.queues.find, partial(self._api.working, context), send, lambda: broker.gate.stopping)
+        working = partial(self._api.working, context)
+        return WorkStream(broker.queues.find, working, send, lambda: broker.gate.stopping, self._api.access, context)
 
     def receive(
         self, context: RequestContext, request: pb.ReceiveRequest, reply: Reply[pb.WorkResponse]
     ) -> Cancel | None:
         """Lease messages, with a long poll."""
         with self._api.serving(context, "receive") as broker:
+            self._api.access.check_queue(context, "receive", request.source.queue)
             dispatcher = broker.queues.find(request.source, lambda error: reply(pb.WorkResponse(error=error)))
-            return None if dispatcher is None else calls.receive(dispatcher, request, reply)
+            return None if dispatcher is None else self._poll(context, dispatcher, request, reply)
+
+    def _poll(
+        self, context: RequestContext, dispatcher: Dispatcher, request: pb.ReceiveRequest, reply: Reply[pb.WorkResponse]
+    ) -> Cancel:
+        """A long poll that ends when its permission does."""
+
+        def answer(response: pb.WorkResponse) -> None:
+            guard.close()
+            reply(response)
+
+        def cancel() -> None:
+            guard.close()
+            if stop is not None:
+                stop()
+
+        def fail(error: pb.Error) -> None:
+            reply(pb.WorkResponse(error=error))
+            cancel()
+
+        access = self._api.access
+        guard = StreamGuard(access, partial(access.check_queue, context, "receive", request.source.queue), fail)
+        stop = calls.receive(dispatcher, request, answer)
+        return cancel
 
     def settle(self, context: RequestContext, request: pb.SettleRequest, reply: Reply[pb.WorkResponse]) -> None:
         """Acknowledge or return messages."""
         with self._api.serving(context, "settle") as broker:
+            self._api.access.check_queue(context, "settle", request.source.queue)
             if dispatcher := broker.queues.find(request.source, lambda error: reply(pb.WorkResponse(error=error))):
                 calls.settle(dispatcher, request.settlements, reply)
 
     def peek_queue(self, context: RequestContext, request: pb.PeekQueueRequest, reply: Reply[pb.WorkResponse]) -> None:
         """Read unsettled messages."""
         with self._api.serving(context, "peek_queue") as broker:
+            self._api.access.check_queue(context, "peek_queue", request.source.queue)
             if dispatcher := broker.queues.find(request.source, lambda error: reply(pb.WorkResponse(error=error))):
                 calls.peek(dispatcher, request, reply)
 
@@ -119,6 +201,7 @@ class QueuesApi:
     ) -> None:
         """Drop the messages that wait."""
         with self._api.serving(context, "purge_queue") as broker:
+            self._api.access.check_queue(context, "purge_queue", request.queue)
             if dispatcher := broker.queues.find(request, lambda error: reply(pb.PurgeQueueResponse(error=error))):
                 calls.purge(dispatcher, reply)
 
@@ -126,12 +209,20 @@ class QueuesApi:
         self, context: RequestContext, request: pb.RedriveQueueRequest, reply: Reply[pb.RedriveQueueResponse]
     ) -> None:
         """Move one batch of dead letters back, on the leader of the dead-letter queue's partition."""
-        with self._api.serving(context, "redrive_queue") as broker:
+
+        def redrive(broker: Broker) -> None:
+            access, queue = self._api.access, broker.catalogue.queues.get(request.queue)
+            access.check_queue(context, "consume", request.queue)
+            if queue is not None and queue.policy.dead_letters:
+                access.check_queue(context, "consume", queue.policy.dead_letters)
+            access.check(context, "redrive_queue", request.to or request.queue)
             broker.redrives.redrive(request, reply)
+
+        self._with_queues(context, redrive, lambda error: reply(pb.RedriveQueueResponse(error=error)))
 
     def describe_queue(self, context: RequestContext, request: pb.QueuePartition, reply: Reply[pb.QueueStats]) -> None:
         """The counts of one partition."""
-        with self._api.serving(context, "describe_queue") as broker:
+        with self._api.serving(context, "describe_queue", request.queue) as broker:
             if dispatcher := broker.queues.find(request, lambda error: reply(pb.QueueStats(error=error))):
                 stats = dispatcher.stats()
                 stats.source.partition = request.partition

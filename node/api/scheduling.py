@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
+from quorumlog.node.api.authorization import StreamGuard
 from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.proto import client_pb2 as pb
@@ -21,6 +23,7 @@ class SchedulingApi:
     def resolve(self, context: RequestContext, request: pb.ResolveRequest, reply: Reply[pb.ResolveResponse]) -> None:
         """Cancel a timer, commit a half message, or delete a schedule."""
         with self._api.serving(context, "resolve") as broker:
+            self._api.access.check_topics(context, "resolve", [request])
             broker.scheduling.resolve(request, reply)
 
     def list_schedules(
@@ -28,21 +31,35 @@ class SchedulingApi:
     ) -> None:
         """The schedules of a partition."""
         with self._api.serving(context, "list_schedules") as broker:
+            self._api.access.check_topics(context, "list_schedules", [request])
             broker.scheduling.list_schedules(request, reply)
 
     def checks(self, context: RequestContext, request: pb.ChecksRequest, reply: Reply[pb.ChecksResponse]) -> None:
         """Half messages that are due for a check-back."""
         with self._api.serving(context, "checks") as broker:
-            broker.scheduling.checks(request, reply)
+            broker.scheduling.checks(request, reply, partial(self._api.access.allows, context, "checks"))
 
-    def inbox(self, context: RequestContext, request: pb.InboxRequest, send: Reply[pb.InboxResponse]) -> Cancel:
-        """Receive replies until the returned function is called."""
+    def inbox(
+        self, context: RequestContext, request: pb.InboxRequest, send: Reply[pb.InboxResponse], fail: Reply[pb.Error]
+    ) -> Cancel:
+        """Receive replies until the returned function is called. `fail` gets the end of the caller's login."""
         with self._api.serving(context, "inbox") as broker:
             if len(request.inbox_id) != INBOX_ID_BYTES:
                 message = f"inbox_id has {len(request.inbox_id)} bytes"
                 raise RequestRejected(make_error(pb.INVALID_REQUEST, message, hint="send 16 random bytes"))
+            access = self._api.access
+            # Whoever reads a request knows its inbox id.
+            if access.enabled and broker.inboxes.owner(request.inbox_id) not in (None, context.principal):
+                raise RequestRejected(make_error(pb.NOT_AUTHORIZED, "another user has that inbox", hint="use a new id"))
             send(pb.InboxResponse(node_id=broker.node_id))
-            return broker.inboxes.open(request.inbox_id, send, context.reservation)
+            close_inbox = broker.inboxes.open(request.inbox_id, send, context.reservation, context.principal)
+            guard = StreamGuard(access, partial(access.check, context, "inbox"), fail)
+
+        def close() -> None:
+            guard.close()
+            close_inbox()
+
+        return close
 
     def reply(self, context: RequestContext, request: pb.ReplyRequest, reply: Reply[pb.ReplyResponse]) -> None:
         """Pass a reply to an inbox on this node."""

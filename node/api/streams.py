@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
-from quorumlog.node.api.context import Reservation
+from quorumlog.node.api.authorization import Authorizer, StreamGuard
+from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.handlers.groups import GroupsHandler, MemberStream
 from quorumlog.node.broker.handlers.subscribe import Send, SubscribeHandler, Subscription
 from quorumlog.proto import client_pb2 as pb
@@ -16,19 +17,39 @@ Working = Callable[[], AbstractContextManager[None]]
 class SubscribeStream:
     """Pushes records under byte credit."""
 
-    def __init__(self, handler: SubscribeHandler, working: Working, send: Send, reservation: Reservation) -> None:
+    def __init__(
+        self, handler: SubscribeHandler, working: Working, send: Send, access: Authorizer, context: RequestContext
+    ) -> None:
         self._handler = handler
         self._working = working
         self._send = send
-        self._reservation = reservation
+        self._access = access
+        self._context = context
+        self._guard = StreamGuard(access, self._check, self._fail)
+        self._added: Sequence[pb.FetchPartition] = ()
         self._subscription: Subscription | None = None
+
+    def _check(self) -> None:
+        self._access.check(self._context, "subscribe")
+        subscribed = () if self._subscription is None else self._subscription.requested()
+        self._access.check_topics(self._context, "subscribe", self._added or subscribed)
+
+    def _fail(self, error: pb.Error) -> None:
+        self.close()
+        self._send(pb.FetchResponse(error=error))
 
     def on_request(self, request: pb.SubscribeRequest) -> bool:
         """Handle a message. False means that an error was sent and the stream must end."""
         with self._working():
+            self._added = request.open.partitions or request.change.add
+            if self._added:
+                self._guard.verify()
+                self._added = ()
+            if self._guard.failed:
+                return False
             if self._subscription is not None:
                 return self._handler.on_request(self._subscription, request, self._send)
-            self._subscription = self._handler.open(request, self._send, self._reservation)
+            self._subscription = self._handler.open(request, self._send, self._context.reservation)
             return self._subscription is not None
 
     def on_written(self, response: pb.FetchResponse) -> None:
@@ -39,6 +60,7 @@ class SubscribeStream:
 
     def close(self) -> None:
         """Push nothing more."""
+        self._guard.close()
         if self._subscription is not None:
             self._handler.close(self._subscription)
 
@@ -50,19 +72,38 @@ class GroupSession:
         self,
         handler: GroupsHandler,
         working: Working,
-        send: Callable[[pb.GroupResponse], None],
-        close: Callable[[], None],
+        member: MemberStream,
+        access: Authorizer,
+        context: RequestContext,
     ) -> None:
         self._handler = handler
         self._working = working
-        self._member = MemberStream(send, close)
+        self._member = member
+        self._access = access
+        self._context = context
+        self._join: pb.GroupJoin | None = None
+        self._guard = StreamGuard(access, self._check, self._fail)
+
+    def _check(self) -> None:
+        if self._join is not None:
+            self._access.check(self._context, "group_session", self._join.group)
+            self._access.check(self._context, "consume", *self._join.topics)
+
+    def _fail(self, error: pb.Error) -> None:
+        self._member.send(pb.GroupResponse(error=error))
+        self._member.close()
 
     def on_request(self, request: pb.GroupRequest) -> None:
         """Handle a message of the member."""
         with self._working():
-            self._handler.on_request(self._member, request)
+            if request.HasField("join"):
+                self._join = request.join
+                self._guard.verify()
+            if not self._guard.failed:
+                self._handler.on_request(self._member, request)
 
     def close(self) -> None:
         """The connection has ended."""
+        self._guard.close()
         with self._working():
             self._handler.on_session_closed(self._member)

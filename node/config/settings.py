@@ -113,8 +113,20 @@ class NodeConfig:
     )
     tls_client_certificates: bool = _setting(
         "Require clients to present a certificate signed by a CA in ca.crt. If false, anyone who can reach "
-        "client_address has full access, including deleting topics and removing nodes.",
+        "client_address has full access until permissions are turned on with `quorumlog acl enable`.",
         True,
+    )
+    audit_log: Path | None = _setting(
+        "A file that gets administrative actions, refusals and failed logins as JSON lines. They are in the node's "
+        "log too. The file is reopened after a rotation.",
+        None,
+        example='"/var/log/quorumlog/audit.log"',
+    )
+    recovery_password_file: Path | None = _setting(
+        "A file with a password. If set, the user __recovery can log in on this node and do everything. Use it after "
+        "losing the last administrator's password, then unset it.",
+        None,
+        example='"/etc/quorumlog/recovery-password"',
     )
     http_address: str = _setting(
         "The host:port that serves /livez, /readyz and /metrics. It uses plain HTTP without authentication, even if "
@@ -361,7 +373,7 @@ class NodeConfig:
     )
     amqp_remote_guest: bool = _setting(
         "Accept the AMQP login guest/guest from other machines, even without a client certificate. Anyone who can "
-        "reach amqp_address can then use all queues and write to all topics.",
+        "reach amqp_address can then use all queues and write to all topics, unless permissions are on.",
         False,
     )
 

@@ -69,6 +69,7 @@ class Catalogue(CatalogueState):
             "raise_feature_level": lambda _, command: self._raise_feature_level(command.raise_feature_level),
             "change_queues": lambda index, command: self._change_queues(index, command.change_queues),
             "change_amqp": lambda index, command: self._change_amqp(index, command.change_amqp),
+            "change_security": lambda _, command: self._change_security(command.change_security),
             "skip_ids": lambda _, command: self._skip_ids(command.skip_ids),
         }
 
@@ -223,6 +224,12 @@ class Catalogue(CatalogueState):
             self.amqp.apply(command)
         return result
 
+    def _change_security(self, command: internal_pb2.ChangeSecurity) -> Result:
+        if command.version != self.security.version + 1:
+            return inconsistent("users or ACLs were changed meanwhile")
+        self.security.apply(command)
+        return CatalogueChange()
+
     def _skip_ids(self, command: internal_pb2.SkipIds) -> Result:
         if command.count > PRODUCER_IDS_MAX - self.next_producer_id:
             return inconsistent(f"{command.count} ids cannot be skipped from producer id {self.next_producer_id} on")
@@ -291,6 +298,7 @@ class Catalogue(CatalogueState):
             draining=sorted(self.draining),
             queues=[self.queues[name] for name in sorted(self.queues)],
             amqp=self.amqp.stored(),
+            security=self.security.stored(),
             feature_level=stored_level(self.feature_level),
         )
         return state.SerializeToString(deterministic=True)
@@ -318,6 +326,7 @@ class Catalogue(CatalogueState):
         for topic in state.topics:
             self.set_topic(loaded_topic(topic))
         self.amqp = Topology(state.amqp)
+        self.security.restore(state.security)
         self.queues, self._queues_by_topic = {}, {}
         for queue in state.queues:
             self.set_queue(queue)

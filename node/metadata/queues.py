@@ -36,6 +36,8 @@ def no_queue(catalogue: CatalogueState, name: str, queue_id: int = 0) -> pb.Erro
         return make_error(pb.UNKNOWN_QUEUE, f"queue {name!r} was deleted", hint="create it, and start a new worker")
     if name in catalogue.topics:
         hint = f"that is a topic; attach a queue to it: quorumlog queue create {name} --topic {name}"
+    elif catalogue.security.enabled:
+        pass  # a hint could name what the caller may not see
     elif near := difflib.get_close_matches(name, islice(catalogue.queues, NAMES_COMPARED_MAX), n=1, cutoff=0.8):
         hint = f"did you mean {near[0]!r}? Otherwise create it: quorumlog queue create NAME"
     return make_error(pb.UNKNOWN_QUEUE, f"queue {name!r} does not exist", hint=hint)

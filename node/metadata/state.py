@@ -23,6 +23,7 @@ from quorumlog.node.metadata.topics import (
     hosted_group,
     hosted_groups,
 )
+from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -58,6 +59,7 @@ class CatalogueState:
         """Nodes on which nothing is placed any more."""
         self.queues: dict[str, pb.Queue] = {}
         self.amqp = Topology()
+        self.security = SecurityState()
         self._queues_by_topic: dict[bytes, tuple[pb.Queue, ...]] = {}
         self._names_by_id: dict[bytes, str] = {}
         self._partitions_by_group: dict[int, tuple[str, int]] = {}
@@ -105,6 +107,8 @@ class CatalogueState:
     def no_topic(self, name: str) -> pb.Error:
         """Return the error for a topic that is not there, with the name that was probably meant."""
         name = name[: NAME_CHARACTERS_MAX + 1]  # comparing takes forty bytes for each character
+        if self.security.enabled:  # a hint could name what the caller may not see
+            return make_error(pb.UNKNOWN_TOPIC, f"topic {name!r} does not exist")
         names = (known for known, topic in self.topics.items() if not topic.internal)
         near = difflib.get_close_matches(name, islice(names, NAMES_COMPARED_MAX), n=1, cutoff=0.8)
         hint = f"did you mean {near[0]!r}? Otherwise create it: quorumlog topic create NAME" if near else None

@@ -42,6 +42,7 @@ RULES: Final = {
     **_rules(Role.CLIENT, "quorumlog.v1.Scheduling", "Resolve ListSchedules Checks Inbox Reply"),
     **_rules(Role.CLIENT, "quorumlog.v1.Transactions", "InitTransactions AddToTransaction EndTransaction"),
     **_rules(Role.CLIENT, "quorumlog.v1.Transactions", "ListTransactions"),
+    **_rules(Role.CLIENT, "quorumlog.v1.Security", "WhoAmI DescribeSecurity AlterSecurity"),
     **_rules(Role.CLIENT, "grpc.health.v1.Health", "Check List Watch"),
     **_rules(Role.CLIENT, "grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo"),
     **_rules(Role.NODE, "quorumlog.peer.v1.Peer", "Stream Identify Found"),

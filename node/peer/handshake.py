@@ -45,6 +45,7 @@ class Handshake:
             session_id=self.session_id,
             lane=peer_pb2.BULK if lane is Lane.BULK else peer_pb2.CONTROL,
             to_node_id=peer,
+            security_version=catalogue.security.version if catalogue.security.enabled else 0,
             address=self.descriptor.client_address,
             member_at_version=max(me.admitted_at_version, known_at),
             peer_address=self.descriptor.peer_address,

@@ -48,7 +48,10 @@ def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
     watch.cancel()
     assert serving(node) == {
         "",
-        *(f"quorumlog.v1.{name}" for name in ("Admin", "Log", "Groups", "Queues", "Scheduling", "Transactions")),
+        *(
+            f"quorumlog.v1.{name}"
+            for name in ("Admin", "Log", "Groups", "Queues", "Scheduling", "Security", "Transactions")
+        ),
     }
     eventually("it is ready", lambda: get(address, "/readyz") == (200, "ok\n"))
 

@@ -9,7 +9,7 @@ from tests.tidy.test_code import SOURCES, Source
 
 # A unit imports only from its own layer and those to its left. `*` stands for all units that are not named.
 LAYERS = {
-    "node": "errors clock timers state_machine < config < tls < storage < transactions"
+    "node": "errors clock timers state_machine < config < tls < storage < security transactions"
     " < amqp metadata groups queues scheduling"
     " < compaction < replica < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
     " < server"

@@ -24,6 +24,7 @@ _STATUSES = {b"%d" % status.value[0]: status for status in StatusCode}
 
 Serializer = Callable[[Any], bytes]
 Deserializer = Callable[[bytes], Any]
+Metadata = tuple[tuple[str, str], ...]
 
 
 class Channel:
@@ -43,8 +44,8 @@ class Channel:
     ) -> Callable[..., Awaitable[Any]]:
         """Return the function that a generated stub calls."""
 
-        async def invoke(request: object, *, timeout: float | None = None) -> Any:
-            call = Call(self, method, request_serializer, response_deserializer, timeout)
+        async def invoke(request: object, *, timeout: float | None = None, metadata: Metadata = ()) -> Any:
+            call = Call(self, method, request_serializer, response_deserializer, timeout, metadata)
             try:
                 async with within(timeout):
                     return await call.exchange(request)
@@ -81,7 +82,7 @@ class Channel:
         for connection in self._connections:
             await connection.closed.wait()
 
-    async def open(self, method: str, timeout: float | None) -> tuple[Http2Connection, Stream]:
+    async def open(self, method: str, timeout: float | None, metadata: Metadata = ()) -> tuple[Http2Connection, Stream]:
         """Start a call."""
         if self._closed:
             raise _error(StatusCode.UNAVAILABLE, "the channel is closed")
@@ -100,6 +101,7 @@ class Channel:
             (b"te", b"trailers"),
             (b"content-type", b"application/grpc"),
             (b"grpc-accept-encoding", b"identity"),
+            *((name.encode(), value.encode()) for name, value in metadata),
         ]
         if timeout is not None and timeout < 86400:  # the header has room for eight digits
             headers.append((b"grpc-timeout", b"%dm" % max(1, math.ceil(timeout * 1000))))
@@ -159,8 +161,9 @@ class Call:
         serialize: Serializer,
         deserialize: Deserializer,
         timeout: float | None = None,
+        metadata: Metadata = (),
     ) -> None:
-        self._open = partial(channel.open, method, timeout)
+        self._open = partial(channel.open, method, timeout, metadata)
         self._bytes_max = channel.message_bytes_max
         self._serialize = serialize
         self._deserialize = deserialize

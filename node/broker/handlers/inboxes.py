@@ -16,11 +16,13 @@ class Inboxes:
     """The open inboxes, by the ids that their clients chose."""
 
     def __init__(self) -> None:
-        self._open: dict[bytes, tuple[Send, Reservation]] = {}
+        self._open: dict[bytes, tuple[Send, Reservation, str | None]] = {}
 
-    def open(self, inbox_id: bytes, send: Send, reservation: Reservation) -> Callable[[], None]:
+    def open(
+        self, inbox_id: bytes, send: Send, reservation: Reservation, owner: str | None = None
+    ) -> Callable[[], None]:
         """Open an inbox, in place of any with that id. Returns the function that closes it."""
-        inbox = self._open[inbox_id] = send, reservation
+        inbox = self._open[inbox_id] = send, reservation, owner
 
         def close() -> None:
             if self._open.get(inbox_id) is inbox:
@@ -28,13 +30,17 @@ class Inboxes:
 
         return close
 
+    def owner(self, inbox_id: bytes) -> str | None:
+        """The principal that has this inbox open, if any."""
+        return self._open[inbox_id][2] if inbox_id in self._open else None
+
     def deliver(self, request: pb.ReplyRequest) -> pb.ReplyResponse:
         """Pass a reply on, if its inbox is here."""
         if error := reply_too_large(request.record):
             return pb.ReplyResponse(error=error)
         if (inbox := self._open.get(request.inbox_id)) is None:
             return pb.ReplyResponse()
-        send, reservation = inbox
+        send, reservation, _ = inbox
         if not reservation.has_room:
             return pb.ReplyResponse(error=make_error(pb.THROTTLED, "the requester does not read its replies"))
         send(pb.InboxResponse(request_id=request.request_id, record=request.record))

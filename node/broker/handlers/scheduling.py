@@ -163,9 +163,12 @@ class SchedulingHandler:
 
         self._at_leader(request, fail, confirm)
 
-    def checks(self, request: pb.ChecksRequest, reply: Callable[[pb.ChecksResponse], None]) -> None:
+    def checks(
+        self, request: pb.ChecksRequest, reply: Callable[[pb.ChecksResponse], None], allows_topic: Callable[[str], bool]
+    ) -> None:
         """Half messages that are due for a check-back, of one partition at a time."""
-        candidates = (one for one in self._runners.values() if one.leads and one.state.halves)
+        led = (one for one in self._runners.values() if one.leads and one.state.halves)
+        candidates = (one for one in led if allows_topic(one.replica.descriptor.topic))
         due = next(((one, timers) for one in candidates if (timers := one.take_checks(request.checker))), None)
         if due is None:
             reply(pb.ChecksResponse())

@@ -107,6 +107,10 @@ class Subscription:
                 self._reservation.release(position.size_bytes)
                 self._due.pop(position, None)
 
+    def requested(self) -> list[client_pb2.FetchPartition]:
+        """The partitions that may still get records."""
+        return [position.wanted for position in self._positions.values() if not position.failed]
+
     def grant(self, credit_bytes: int) -> None:
         """Let more bytes be sent."""
         self._credit_bytes += credit_bytes

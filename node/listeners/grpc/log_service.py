@@ -80,13 +80,13 @@ class LogService(ClientService, LogServicer):
         def ask(
             caller: RequestContext, request: client_pb2.ProduceRequest, reply: Reply[client_pb2.ProduceResponse]
         ) -> None:
-            response = client_pb2.ProduceResponse()
+            response, batches = client_pb2.ProduceResponse(), len(request.batches)
             if not request.batches:
                 reply(response)
 
             def on_result(result: client_pb2.ProduceResult) -> None:
                 response.results.append(result)
-                if len(response.results) == len(request.batches):
+                if len(response.results) == batches:
                     response.results.sort(key=lambda one: one.batch)
                     reply(response)
 
@@ -155,6 +155,8 @@ async def _read_changes(stream: SubscribeStream, context: Context, outgoing: Out
 async def _write_pushed(stream: SubscribeStream, context: Context, outgoing: Outgoing) -> None:
     while responses := await outgoing.take(1):
         await context.write(responses[0])
+        if responses[0].HasField("error"):
+            return
         stream.on_written(responses[0])
         del responses  # the next one may be long in coming
 

@@ -13,7 +13,7 @@ from quorumlog.node.listeners.grpc.service import (
     read_and_write,
     reject_unknown_fields,
 )
-from quorumlog.node.net.grpc_errors import Context
+from quorumlog.node.net.grpc_errors import Context, fail
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import SchedulingServicer
 
@@ -49,6 +49,12 @@ class SchedulingService(ClientService, SchedulingServicer):
         await reject_unknown_fields(request, context)
         outgoing = Outgoing()
 
+        errors: list[pb.Error] = []
+
+        def end(error: pb.Error) -> None:
+            errors.append(error)
+            outgoing.close()
+
         async def read() -> None:
             await context.read()
             outgoing.close()
@@ -58,8 +64,10 @@ class SchedulingService(ClientService, SchedulingServicer):
                 await context.write(responses[0])
 
         async with api_call(context) as caller:
-            close = self._scheduling.inbox(caller, request, outgoing.put)
+            close = self._scheduling.inbox(caller, request, outgoing.put, end)
         try:
             await read_and_write(read(), write())
         finally:
             close()
+        if errors:
+            await fail(context, errors[0])

@@ -19,9 +19,11 @@ from quorumlog.node.listeners.grpc.admin_service import AdminHost, AdminService
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
+from quorumlog.node.listeners.grpc.login import PasswordLogin
 from quorumlog.node.listeners.grpc.observing import CallWatch
 from quorumlog.node.listeners.grpc.queues_service import QueuesService
 from quorumlog.node.listeners.grpc.scheduling_service import SchedulingService
+from quorumlog.node.listeners.grpc.security_service import SecurityService
 from quorumlog.node.listeners.grpc.transactions_service import TransactionsService
 from quorumlog.node.net.access import Guard
 from quorumlog.node.net.memory_watch import MemoryWatch
@@ -37,6 +39,7 @@ from quorumlog.proto.client_pb2_grpc import (
     add_LogServicer_to_server,
     add_QueuesServicer_to_server,
     add_SchedulingServicer_to_server,
+    add_SecurityServicer_to_server,
     add_TransactionsServicer_to_server,
 )
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
@@ -86,6 +89,7 @@ class Servers:
         add_QueuesServicer_to_server(QueuesService(self._api), server)
         add_SchedulingServicer_to_server(SchedulingService(self._api), server)
         add_TransactionsServicer_to_server(TransactionsService(self._api), server)
+        add_SecurityServicer_to_server(SecurityService(self._api), server)
         add_AdminServicer_to_server(AdminService(self._api, self._host), server)
         health_pb2_grpc.add_HealthServicer_to_server(HealthService(self._api.host), server)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
@@ -125,7 +129,7 @@ class Servers:
         guards = () if self._transport.files is None else (Guard(),)
         watches = () if observer is None else (CallWatch(observer),)
         options = server_options(self._config, message_bytes_max, self.connections_max)
-        return grpc.aio.server(options=options, interceptors=(meter, *guards, *watches))
+        return grpc.aio.server(options=options, interceptors=(meter, *guards, *watches, PasswordLogin(self._api)))
 
     def _listen(self, server: grpc.aio.Server, address: str, setting: str, *, certificates_required: bool) -> str:
         host, _ = split_address(address, setting)

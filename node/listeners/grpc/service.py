@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from quorumlog.node.api.client_api import Cancel, ClientApi
 from quorumlog.node.api.context import ITEM_BYTES, RequestContext, RequestRejected
+from quorumlog.node.listeners.grpc.login import CURRENT_LOGIN, host_of
 from quorumlog.node.net.access import certified_name
 from quorumlog.node.net.grpc_errors import Context, fail, unknown_fields
 from quorumlog.node.net.metering import CURRENT_RESERVATION
@@ -68,7 +69,9 @@ class ClientService:
 
 def caller_of(context: Context) -> RequestContext:
     """The API context of the gRPC call that is being served."""
-    return RequestContext("grpc", certified_name(context), CURRENT_RESERVATION.get())
+    if (user := CURRENT_LOGIN.get()) is not None:
+        return RequestContext("grpc", user.principal, CURRENT_RESERVATION.get(), user.host, user.login)
+    return RequestContext("grpc", certified_name(context), CURRENT_RESERVATION.get(), host_of(context.peer()))
 
 
 @asynccontextmanager

@@ -1,6 +1,7 @@
 """No API method reaches its handler unless the node is ready and the caller authorized."""
 
 import inspect
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,7 +11,7 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.proto import client_pb2 as pb
 from tests.node.listeners.grpc.test_client_streams import Host
 
-NOT_OPERATIONS = {"authorize", "admit", "working", "serving"}
+NOT_OPERATIONS = {"authorize", "admit", "working", "serving", "when_current"}
 
 
 @pytest.mark.parametrize(
@@ -28,7 +29,7 @@ def test_every_operation_is_guarded(principal, state, code):
     api = ClientApi(host, authorizer=Authorizer(allow_anonymous=False))
     for name, method in inspect.getmembers(api, inspect.ismethod):
         if not name.startswith("_") and name not in NOT_OPERATIONS:
-            others = [None] * (len(inspect.getfullargspec(method).args) - 2)
+            others = [Mock()] * (len(inspect.getfullargspec(method).args) - 2)
             with pytest.raises(RequestRejected) as rejected:
                 method(RequestContext("test", principal), *others)
             assert rejected.value.error.code == code, name

@@ -30,6 +30,9 @@ class Call:
         self.client_reads.set()
         self.answered = asyncio.Event()
 
+    def peer(self):
+        return "ipv4:127.0.0.1:1"
+
     def auth_context(self):
         return {}
 

@@ -1,0 +1,129 @@
+"""Manages users and ACLs."""
+
+import builtins
+from collections.abc import Iterable
+from functools import partial
+
+from quorumlog.aio.admin import DEFAULT_TIMEOUT
+from quorumlog.aio.channels import Connection
+from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.credentials import encode_password
+from quorumlog.aio.threads import in_thread
+from quorumlog.core.consumer.positions import text
+from quorumlog.errors import InvalidRequest, from_wire
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import Acl, acl_from_wire, acl_to_wire
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.scram import hash_password
+from quorumlog.util.durations import Timeout, limit
+
+
+class _Calls:
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    async def _describe(self, timeout: Timeout, *, with_credentials: bool = False) -> pb.SecuritySettings:
+        async def call(connection: Connection, seconds: float) -> pb.DescribeSecurityResponse:
+            request = pb.DescribeSecurityRequest(with_credentials=with_credentials)
+            return await connection.security.DescribeSecurity(request, timeout=seconds)
+
+        return (await self._cluster.ask_anyone(call, limit("timeout", timeout))).state
+
+    async def _alter(self, request: pb.AlterSecurityRequest, timeout: Timeout) -> bool:
+        async def call(connection: Connection, seconds: float) -> pb.AlterSecurityResponse:
+            return await connection.security.AlterSecurity(request, timeout=seconds)
+
+        return (await self._cluster.ask_anyone(call, limit("timeout", timeout))).changed
+
+
+class Users(_Calls):
+    """The users of all protocols; `client.users`. New passwords are hashed here, and never sent."""
+
+    async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> builtins.list[str]:
+        """Return the sorted names."""
+        return [user.name for user in (await self._describe(timeout)).users]
+
+    async def create(
+        self, name: str, password: str, *, if_not_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> bool:
+        """Create a user. With `if_not_exists`, an existing one keeps its password, and the result is False."""
+        try:
+            await self._alter(pb.AlterSecurityRequest(create_users=[await _user(name, password)]), timeout)
+        except InvalidRequest as error:
+            if if_not_exists and error.code == "USER_EXISTS":
+                return False
+            raise
+        return True
+
+    async def set_password(self, name: str, password: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+        """Change a password, which ends the logins with the old one. Users may change their own."""
+        await self._alter(pb.AlterSecurityRequest(update_users=[await _user(name, password)]), timeout)
+
+    async def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+        """Delete a user and its ACLs, and end its logins."""
+        if name in await self.list(timeout=timeout):
+            await self._alter(pb.AlterSecurityRequest(delete_users=[name]), timeout)
+        elif not if_exists:
+            raise from_wire(make_error(pb.UNKNOWN_USER, f"user {name!r} does not exist"))
+
+
+class Acls(_Calls):
+    """Permissions; `client.acls`. They apply once they are enabled."""
+
+    async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> builtins.list[Acl]:
+        """Return all ACLs, sorted."""
+        return [acl_from_wire(acl) for acl in (await self._describe(timeout)).acls]
+
+    async def add(self, acls: Acl | Iterable[Acl], *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
+        """Add ACLs, such as those of `Acl.for_role`. Returns whether any was new."""
+        return await self._alter(pb.AlterSecurityRequest(add_acls=_to_wire(acls)), timeout)
+
+    async def remove(self, acls: Acl | Iterable[Acl], *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
+        """Remove exactly these ACLs. Returns whether any existed."""
+        return await self._alter(pb.AlterSecurityRequest(remove_acls=_to_wire(acls)), timeout)
+
+    async def enable(self, admin: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+        """Give `admin`, a user or a certificate's name, the admin role, and deny whatever no ACL allows."""
+        request = pb.AlterSecurityRequest(add_acls=_to_wire(Acl.for_role(admin, "admin")), enabled=True)
+        await self._alter(request, timeout)
+
+    async def disable(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+        """Let every client do everything. Users and ACLs are kept."""
+        await self._alter(pb.AlterSecurityRequest(enabled=False), timeout)
+
+    async def enabled(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
+        """Return whether permissions are on."""
+        return (await self._who_am_i(timeout)).enabled
+
+    async def whoami(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> str | None:
+        """Return the principal of this client; None if it is anonymous."""
+        return (await self._who_am_i(timeout)).principal or None
+
+    async def _who_am_i(self, timeout: Timeout) -> pb.WhoAmIResponse:
+        async def call(connection: Connection, seconds: float) -> pb.WhoAmIResponse:
+            return await connection.security.WhoAmI(pb.WhoAmIRequest(), timeout=seconds)
+
+        return await self._cluster.ask_anyone(call, limit("timeout", timeout))
+
+    async def export_state(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> pb.SecuritySettings:
+        """Return the users with their password hashes, the ACLs and the switch, for a backup."""
+        return await self._describe(timeout, with_credentials=True)
+
+    async def import_state(
+        self, state: pb.SecuritySettings, *, timeout: Timeout = DEFAULT_TIMEOUT
+    ) -> builtins.list[str]:
+        """Add an exported state. It never turns permissions off. Returns the users who kept their present password."""
+        existing = {user.name for user in (await self._describe(timeout)).users}
+        new = [user for user in state.users if user.name not in existing]
+        request = pb.AlterSecurityRequest(create_users=new, add_acls=state.acls, enabled=state.enabled or None)
+        await self._alter(request, timeout)
+        return [user.name for user in state.users if user.name in existing]
+
+
+async def _user(name: str, password: str) -> pb.User:
+    text("name", name, "pass the user name as a str")
+    return pb.User(name=name, credentials=await in_thread(partial(hash_password, encode_password(password))))
+
+
+def _to_wire(acls: Acl | Iterable[Acl]) -> list[pb.Acl]:
+    return [acl_to_wire(acl) for acl in ([acls] if isinstance(acls, Acl) else acls)]

@@ -1,0 +1,114 @@
+"""Checks passwords for all listeners. A wrong password and an unknown user get the same work and the same answer."""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple
+
+from quorumlog.node.api.authorization import Authorizer
+from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
+from quorumlog.node.api.host import ApiHost
+from quorumlog.node.security.backoff import LoginBackoff
+from quorumlog.node.security.decisions import USER_CHARACTERS_MAX
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import RECOVERY_USER
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.scram import ITERATIONS, SALT_BYTES, matches
+
+SYNC_SECONDS: Final = 0.5
+PENDING_PER_HOST_MAX: Final = 256
+
+Done = Callable[[RequestContext | pb.Error], None]
+Offload = Callable[[Callable[[], bool], Callable[[bool], None]], None]
+
+
+class Candidate(NamedTuple):
+    """A user who tries to log in. An unknown one has a made-up credential, and no `login`."""
+
+    name: str
+    credential: pb.ScramCredential
+    login: bytes
+
+
+class Authenticator:
+    """Callbacks may run inside the broker."""
+
+    def __init__(self, host: ApiHost, access: Authorizer) -> None:
+        self.offload: Offload = lambda work, done: done(work())
+        """A server replaces it with one that hashes in a thread."""
+        self.recovery: list[pb.ScramCredential] = []
+        self._host = host
+        self._access = access
+        self._backoff = LoginBackoff()
+        self._pending: Counter[str] = Counter()
+        self._secret = secrets.token_bytes(32)
+
+    def log_in(self, context: RequestContext, user: str, password: bytes, done: Done) -> None:
+        """`done` gets the user's context, or why not."""
+
+        def on_found(candidate: Candidate) -> None:
+            self.offload(partial(matches, candidate.credential, password), partial(on_checked, candidate))
+
+        def on_checked(candidate: Candidate, correct: bool) -> None:
+            self._pending -= Counter([context.host])
+            self.conclude(context, candidate, correct, done)
+
+        if self._pending[context.host] >= PENDING_PER_HOST_MAX:
+            done(_throttled())
+        else:
+            self._pending[context.host] += 1
+            self.look_up(user, "", on_found)
+
+    def look_up(self, name: str, mechanism: str, done: Callable[[Candidate], None]) -> None:
+        """Find a credential; any, if `mechanism` is empty. The user may just have been made through another node."""
+        name = name[: USER_CHARACTERS_MAX + 1]
+        if (broker := self._host.broker) is None:
+            done(self._candidate(name, mechanism))
+        else:
+            broker.cluster.catch_up(lambda _: done(self._candidate(name, mechanism)), SYNC_SECONDS)
+            self._host.wake()
+
+    def _candidate(self, name: str, mechanism: str) -> Candidate:
+        state = self._access.state
+        credentials, login = list(state.users.get(name, pb.User()).credentials), state.logins.get(name, b"")
+        if name == RECOVERY_USER:
+            credentials, login = self.recovery, RECOVERY_LOGIN
+        for credential in credentials:
+            if mechanism in ("", credential.mechanism):
+                return Candidate(name, credential, login)
+        # Like a real salt, it is the same on every node and every attempt.
+        salt = hmac.digest(state.secret or self._secret, ascii((mechanism, name)).encode(), "sha256")[:SALT_BYTES]
+        fake = pb.ScramCredential(mechanism=mechanism or "SCRAM-SHA-256", salt=salt, iterations=ITERATIONS)
+        return Candidate(name, fake, b"")
+
+    def conclude(self, context: RequestContext, candidate: Candidate, correct: bool, done: Done) -> None:
+        """Tell the result of a check, later if there were failures before it."""
+        access, broker, name = self._access, self._host.broker, candidate.name
+        if broker is None or ((access.behind or not broker.catalogue.cluster_id) and candidate.login != RECOVERY_LOGIN):
+            done(make_error(pb.NOT_YET_AVAILABLE, "this node has not loaded the users yet"))
+            return
+        result: RequestContext | pb.Error = replace(context, principal=name, login=candidate.login)
+        if not correct:
+            # A name that no user has may be a password in the wrong field.
+            access.audit.refusal(context, "login_failed", user=name if candidate.login else None)
+            result = make_error(pb.UNAUTHENTICATED, "wrong user name or password", hint="check both")
+        elif candidate.login == RECOVERY_LOGIN:
+            access.audit.record(context, "recovery_login")
+        now = broker.clock.now()
+        if (delay := self._backoff.delay(context.host, name, correct, now)) is None:
+            done(_throttled())
+        elif delay:
+            broker.timers.at(now + delay, partial(done, result))
+            self._host.wake()
+        else:
+            done(result)
+
+
+def _throttled() -> pb.Error:
+    message, hint = "too many login attempts from this address", "stop any client that retries a wrong password"
+    return make_error(pb.THROTTLED, message, hint=hint, retry_after_ms=1000)

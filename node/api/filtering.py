@@ -1,0 +1,112 @@
+"""Requests with several items: the permitted ones are served, and the others get an error or are left out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, MutableSequence
+from operator import attrgetter
+from typing import TypeVar
+
+from quorumlog.node.api.authorization import Authorizer
+from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.proto import client_pb2 as pb
+
+T = TypeVar("T")
+Reply = Callable[[T], None]
+
+
+def keep(items: MutableSequence[T], wanted: Callable[[T], bool]) -> None:
+    """Filter a repeated field in place."""
+    for position in reversed(range(len(items))):
+        if not wanted(items[position]):
+            del items[position]
+
+
+def filtered(
+    access: Authorizer, context: RequestContext, operation: str, field: str, name: str, reply: Reply[T]
+) -> Reply[T]:
+    """Wrap `reply` to drop those items of the response's `field` on whose attribute `name` the operation is denied."""
+    name_of = attrgetter(name)
+
+    def answer(response: T) -> None:
+        if access.enabled:
+            keep(getattr(response, field), lambda item: access.allows(context, operation, name_of(item)))
+        reply(response)
+
+    return answer
+
+
+def filter_produce(
+    request: pb.ProduceRequest, errors: dict[int, pb.Error], reply: Reply[pb.ProduceResult]
+) -> Reply[pb.ProduceResult]:
+    """Answer these batches and take them out of the request. Returns the reply for the others."""
+    positions = [position for position in range(len(request.batches)) if position not in errors]
+    for position, error in errors.items():
+        reply(pb.ProduceResult(correlation_id=request.correlation_id, batch=position, error=error))
+    for position in reversed(errors):
+        del request.batches[position]
+
+    def answer(result: pb.ProduceResult) -> None:
+        result.batch = positions[result.batch]
+        reply(result)
+
+    return answer
+
+
+def filter_fetch(
+    access: Authorizer, context: RequestContext, request: pb.FetchRequest, reply: Reply[pb.FetchResponse]
+) -> Reply[pb.FetchResponse]:
+    """Take refused partitions out of the request. The returned reply also checks what changed during a long poll."""
+    version, errors = access.state.version, access.topic_errors(context, "fetch", request.partitions)
+    refused = [(at, _failed(pb.FetchedPartition, request.partitions.pop(at), errors[at])) for at in reversed(errors)]
+    if refused:
+        request.max_wait_ms = 0
+
+    def answer(response: pb.FetchResponse) -> None:
+        if access.state.version != version:
+            try:
+                access.check(context, "fetch")
+            except RequestRejected as rejected:
+                reply(pb.FetchResponse(error=rejected.error))
+                return
+            for at, error in access.topic_errors(context, "fetch", response.partitions).items():
+                response.partitions[at].CopyFrom(_failed(pb.FetchedPartition, response.partitions[at], error))
+        for at, partition in reversed(refused):
+            response.partitions.insert(at, partition)
+        reply(response)
+
+    return answer
+
+
+def filter_list_offsets(
+    access: Authorizer, context: RequestContext, request: pb.ListOffsetsRequest, reply: Reply[pb.ListOffsetsResponse]
+) -> Reply[pb.ListOffsetsResponse]:
+    """Take refused partitions out of the request. The returned reply puts their errors in."""
+    errors = access.topic_errors(context, "list_offsets", request.partitions)
+    refused = [(at, _failed(pb.ListedOffset, request.partitions.pop(at), errors[at])) for at in reversed(errors)]
+
+    def answer(response: pb.ListOffsetsResponse) -> None:
+        for at, partition in reversed(refused):
+            response.offsets.insert(at, partition)
+        reply(response)
+
+    return answer
+
+
+def _failed(
+    kind: Callable[..., T], item: pb.FetchPartition | pb.FetchedPartition | pb.ListOffsetsPartition, error: pb.Error
+) -> T:
+    return kind(topic_id=item.topic_id, topic=item.topic, partition=item.partition, error=error)
+
+
+def filter_metadata(
+    access: Authorizer, context: RequestContext, request: pb.MetadataRequest, reply: Reply[pb.MetadataResponse]
+) -> Reply[pb.MetadataResponse]:
+    """A listing leaves refused topics out. A named one gets the same error whether it exists or not."""
+
+    def answer(response: pb.MetadataResponse) -> None:
+        for topic in response.topics:
+            if not access.allows(context, "metadata", topic.name):
+                topic.CopyFrom(pb.TopicMetadata(name=topic.name, error=access.denial(context, "metadata", topic.name)))
+        reply(response)
+
+    return answer if request.topics else filtered(access, context, "metadata", "topics", "name", reply)

@@ -1,0 +1,49 @@
+"""The permission that each operation of the API needs. Queues are resources of the type topic."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+
+class Rule(NamedTuple):
+    """An ACL operation on the cluster, or on each resource that the request names."""
+
+    needs: str
+    resource_type: str
+    audited: bool = False
+
+
+PUBLIC: Final = Rule("nothing", "")
+LOGGED_IN: Final = Rule("a login", "")
+ADMINISTRATOR: Final = Rule("alter", "cluster", audited=True)
+"""Also applies to an operation that is missing here."""
+
+_OPERATIONS: Final = {
+    PUBLIC: "hello who_am_i log_in",
+    # What these return is filtered, or addressed by a random token.
+    LOGGED_IN: "kafka_request amqp_connect init_producer inbox reply change_password describe_amqp",
+    ADMINISTRATOR: "init_cluster upgrade_cluster add_node remove_node drain_node reassign transfer_leadership recover "
+    "change_virtual_host alter_quotas alter_security export_credentials route_to_any_topic",
+    Rule("describe", "cluster"): "status describe_security describe_quotas",
+    Rule("describe", "topic"): "metadata list_offsets list_schedules list_queues describe_queue",
+    Rule("describe-configs", "topic"): "describe_topic",
+    Rule("read", "topic"): "fetch subscribe consume work receive settle peek_queue",
+    Rule("write", "topic"): "produce resolve checks",
+    Rule("read", "topic", audited=True): "purge_queue",
+    Rule("write", "topic", audited=True): "redrive_queue bind_queue",
+    Rule("create", "topic", audited=True): "create_topic create_queue",
+    Rule("alter", "topic", audited=True): "add_partitions attach_queue",
+    Rule("alter-configs", "topic", audited=True): "alter_topic alter_queue",
+    Rule("delete", "topic", audited=True): "delete_topic delete_records delete_queue",
+    Rule("describe", "group"): "find_coordinator fetch_offsets list_groups describe_group",
+    Rule("read", "group"): "group_session join_group sync_group heartbeat leave_group commit_offsets",
+    Rule("delete", "group", audited=True): "delete_group delete_offsets",
+    Rule("describe", "transactional-id"): "find_transaction_coordinator list_transactions",
+    Rule("write", "transactional-id"): "init_transactions add_to_transaction end_transaction",
+    Rule("describe", "exchange"): "describe_exchange",
+    Rule("write", "exchange"): "publish",
+    Rule("read", "exchange", audited=True): "bind_source",
+    Rule("create", "exchange", audited=True): "declare_exchange",
+    Rule("delete", "exchange", audited=True): "delete_exchange",
+}
+RULES: Final = {operation: rule for rule, names in _OPERATIONS.items() for operation in names.split()}

@@ -1,0 +1,92 @@
+"""Password logins on gRPC: each call carries the metadata `authorization: Basic base64(user:password)`."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+from base64 import b64decode
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Any, Final
+from urllib.parse import unquote
+
+import grpc
+
+from quorumlog.node.api.client_api import ClientApi
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.net.grpc_errors import Context, fail
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+
+LOGINS_MAX: Final = 16_384
+CURRENT_LOGIN: Final[ContextVar[RequestContext | None]] = ContextVar("login", default=None)
+"""The user whose password came with the call that is being served."""
+
+
+def host_of(peer: str) -> str:
+    """The IP address in gRPC's name for a client, such as ipv4:10.0.0.1:5000."""
+    return unquote(peer.partition(":")[2]).rpartition(":")[0].strip("[]")
+
+
+class PasswordLogin(grpc.aio.ServerInterceptor):
+    """Hashes a password once per connection. A cache across connections would let guesses bypass the backoff."""
+
+    def __init__(self, api: ClientApi) -> None:
+        self._api = api
+        self._key = secrets.token_bytes(32)
+        self._verified: OrderedDict[tuple[str, bytes], RequestContext] = OrderedDict()
+
+    async def intercept_service(
+        self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
+    ) -> Any:
+        """See grpc.aio."""
+        handler, method = await continuation(details), details.method
+        header = next((str(value) for key, value in details.invocation_metadata if key == "authorization"), None)
+        if header is None or handler is None or not method.startswith("/quorumlog.v1."):
+            return handler
+        # Credentials can be configured before the first user exists, which lets a script create that user.
+        if not (self._api.access.enabled or self._api.access.state.users or method.endswith("/WhoAmI")):
+            return handler
+        kind = next(kind for kind in ("unary_unary", "stream_stream", "unary_stream") if getattr(handler, kind))
+
+        async def serve(request: object, context: Context) -> object:
+            caller = await self._caller(context.peer(), header)
+            if isinstance(caller, pb.Error):
+                await fail(context, caller)
+            CURRENT_LOGIN.set(caller)
+            return await getattr(handler, kind)(request, context)
+
+        return handler._replace(**{kind: serve})
+
+    async def _caller(self, peer: str, header: str) -> RequestContext | pb.Error:
+        key = peer, hashlib.blake2s(header.encode(errors="replace"), key=self._key).digest()
+        if (known := self._verified.get(key)) is not None and self._api.access.is_current(known):
+            self._verified.move_to_end(key)
+            return known
+        if (credentials := _parse(header)) is None:
+            hint = "send 'Basic ' and then user:password in base64"
+            return make_error(pb.UNAUTHENTICATED, "the authorization metadata is malformed", hint=hint)
+        answer: asyncio.Future[RequestContext | pb.Error] = asyncio.get_running_loop().create_future()
+
+        def done(result: RequestContext | pb.Error) -> None:
+            if isinstance(result, RequestContext):
+                self._verified[key] = result
+                if len(self._verified) > LOGINS_MAX:
+                    self._verified.popitem(last=False)
+            if not answer.done():
+                answer.set_result(result)
+
+        anonymous = RequestContext("grpc", host=host_of(peer))
+        self._api.logins.log_in(anonymous, *credentials, done)
+        return await answer
+
+
+def _parse(header: str) -> tuple[str, bytes] | None:
+    try:
+        scheme, encoded = header.split()
+        user, password = b64decode(encoded, validate=True).split(b":", 1)
+        return (user.decode(), password) if scheme.lower() == "basic" else None
+    except ValueError:
+        return None

@@ -1,0 +1,61 @@
+"""The IO behind logins and auditing: the hashing thread, the recovery password and the audit file."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from logging.handlers import WatchedFileHandler
+
+from quorumlog.node.api import audit
+from quorumlog.node.api.authentication import Authenticator
+from quorumlog.node.config.settings import ConfigError, NodeConfig
+from quorumlog.proto.acls import RECOVERY_USER
+from quorumlog.proto.scram import hash_password
+from quorumlog.proto.text import TextInvalid, read_password
+
+log = logging.getLogger(__name__)
+
+
+class _AuditFile(WatchedFileHandler):
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            super().emit(record)
+        except OSError:  # reopening after a rotation must not fail a request, or the node
+            self.handleError(record)
+
+
+class SecurityIo:
+    """Raises ConfigError if a file of the settings cannot be used."""
+
+    def __init__(self, config: NodeConfig, logins: Authenticator) -> None:
+        # One thread, so that a flood of logins takes at most one core.
+        self._hashing = ThreadPoolExecutor(1, "password-hashing")
+        self._file: logging.Handler | None = None
+        logins.offload = self._offload
+        if (path := config.recovery_password_file) is not None:
+            try:
+                logins.recovery = hash_password(read_password(path).encode())
+            except TextInvalid as error:
+                raise ConfigError(f"recovery_password_file = {str(path)!r} cannot be used: {error}") from None
+            log.warning("the user %s may do everything here: unset recovery_password_file when done", RECOVERY_USER)
+        audit.log.setLevel(logging.INFO)
+        if (path := config.audit_log) is not None:
+            try:
+                path.touch(0o640)
+                self._file = _AuditFile(path)
+            except OSError as error:
+                raise ConfigError(f"audit_log = {str(path)!r} cannot be written: {error.strerror}") from None
+            audit.log.addHandler(self._file)
+
+    def _offload(self, work: Callable[[], bool], done: Callable[[bool], None]) -> None:
+        future = asyncio.get_running_loop().run_in_executor(self._hashing, work)
+        future.add_done_callback(lambda _: None if future.cancelled() else done(future.result()))
+
+    def close(self) -> None:
+        """End the thread, and close the file."""
+        self._hashing.shutdown(wait=False, cancel_futures=True)
+        if self._file is not None:
+            audit.log.removeHandler(self._file)
+            self._file.close()

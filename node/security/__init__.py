@@ -1,0 +1,1 @@
+"""Users, ACLs and logins. No IO; `node/api/` enforces them."""

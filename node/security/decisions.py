@@ -1,0 +1,112 @@
+"""Validates a request to change users and ACLs, and turns it into a command."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from typing import Final
+
+from quorumlog.node.security.policy import NAME_CHARACTERS_MAX
+from quorumlog.node.security.state import SecurityState
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import OPERATIONS, RESOURCE_TYPES, WILDCARD, acl_from_wire, acl_to_wire
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ChangeSecurity
+from quorumlog.proto.scram import HASHES, ITERATIONS, ITERATIONS_MIN
+
+USERS_MAX: Final = 2000
+ACLS_MAX: Final = 10_000
+"""With USERS_MAX, what fits into one request of a restore."""
+USER_CHARACTERS_MAX: Final = 128
+SALT_BYTES_MAX: Final = 256
+
+
+def decide(state: SecurityState, request: pb.AlterSecurityRequest) -> ChangeSecurity | pb.Error:
+    """Return the command. Its version is the current one if there is nothing to do, as for a repeated request."""
+    if (error := next(_errors(state, request), None)) is not None:
+        return error
+    acls, deleted = state.policy.acls, set(request.delete_users)
+    added = set(map(acl_from_wire, request.add_acls))
+    removed = {*map(acl_from_wire, request.remove_acls), *(acl for acl in acls if acl.principal in deleted)}
+    put = pb.SecuritySettings(
+        enabled=request.enabled if request.HasField("enabled") else state.enabled,
+        users=[user for user in (*request.create_users, *request.update_users) if state.users.get(user.name) != user],
+        acls=map(acl_to_wire, sorted(added - acls)),
+    )
+    change = ChangeSecurity(
+        put=put,
+        remove_users=sorted(deleted & state.users.keys()),
+        remove_acls=map(acl_to_wire, sorted((removed & acls) - added)),
+    )
+    policy = state.policy_after(change)
+    if len(policy.acls) > ACLS_MAX:
+        return _invalid(f"a cluster has at most {ACLS_MAX} ACLs", "replace literal names with prefixes")
+    if len({*state.users, *(user.name for user in put.users)} - deleted) > USERS_MAX:
+        return _invalid(f"a cluster has at most {USERS_MAX} users", "delete some first")
+    if put.enabled and not policy.has_administrator():
+        return _invalid(
+            "this would leave permissions on without an administrator",
+            "make one first: quorumlog acl add USER --role admin",
+        )
+    changed = put.users or put.acls or change.remove_users or change.remove_acls or put.enabled != state.enabled
+    change.version = state.version + bool(changed)
+    return change
+
+
+def _errors(state: SecurityState, request: pb.AlterSecurityRequest) -> Iterator[pb.Error]:
+    users = [*request.create_users, *request.update_users]
+    names = [*(user.name for user in users), *request.delete_users]
+    for name in names:
+        if not _is_name(name, USER_CHARACTERS_MAX) or ":" in name or name.startswith((WILDCARD, "__")):
+            hint = f"use 1 to {USER_CHARACTERS_MAX} printable characters, without ':' or a leading '*', '__' or space"
+            yield _invalid(f"{name[:60]!r} is not a valid user name", hint)
+    if len(set(names)) < len(names):
+        yield _invalid("a user is named more than once", "name each user once")
+    for user in users:
+        usable = {one.mechanism for one in user.credentials if _is_credential(one)}
+        if not usable or len(usable) < len(user.credentials):
+            hint = f"give one for {' and/or '.join(HASHES)}, with {ITERATIONS_MIN} to {ITERATIONS} iterations"
+            yield _invalid(f"the credentials of user {user.name!r} are not valid", hint)
+    for user in request.create_users:
+        if state.users.get(user.name, user) != user:
+            yield make_error(pb.USER_EXISTS, f"user {user.name!r} already exists")
+    for user in request.update_users:
+        if user.name not in state.users:
+            yield make_error(pb.UNKNOWN_USER, f"user {user.name!r} does not exist")
+    yield from filter(None, map(check_acl, (*request.add_acls, *request.remove_acls)))
+
+
+def check_acl(acl: pb.Acl) -> pb.Error | None:
+    """Return what is wrong with an ACL."""
+    if not _is_name(acl.principal, USER_CHARACTERS_MAX) or acl.principal.startswith("User:"):
+        hint = "give a user name, the common name of a certificate, or *; leave out Kafka's 'User:'"
+        return _invalid(f"{acl.principal[:60]!r} is not a valid principal", hint)
+    if acl.operation not in OPERATIONS:
+        return _invalid(f"{acl.operation[:60]!r} is not an operation", f"use {', '.join(OPERATIONS)}")
+    if acl.resource_type not in RESOURCE_TYPES:
+        return _invalid(f"{acl.resource_type[:60]!r} is not a resource type", f"use {', '.join(RESOURCE_TYPES)}")
+    if not _is_name(acl.name, NAME_CHARACTERS_MAX):
+        hint = f"use 1 to {NAME_CHARACTERS_MAX} printable characters"
+        return _invalid(f"{acl.name[:60]!r} is not a valid resource name", hint)
+    if WILDCARD in acl.name and (acl.prefixed or acl.name != WILDCARD):
+        return _invalid(f"the * in {acl.name[:60]!r} would not be a wildcard", "use a name, a prefix, or * alone")
+    if acl.resource_type == "cluster" and acl.name != WILDCARD:
+        return _invalid("the cluster resource has no name", "use *")
+    return None
+
+
+def _is_name(name: str, characters_max: int) -> bool:
+    return 0 < len(name) <= characters_max and name.isprintable() and name == name.strip()
+
+
+def _is_credential(one: pb.ScramCredential) -> bool:
+    return (
+        one.mechanism in HASHES
+        and ITERATIONS_MIN <= one.iterations <= ITERATIONS
+        and 0 < len(one.salt) <= SALT_BYTES_MAX
+        and len(one.stored_key) == len(one.server_key) == hashlib.new(HASHES[one.mechanism]).digest_size
+    )
+
+
+def _invalid(message: str, hint: str) -> pb.Error:
+    return make_error(pb.INVALID_REQUEST, message, hint=hint)

@@ -1,0 +1,59 @@
+"""The part of `__cluster` that holds users and ACLs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from quorumlog.node.security.policy import Policy
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import acl_from_wire, acl_to_wire
+from quorumlog.proto.internal_pb2 import ChangeSecurity
+
+
+class SecurityState:
+    """`version` rises with every change."""
+
+    def __init__(self) -> None:
+        self.version = 0
+        self.enabled = False
+        self.secret = b""
+        self.users: dict[str, pb.User] = {}
+        self.logins: dict[str, bytes] = {}
+        """By user: a value that changes with the password. An open connection holds the one that it logged in with."""
+        self.policy = Policy()
+        self.on_change: Callable[[], None] = lambda: None
+
+    def apply(self, change: ChangeSecurity) -> None:
+        """Apply a change that was decided on this version."""
+        self.version, self.enabled, self.secret = change.version, change.put.enabled, self.secret or change.secret
+        for name in change.remove_users:
+            self.users.pop(name, None)
+            self.logins.pop(name, None)
+        for user in change.put.users:
+            self.users[user.name] = user
+            self.logins[user.name] = b"".join(one.stored_key for one in user.credentials)
+        if change.put.acls or change.remove_acls:
+            self.policy = self.policy_after(change)
+        self.on_change()
+
+    def policy_after(self, change: ChangeSecurity) -> Policy:
+        """The ACLs as the change would leave them."""
+        kept = self.policy.acls.difference(map(acl_from_wire, change.remove_acls))
+        return Policy(kept.union(map(acl_from_wire, change.put.acls)))
+
+    def settings(self) -> pb.SecuritySettings:
+        """A sorted copy, with the password hashes."""
+        return pb.SecuritySettings(
+            enabled=self.enabled,
+            users=[self.users[name] for name in sorted(self.users)],
+            acls=map(acl_to_wire, sorted(self.policy.acls)),
+        )
+
+    def stored(self) -> ChangeSecurity | None:
+        """The snapshot. None before the first change, for older nodes reject the field."""
+        return ChangeSecurity(version=self.version, put=self.settings(), secret=self.secret) if self.version else None
+
+    def restore(self, stored: ChangeSecurity) -> None:
+        """Replace everything with a snapshot."""
+        self.users, self.logins, self.policy, self.secret = {}, {}, Policy(), b""
+        self.apply(stored)

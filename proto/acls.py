@@ -1,0 +1,56 @@
+"""The vocabulary of ACLs, shared by nodes and clients."""
+
+from typing import Final, NamedTuple, Self
+
+from quorumlog.proto import client_pb2 as pb
+
+WILDCARD: Final = "*"
+RECOVERY_USER: Final = "__recovery"
+"""Exists only on a node with the setting recovery_password_file."""
+RESOURCE_TYPES: Final = ("topic", "group", "transactional-id", "exchange", "cluster")
+OPERATIONS: Final = (
+    *("all", "read", "write", "create", "delete", "alter", "describe"),
+    *("cluster-action", "describe-configs", "alter-configs", "idempotent-write"),
+)
+"""In the order of Kafka's codes. Nothing needs cluster-action or idempotent-write, but Kafka's tools grant them."""
+
+ROLES: Final = {
+    "reader": {"topic": ("read",), "group": ("read",), "exchange": ("read",), "cluster": ("describe",)},
+    "writer": {"topic": ("write", "create"), "transactional-id": ("write",), "exchange": ("write", "create")},
+    "admin": dict.fromkeys(RESOURCE_TYPES, ("all",)),
+}
+"""The operations that each role stands for, by resource type."""
+
+
+class Acl(NamedTuple):
+    """Allows or denies a principal one operation on the resources with this name or prefix. "*" matches any."""
+
+    principal: str
+    operation: str
+    resource_type: str
+    name: str = WILDCARD
+    prefixed: bool = False
+    deny: bool = False
+
+    @classmethod
+    def for_role(
+        cls, principal: str, role: str, resource_type: str | None = None, name: str = WILDCARD, prefixed: bool = False
+    ) -> list[Self]:
+        """Return the ACLs of reader, writer or admin; by default, on all resources. Raises ValueError."""
+        if role not in ROLES:
+            raise ValueError(f"the role {role!r} is not one of {', '.join(ROLES)}")
+        if resource_type not in (None, *ROLES[role]):
+            raise ValueError(f"the role {role} applies to {', '.join(ROLES[role])}, not to {resource_type}")
+        everything = name == WILDCARD and not prefixed
+        kinds = [resource_type] if resource_type else [kind for kind in ROLES[role] if kind != "cluster" or everything]
+        return [cls(principal, operation, kind, name, prefixed) for kind in kinds for operation in ROLES[role][kind]]
+
+
+def acl_from_wire(acl: pb.Acl) -> Acl:
+    """Convert the protobuf message."""
+    return Acl(acl.principal, acl.operation, acl.resource_type, acl.name, acl.prefixed, acl.deny)
+
+
+def acl_to_wire(acl: Acl) -> pb.Acl:
+    """Convert to the protobuf message."""
+    return pb.Acl(**acl._asdict())
