@@ -57,6 +57,8 @@ class MemberDescription:
     topics: tuple[str, ...]
     owned: tuple[TopicPartition, ...]
     releasing: tuple[TopicPartition, ...]
+    protocol: str = "grpc"
+    """The member's protocol: grpc or kafka."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,29 +84,28 @@ class Groups:
         try:
             known = await self._cluster.topic(topic, deadline.left())
             latest = await list_offsets(self._cluster, known, None, "latest", deadline)
-            return await asyncio.gather(
-                *(
-                    self._progress_in(known, partition, committed.get(TopicPartition(topic, partition)), end, deadline)
-                    for partition, end in latest.items()
-                )
-            )
+            uncommitted = [partition for partition in latest if TopicPartition(topic, partition) not in committed]
+            starts = await list_offsets(self._cluster, known, uncommitted, "earliest", deadline)
+
+            async def progress(partition: int, end: Offset) -> GroupOffset:
+                if (at := committed.get(TopicPartition(topic, partition))) is not None:
+                    return await self._progress_in(known, partition, at, end, deadline)
+                return GroupOffset(topic, partition, None, end.offset, max(0, end.offset - starts[partition].offset))
+
+            return await asyncio.gather(*(progress(partition, end) for partition, end in latest.items()))
         except QuorumlogError as error:
             if error.code == "UNKNOWN_TOPIC":
                 return []  # deleted; its committed offsets mean nothing any more
             raise
 
     async def _progress_in(
-        self, topic: Topic, partition: int, committed: Offset | None, end: Offset, deadline: Deadline
+        self, topic: Topic, partition: int, committed: Offset, end: Offset, deadline: Deadline
     ) -> GroupOffset:
-        if committed is None:
-            offset = None
-            unread = (await list_offsets(self._cluster, topic, [partition], "earliest", deadline))[partition].offset
-        else:
-            offset = unread = committed.offset
-            if committed.leader_epoch not in (None, end.leader_epoch):  # the log may have been recovered since
-                beyond = Offset(end.offset + 1, committed.leader_epoch)
-                parted = await parting_offset(self._cluster, topic, partition, beyond, deadline)
-                unread = offset if parted is None else min(offset, parted)
+        offset = unread = committed.offset
+        if committed.leader_epoch not in (None, end.leader_epoch):  # the log may have been recovered since
+            beyond = Offset(end.offset + 1, committed.leader_epoch)
+            parted = await parting_offset(self._cluster, topic, partition, beyond, deadline)
+            unread = offset if parted is None else min(offset, parted)
         return GroupOffset(topic.name, partition, offset, end.offset, max(0, end.offset - unread))
 
     async def reset(
@@ -207,4 +206,5 @@ def _member(member: pb.GroupMember) -> MemberDescription:
         topics=tuple(member.topics),
         owned=tuple(TopicPartition(tp.topic, tp.partition) for tp in member.owned),
         releasing=tuple(TopicPartition(tp.topic, tp.partition) for tp in member.releasing),
+        protocol="kafka" if member.kafka else "grpc",
     )

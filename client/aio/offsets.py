@@ -2,15 +2,20 @@
 
 import asyncio
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from quorumlog.aio.channels import Connection
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.core.consumer.cursor import Start
 from quorumlog.core.consumer.fetcher import list_offsets_partition, told_position
 from quorumlog.core.metadata import Topic
-from quorumlog.errors import Diverged, OffsetOutOfRange, from_wire
+from quorumlog.errors import Diverged, OffsetOutOfRange, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset
+
+UNBATCHED_MAX = 16
+"""Up to this many partitions get a call each, which follows a change of leader at once."""
+BATCH_SECONDS = 2.0
 
 
 async def list_offsets(
@@ -36,8 +41,34 @@ async def list_offsets(
         offset = await cluster.ask_partition_leader(topic.name, partition, call, deadline.left())
         return partition, offset
 
-    wanted = range(len(topic.leaders)) if partitions is None else partitions
-    return dict(sorted(await asyncio.gather(*(one(partition) for partition in wanted))))
+    wanted = range(len(topic.leaders)) if partitions is None else list(partitions)
+    found = await _in_batches(cluster, topic, wanted, position, deadline) if len(wanted) > UNBATCHED_MAX else {}
+    found.update(await asyncio.gather(*(one(partition) for partition in wanted if partition not in found)))
+    return dict(sorted(found.items()))
+
+
+async def _in_batches(
+    cluster: Cluster, topic: Topic, partitions: Iterable[int], position: Start, deadline: Deadline
+) -> dict[int, Offset]:
+    """Ask each known leader once for all its partitions. Those that fail are left out, to be retried singly."""
+    by_leader: dict[str, list[int]] = {}
+    for partition in partitions:
+        if 0 <= partition < len(topic.leaders) and (leader := topic.leaders[partition]):
+            by_leader.setdefault(leader[0], []).append(partition)
+    found = {}
+
+    async def ask(address: str, led: list[int]) -> None:
+        questions = [list_offsets_partition(topic.topic_id, topic.name, partition, position) for partition in led]
+        request = pb.ListOffsetsRequest(partitions=questions)
+        seconds = deadline.remaining(2 * BATCH_SECONDS) / 2
+        with suppress(QuorumlogError):
+            answer = await cluster.ask(address, lambda to, t: to.log.ListOffsets(request, timeout=t), seconds)
+            for partition, listed in zip(led, answer.offsets, strict=False):
+                if listed.error.code == pb.OK:
+                    found[partition] = told_position(listed.offset, listed)
+
+    await asyncio.gather(*(ask(address, led) for address, led in by_leader.items()))
+    return found
 
 
 async def parting_offset(

@@ -81,12 +81,17 @@ def _constant(text: str) -> Callable[[Record], bytes]:
 
 
 def record_json(record: Record) -> bytes:
-    """Return a record as one line of JSON with stable keys.
+    """Return a record as one line of JSON."""
+    return to_json(record_fields(record)).encode() + b"\n"
+
+
+def record_fields(record: Record) -> dict[str, object]:
+    """Return a record with stable keys.
 
     `timestamp_ms` counts from 1970-01-01 UTC, like %T. What is not UTF-8 stands under `key_base64` or `value_base64`
     instead of `key` or `value`.
     """
-    fields: dict[str, object] = {
+    return {
         "topic": record.topic,
         "partition": record.partition,
         "offset": record.offset,
@@ -96,7 +101,6 @@ def record_json(record: Record) -> bytes:
         **_field("value", record.value),
         "headers": [{"name": name, **_field("value", value)} for name, value in record.headers],
     }
-    return to_json(fields).encode() + b"\n"
 
 
 def _field(name: str, data: bytes | None) -> dict[str, str | None]:

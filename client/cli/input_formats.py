@@ -103,7 +103,7 @@ def parse_export(lines: Iterable[Line], warn: Warn) -> Iterator[InputRecord]:
     for number, line in lines:
         if line.strip():
             try:
-                record = _exported_record(number, _load_json(number, line, _JSON))
+                record = exported_record(number, _load_json(number, line, _JSON))
             except ValueError as error:
                 raise CommandFailed(
                     f"line {number} is not an exported record: {error}",
@@ -114,7 +114,8 @@ def parse_export(lines: Iterable[Line], warn: Warn) -> Iterator[InputRecord]:
             yield record
 
 
-def _exported_record(number: int, fields: Any) -> InputRecord:
+def exported_record(number: int, fields: Any) -> InputRecord:
+    """Return the record that a JSON object describes. Raises ValueError."""
     if not isinstance(fields, dict) or not fields.keys() & {"value", "value_base64"}:
         raise ValueError("it has no value field")
     if unknown := fields.keys() - _EXPORT_FIELDS - {"key", "key_base64", "value", "value_base64"}:

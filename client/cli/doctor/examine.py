@@ -48,16 +48,21 @@ async def examine(
     """
     addresses = bootstrap_addresses(bootstrap)
     cluster = Cluster(addresses, CLIENT_ID, random.Random(), tls=tls_of(bootstrap, tls))
-    found = Examination()
     try:
-        wave = list(dict.fromkeys(addresses))
-        while wave:
-            await asyncio.gather(*(_ask(cluster, address, found, groups) for address in wave))
-            # Also those that have answered under another name: clients are sent to the one that they advertise.
-            named = dict.fromkeys(node.address for answer in found.answers.values() for node in answer.nodes)
-            wave = [address for address in named if address not in found.answers and address not in found.failures]
+        return await examine_with(cluster, addresses, groups=groups)
     finally:
         await cluster.close()
+
+
+async def examine_with(cluster: Cluster, addresses: Iterable[str], *, groups: bool) -> Examination:
+    """Like `examine`, over connections that stay open."""
+    found = Examination()
+    wave = list(dict.fromkeys(addresses))
+    while wave:
+        await asyncio.gather(*(_ask(cluster, address, found, groups) for address in wave))
+        # Also those that have answered under another name: clients are sent to the one that they advertise.
+        named = dict.fromkeys(node.address for answer in found.answers.values() for node in answer.nodes)
+        wave = [address for address in named if address not in found.answers and address not in found.failures]
     # Each node once, at the address where it was met first.
     once = {(answer.node_id, answer.session_id): address for address, answer in reversed(found.answers.items())}
     found.answers = {address: answer for address, answer in found.answers.items() if address in once.values()}

@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import sys
-from collections import deque
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from typing import Final
@@ -11,19 +10,17 @@ from typing import Final
 from quorumlog.aio.client import bootstrap_addresses
 from quorumlog.aio.tls import TlsFolder
 from quorumlog.cli.arguments import add_bootstrap, duration
-from quorumlog.cli.doctor.backlogs import diagnoses_of, has_backlog, seconds_to_judge
+from quorumlog.cli.doctor.backlogs import has_backlog, seconds_to_judge
 from quorumlog.cli.doctor.examine import Examination
 from quorumlog.cli.doctor.sample import take_sample
 from quorumlog.cli.errors import FAILED
 from quorumlog.cli.top import screen
-from quorumlog.cli.top.view import View, view_of
+from quorumlog.cli.top.history import History
+from quorumlog.cli.top.view import View
 from quorumlog.util.clock import monotonic
 
 REST_PER_ANSWER: Final = 5.0
 """Times as long as the slowest node took to answer: with many partitions, telling their status keeps it from work."""
-
-MEMORY_SECONDS: Final = 30.0
-"""Backlogs are judged over about so long. The doctor's few seconds would have a slow consumer come and go."""
 
 
 def top(parser: argparse.ArgumentParser) -> None:
@@ -71,10 +68,10 @@ async def watch(
 ) -> AsyncGenerator[View, None]:
     """Yield a view after each look, without end; the first has no rates."""
     previous = sample = await take_sample(bootstrap, tls)
-    remembered = deque([sample])
+    history = History()
     others: list[str] = []
     while True:
-        yield view_of(previous, sample, diagnoses_of(remembered[0], sample))
+        yield history.add(sample)[0]
         if sample.found.answers:
             others = _others(bootstrap, sample.found)
         due_seconds = sample.at + interval_seconds - monotonic()
@@ -82,9 +79,6 @@ async def watch(
             due_seconds = max(due_seconds, seconds_to_judge(sample))
         await asyncio.sleep(max(due_seconds, REST_PER_ANSWER * sample.found.answering_seconds))
         previous, sample = sample, await take_sample([*bootstrap, *others], tls)
-        remembered.append(sample)
-        while remembered[1].at <= sample.at - MEMORY_SECONDS:
-            remembered.popleft()
 
 
 def _others(bootstrap: Sequence[str], found: Examination) -> list[str]:
