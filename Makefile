@@ -18,7 +18,7 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 PROCESSES := tests/amqp tests/compat tests/docs tests/integration tests/kafka tests/packaging tests/queues
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-slow test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench lock
+.PHONY: help setup demo test test-slow test-long lint sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench compare compare-docs growth lock
 
 # Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
@@ -65,7 +65,7 @@ lint: setup ## ruff and mypy
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p quorumlog
-	$(BIN)/mypy deploy
+	$(BIN)/mypy deploy tests/bench/compare tests/bench/growth.py
 
 sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
 	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going
@@ -129,9 +129,18 @@ docs: setup ## generate docs/reference from the code
 proto: setup ## generate the Python code of proto/*.proto
 	PYTHON=$(CURDIR)/$(BIN)/python proto/generate
 
-bench: setup ## throughput and latency of three nodes on this machine
+bench: setup ## throughput, latency and cost per record of three nodes on this machine
 	$(BIN)/quorumlog bench produce --output json
 	$(BIN)/quorumlog bench latency --output json
+
+compare: setup ## measure beside Kafka, RabbitMQ and NATS, about 15 minutes; ARGS=--help lists the options
+	$(BIN)/python -m tests.bench.compare $(ARGS)
+
+compare-docs: setup ## write the results of `make compare` into docs/performance.md and the README's chart
+	$(BIN)/python -m tests.bench.compare.publish $(ARGS)
+
+growth: setup ## throughput with 10 GB stored and with 1,000 partitions; ARGS=--help lists the options
+	$(BIN)/python -m tests.bench.growth $(ARGS)
 
 lock: ## update the lock files (needs uv); UPGRADE=--upgrade also moves to the newest versions
 	uv pip compile --quiet --generate-hashes --python-version 3.11 --no-header --no-annotate $(UPGRADE) \

@@ -1,0 +1,11 @@
+"""`make compare`: quorumlog beside Kafka, RabbitMQ and NATS. docs/performance.md describes the method.
+
+`plan` lists systems and workloads. `runner` starts `clusters` and runs each `job` in a process of one of the
+`drivers`. `results` are saved as JSON, from which `tables`, `chart` and `publish` work.
+"""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+FOLDER = ROOT / ".tools/compare"
+"""The default place of peers, data and results. Git ignores it, and unlike /tmp it is rarely in memory."""

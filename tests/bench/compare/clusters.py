@@ -1,0 +1,239 @@
+"""Three nodes of each system on loopback, with the settings that it comes with unless a comment says why not."""
+
+import contextlib
+import os
+import random
+import secrets
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from tests.bench.compare.install import java_command
+from tests.bench.compare.job import HOST, REPLICAS
+from tests.bench.compare.processes import end, spawn
+
+NODES = range(REPLICAS)
+START_SECONDS = 180
+
+
+def _free_ports(count: int) -> list[int]:
+    """Return ports below the range that outgoing connections use."""
+    ports: set[int] = set()
+    while len(ports) < count:
+        port = random.randrange(20_000, 32_000)
+        with contextlib.suppress(OSError), socket.create_server((HOST, port)):
+            ports.add(port)
+    return list(ports)
+
+
+class Cluster(ABC):
+    """The processes of one system, with all their files in `folder`. `peers` is where the systems are installed."""
+
+    grpc_address = ""
+
+    def __init__(self, peers: Path, folder: Path) -> None:
+        self.peers = peers
+        self.folder = folder
+        self.nodes: list[subprocess.Popen[bytes]] = []
+        ports = _free_ports(3 * REPLICAS)
+        self.ports, self._peer_ports, self._other_ports = ports[0::3], ports[1::3], ports[2::3]
+        self._helpers: list[subprocess.Popen[bytes]] = []
+        self._deadline = time.monotonic() + START_SECONDS
+
+    @property
+    def pids(self) -> list[int]:
+        return [node.pid for node in self.nodes]
+
+    @property
+    def alive(self) -> bool:
+        """Whether no node has exited."""
+        return all(node.poll() is None for node in self.nodes)
+
+    def start(self) -> None:
+        """Start the nodes and wait until they listen."""
+        self._start()
+        self._await(lambda: all(map(_listens, self.ports)), "listen")
+
+    def stop(self) -> None:
+        """Kill all processes."""
+        for process in (*self.nodes, *self._helpers):
+            end(process)
+
+    def log_tails(self) -> str:
+        """Return the end of each log."""
+        logs = sorted(self.folder.glob("*.log"))
+        return "\n".join(f"--- {log.name}\n{log.read_text(errors='replace')[-800:]}" for log in logs)
+
+    @abstractmethod
+    def _start(self) -> None: ...
+
+    def _write(self, name: str, *lines: str) -> Path:
+        (self.folder / name).write_text("\n".join(lines) + "\n")
+        return self.folder / name
+
+    def _spawn(
+        self, name: str, command: Sequence[str | Path], env: Mapping[str, str] | None = None
+    ) -> subprocess.Popen[bytes]:
+        with (self.folder / f"{name}.log").open("wb") as log:
+            process = spawn(command, self.folder, log, log, env)
+        (self.nodes if name.startswith("node") else self._helpers).append(process)
+        return process
+
+    def _finish(self, *processes: subprocess.Popen[bytes]) -> None:
+        self._await(lambda: all(process.poll() is not None for process in processes), "get set up")
+        if any(process.returncode for process in processes):
+            raise RuntimeError(f"a setup command failed\n{self.log_tails()}")
+
+    def _await(self, condition: Callable[[], bool], what: str) -> None:
+        while not condition():
+            if time.monotonic() > self._deadline or not self.alive:
+                raise RuntimeError(f"the nodes did not {what}\n{self.log_tails()}")
+            time.sleep(0.2)
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        probe.settimeout(1)
+        return probe.connect_ex((HOST, port)) == 0
+
+
+class Quorumlog(Cluster):
+    """Syncs on a majority before it acknowledges."""
+
+    listener = ""
+    """The setting of the listener to measure, unless that is gRPC."""
+
+    def _start(self) -> None:
+        program = [sys.executable, "-m", "quorumlog"]
+        grpc_ports = self._other_ports if self.listener else self.ports
+        self.grpc_address = f"{HOST}:{grpc_ports[0]}"
+        peers = [f"{HOST}:{port}" for port in self._peer_ports]
+        for node in NODES:
+            config = self._write(
+                f"{node}.toml",
+                f"node_id = {node + 1}",
+                f"data = '{self.folder / str(node)}'",
+                f"client_address = '{HOST}:{grpc_ports[node]}'",
+                f"{self.listener} = '{HOST}:{self.ports[node]}'" if self.listener else "",
+                f"peer_address = '{peers[node]}'",
+                f"peers = {peers}",
+            )
+            self._spawn(f"node{node}", [*program, "node", "--config", config])
+        self._await(lambda: all(map(_listens, grpc_ports)), "listen")
+        init = ["cluster", "init", "--expect", str(REPLICAS), "-b", self.grpc_address]
+        self._finish(self._spawn("init", [*program, *init]))
+
+
+class QuorumlogKafka(Quorumlog):
+    listener = "kafka_address"
+
+
+class QuorumlogAmqp(Quorumlog):
+    listener = "amqp_address"
+
+
+class Kafka(Cluster):
+    """KRaft, each node both broker and controller, in the JVM that kafka-server-start.sh would give it."""
+
+    JVM = "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
+
+    def _start(self) -> None:
+        voters = ",".join(f"{node + 1}@{HOST}:{self._peer_ports[node]}" for node in NODES)
+        configs = [
+            self._write(
+                f"{node}.properties",
+                "process.roles=broker,controller",
+                f"node.id={node + 1}",
+                f"controller.quorum.voters={voters}",
+                f"listeners=PLAINTEXT://{HOST}:{self.ports[node]},CONTROLLER://{HOST}:{self._peer_ports[node]}",
+                f"advertised.listeners=PLAINTEXT://{HOST}:{self.ports[node]}",
+                "controller.listener.names=CONTROLLER",
+                f"log.dirs={self.folder / str(node)}",
+                # A deleted topic goes between two workloads, not a minute later in the middle of one.
+                "auto.create.topics.enable=false",
+                "log.segment.delete.delay.ms=500",
+                "log.initial.task.delay.ms=500",
+            )
+            for node in NODES
+        ]
+        tool = [*java_command(self.peers), "-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format"]
+        tool += ["-t", "cXVvcnVtbG9nLXBlZXJzMQ", "-c"]
+        self._finish(*(self._spawn(f"format{node}", [*tool, configs[node]]) for node in NODES))
+        for node in NODES:
+            self._spawn(f"node{node}", [*java_command(self.peers), *self.JVM.split(), "kafka.Kafka", configs[node]])
+
+
+class Nats(Cluster):
+    """JetStream that syncs each write, where by default it does every two minutes."""
+
+    def _start(self) -> None:
+        routes = ", ".join(f"'nats://{HOST}:{port}'" for port in self._peer_ports)
+        for node in NODES:
+            config = self._write(
+                f"{node}.conf",
+                f"server_name: '{node}'",
+                f"listen: '{HOST}:{self.ports[node]}'",
+                f"jetstream {{ store_dir: '{self.folder / str(node)}', sync_interval: always }}",
+                f"cluster {{ name: peers, listen: '{HOST}:{self._peer_ports[node]}', routes: [{routes}] }}",
+            )
+            self._spawn(f"node{node}", [self.peers / "bin/nats-server", "-c", config])
+
+
+class RabbitMQ(Cluster):
+    """Without plugins, and with an epmd of its own."""
+
+    def _start(self) -> None:
+        prefix = self.peers / "rabbitmq"
+        names = [f"rabbit{node}@localhost" for node in NODES]
+        self._write(".erlang.cookie", secrets.token_hex(16)).chmod(0o400)
+        shared = {
+            "PATH": f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}",
+            "HOME": str(self.folder),
+            "LANG": "C.UTF-8",
+            "ERL_EPMD_PORT": str(self._other_ports[0]),
+            "ERL_EPMD_ADDRESS": HOST,
+            "RABBITMQ_MNESIA_BASE": str(self.folder / "data"),
+            "RABBITMQ_LOG_BASE": str(self.folder),
+            "RABBITMQ_LOGS": "-",
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._write("enabled_plugins", "[].")),
+            "RUNNING_UNDER_SYSTEMD": "true",  # makes the script become the VM, so that its pid is the node's
+        }
+        self._spawn("epmd", [prefix / "bin/epmd"], shared)
+        self._await(lambda: _listens(self._other_ports[0]), "get their epmd")
+        loopback = ["-start_epmd", "false", "-kernel", "inet_dist_use_interface", "{127,0,0,1}"]
+        command = [str(prefix / "lib/rabbitmq/sbin/rabbitmq-server"), *loopback]
+        command += ["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"]  # no busy waiting on shared cores
+        command += ["-env", "ERL_AFLAGS", "-start_epmd false -dist_listen false"]  # for the VMs that a node runs
+        for node in NODES:
+            config = self._write(
+                f"{node}.conf",
+                f"listeners.tcp.1 = {HOST}:{self.ports[node]}",
+                "cluster_formation.peer_discovery_backend = classic_config",
+                "cluster_formation.discovery_retry_limit = 300",
+                *(f"cluster_formation.classic_config.nodes.{other + 1} = {names[other]}" for other in NODES),
+            )
+            own = {
+                "RABBITMQ_NODENAME": names[node],
+                "RABBITMQ_DIST_PORT": str(self._peer_ports[node]),
+                "RABBITMQ_CONFIG_FILE": str(config),
+            }
+            self._spawn(f"node{node}", command, shared | own)
+        logs = [self.folder / f"node{node}.log" for node in NODES]
+        self._await(lambda: all(b"Server startup complete" in log.read_bytes() for log in logs), "start")
+
+
+@contextlib.contextmanager
+def running(kind: type[Cluster], peers: Path, data: Path) -> Iterator[Cluster]:
+    """Run a cluster in a temporary folder below `data`."""
+    with tempfile.TemporaryDirectory(prefix="cluster-", dir=data.absolute(), ignore_cleanup_errors=True) as folder:
+        cluster = kind(peers.absolute(), Path(folder))
+        try:
+            cluster.start()
+            yield cluster
+        finally:
+            cluster.stop()

@@ -1,0 +1,198 @@
+"""pika's asyncio adapter: a quorum queue for each partition, persistent messages, publisher confirms."""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import cycle
+from time import monotonic
+from typing import Any
+
+import pika
+from pika.adapters.asyncio_connection import AsyncioConnection
+
+from tests.bench.compare.drivers.base import Driver, main
+from tests.bench.compare.drivers.timing import Feed, Trips
+from tests.bench.compare.job import HOST, PAUSE_SECONDS, PREFETCH, REPLICAS, TIMEOUT_SECONDS, WINDOW, Job
+
+PERSISTENT = pika.BasicProperties(delivery_mode=2)
+LIST_RECORDS = 250
+ACK_EVERY = 250
+"""Records to one acknowledgement, where they are not acknowledged one by one."""
+
+
+async def _answer(start: Callable[[Callable[[Any], None]], object]) -> Any:
+    """Await what pika gives to a callback."""
+    future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    start(future.set_result)
+    return await asyncio.wait_for(future, TIMEOUT_SECONDS)
+
+
+class Publisher:
+    """A channel in confirm mode."""
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+        self._tag = 0
+        self._unconfirmed: OrderedDict[int, asyncio.Future[None]] = OrderedDict()
+
+    async def open(self) -> "Publisher":
+        """Turn confirms on."""
+        await _answer(lambda done: self._channel.confirm_delivery(self._confirmed, done))
+        return self
+
+    def send(self, queue: str, value: bytes) -> asyncio.Future[None]:
+        """Publish; the future is done when the queue has confirmed."""
+        self._channel.basic_publish("", queue, value, PERSISTENT)
+        self._tag += 1
+        future = self._unconfirmed[self._tag] = asyncio.get_running_loop().create_future()
+        return future
+
+    async def drain(self, down_to: int = 0) -> None:
+        """Wait until no more than so many are unconfirmed."""
+        while len(self._unconfirmed) > down_to:
+            await next(iter(self._unconfirmed.values()))
+
+    def _confirmed(self, frame: Any) -> None:
+        method, unconfirmed = frame.method, self._unconfirmed
+        futures = [] if method.multiple else [unconfirmed.pop(method.delivery_tag)]
+        while method.multiple and unconfirmed and next(iter(unconfirmed)) <= method.delivery_tag:
+            futures.append(unconfirmed.popitem(last=False)[1])
+        for future in futures:
+            if isinstance(method, pika.spec.Basic.Ack):
+                future.set_result(None)
+            else:
+                future.set_exception(RuntimeError("the queue has refused a message"))
+
+
+class Amqp(Driver):
+    """Uses each queue through the node that leads it."""
+
+    reads_again = False
+
+    def __init__(self, job: Job) -> None:
+        super().__init__(job)
+        self._queues = [f"{job.topic}-{number}" for number in range(job.partitions)]
+
+    def _parameters(self, node: int) -> Any:
+        seconds = TIMEOUT_SECONDS
+        return pika.ConnectionParameters(HOST, self.job.ports[node], socket_timeout=seconds, stack_timeout=seconds + 1)
+
+    @asynccontextmanager
+    async def _channel(self, node: int = 0) -> AsyncIterator[Any]:
+        connection = await _answer(lambda done: AsyncioConnection(self._parameters(node), on_open_callback=done))
+        yield await _answer(lambda done: connection.channel(on_open_callback=done))
+        await _answer(lambda done: (connection.add_on_close_callback(lambda _, why: done(why)), connection.close()))
+
+    def create(self) -> None:
+        arguments = {
+            "x-queue-type": "quorum",
+            "x-quorum-initial-group-size": REPLICAS,
+            "x-queue-leader-locator": "client-local",
+        }
+        for node in range(REPLICAS):
+            with pika.BlockingConnection(self._parameters(node)) as connection:
+                channel = connection.channel()
+                for queue in self._queues[node::REPLICAS]:
+                    channel.queue_declare(queue, durable=True, arguments=arguments)
+
+    def delete(self) -> None:
+        with pika.BlockingConnection(self._parameters(0)) as connection:
+            channel = connection.channel()
+            for queue in self._queues:
+                channel.queue_delete(queue)
+
+    def leaders(self) -> list[int]:
+        if self.job.grpc_address:
+            from tests.bench.compare.drivers.native import leaders_of
+
+            return leaders_of(self.job.grpc_address, self._queues)
+        return [number % REPLICAS for number in range(self.job.partitions)]  # where `create` declared them
+
+    def stored(self) -> int:
+        with pika.BlockingConnection(self._parameters(0)) as connection:
+            channel = connection.channel()
+            return sum(channel.queue_declare(queue, passive=True).method.message_count for queue in self._queues)
+
+    def produce(self, feed: Feed) -> None:
+        asyncio.run(self._produce(feed, self.leaders()))
+
+    async def _produce(self, feed: Feed, leaders: list[int]) -> None:
+        async with AsyncExitStack() as stack:
+            channels = [await stack.enter_async_context(self._channel(node)) for node in range(REPLICAS)]
+            publishers = [await Publisher(channel).open() for channel in channels]
+            routes = [(queue, publishers[node]) for queue, node in zip(self._queues, leaders, strict=True)]
+            await asyncio.gather(*(publisher.send(queue, b"") for queue, publisher in routes))
+            for values, (queue, publisher) in zip(feed.lists(LIST_RECORDS), cycle(routes)):
+                await publisher.drain(WINDOW // len(set(leaders)) - LIST_RECORDS)
+                for value in values:
+                    publisher.send(queue, value)
+                await asyncio.sleep(0)
+            for publisher in publishers:
+                await publisher.drain()
+            feed.acknowledged()
+
+    def trips(self, trips: Trips, nodes: list[int]) -> None:
+        asyncio.run(self._trips(trips, nodes))
+
+    async def _trips(self, trips: Trips, nodes: list[int]) -> None:
+        job = self.job
+
+        async def call(client: int, publisher: Publisher) -> None:
+            again = True
+            while again:
+                sent_at = monotonic()
+                await publisher.send(self._queues[client % job.partitions], trips.value)
+                again = trips.again(client, sent_at)
+
+        async with AsyncExitStack() as stack:
+            wanted = [nodes[client % job.partitions] for client in range(job.clients)]
+            channels = [await stack.enter_async_context(self._channel(node)) for node in wanted]
+            publishers = [await Publisher(channel).open() for channel in channels]
+            await asyncio.gather(*(call(client, publisher) for client, publisher in enumerate(publishers)))
+
+    def end_to_end(self, trips: Trips) -> None:
+        asyncio.run(self._end_to_end(trips, self.leaders()[0]))
+
+    async def _end_to_end(self, trips: Trips, node: int) -> None:
+        tags: asyncio.Queue[int] = asyncio.Queue()
+        async with self._channel(node) as sender, self._channel(node) as receiver:
+            publisher, again = await Publisher(sender).open(), True
+            receiver.basic_qos(prefetch_count=PREFETCH)
+            receiver.basic_consume(self._queues[0], lambda _, method, *__: tags.put_nowait(method.delivery_tag))
+            while again:
+                sent_at = monotonic()
+                confirmed = publisher.send(self._queues[0], trips.value)
+                tag = await tags.get()
+                again = trips.again(0, sent_at)
+                receiver.basic_ack(tag)
+                await asyncio.sleep(PAUSE_SECONDS)
+                await confirmed
+
+    def consume(self, records: int) -> float:
+        return asyncio.run(self._consume(records, self.leaders()))
+
+    async def _consume(self, records: int, leaders: list[int]) -> float:
+        one_by_one, done = self.job.kind == "queue", asyncio.Event()
+
+        def handle(channel: Any, method: Any, _: Any, body: bytes) -> None:
+            nonlocal records
+            records -= body is not None
+            if one_by_one or method.delivery_tag % ACK_EVERY == 0:
+                channel.basic_ack(method.delivery_tag, multiple=not one_by_one)
+            if not records:
+                done.set()
+
+        async with AsyncExitStack() as stack:
+            channels = [await stack.enter_async_context(self._channel(node)) for node in range(REPLICAS)]
+            for channel in channels:
+                channel.basic_qos(prefetch_count=PREFETCH)
+            begin = monotonic()
+            for queue, node in zip(self._queues, leaders, strict=True):
+                channels[node].basic_consume(queue, handle)
+            await asyncio.wait_for(done.wait(), TIMEOUT_SECONDS)
+            return monotonic() - begin
+
+
+if __name__ == "__main__":
+    main(Amqp)

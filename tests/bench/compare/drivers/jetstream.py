@@ -1,0 +1,174 @@
+"""NATS JetStream by nats-py: a stream in files, with three replicas, for each partition."""
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import cycle
+from time import monotonic
+from typing import TypeVar
+
+import nats
+from nats.aio.msg import Msg
+from nats.errors import Error
+from nats.js import JetStreamContext
+from nats.js.api import ConsumerConfig, StorageType
+
+from tests.bench.compare.drivers.base import Driver, main
+from tests.bench.compare.drivers.timing import Feed, Trips
+from tests.bench.compare.job import HOST, PAUSE_SECONDS, PREFETCH, REPLICAS, TIMEOUT_SECONDS, WINDOW, Job
+
+RETRY_SECONDS = 0.1
+T = TypeVar("T")
+
+
+async def _retry(call: Callable[[], Awaitable[T]]) -> T:
+    """Retry while the cluster elects a leader."""
+    until = monotonic() + TIMEOUT_SECONDS
+    while monotonic() < until:
+        try:
+            return await call()
+        except Error:
+            await asyncio.sleep(RETRY_SECONDS)
+    return await call()
+
+
+class Nats(Driver):
+    """Uses each stream through the server that leads it. Servers are named 0 to 2."""
+
+    def __init__(self, job: Job) -> None:
+        super().__init__(job)
+        self._streams = [f"{job.topic}-{number}" for number in range(job.partitions)]
+
+    @asynccontextmanager
+    async def _connect(self, node: int = 0, window: int = WINDOW) -> AsyncIterator[JetStreamContext]:
+        address = f"nats://{HOST}:{self.job.ports[node]}"
+        client = await nats.connect(address, allow_reconnect=False, connect_timeout=TIMEOUT_SECONDS)
+        try:
+            yield client.jetstream(publish_async_max_pending=window)
+        finally:
+            await client.close()
+
+    @asynccontextmanager
+    async def _routes(self, leaders: list[int]) -> AsyncIterator[list[tuple[JetStreamContext, str]]]:
+        """Yield each stream with a connection to its leader."""
+        async with AsyncExitStack() as stack:
+            window = WINDOW // len(set(leaders))
+            clients = {node: await stack.enter_async_context(self._connect(node, window)) for node in set(leaders)}
+            yield [(clients[node], stream) for node, stream in zip(leaders, self._streams, strict=True)]
+
+    def _each_stream(self, call: Callable[[JetStreamContext, str], Awaitable[T]]) -> list[T]:
+        async def one(js: JetStreamContext, stream: str) -> T:
+            return await _retry(lambda: call(js, stream))
+
+        async def each() -> list[T]:
+            async with self._connect() as js:
+                return [await one(js, stream) for stream in self._streams]
+
+        return asyncio.run(each())
+
+    def create(self) -> None:
+        self._each_stream(
+            lambda js, name: js.add_stream(name=name, subjects=[name], num_replicas=REPLICAS, storage=StorageType.FILE)
+        )
+
+    def delete(self) -> None:
+        self._each_stream(JetStreamContext.delete_stream)
+
+    def leaders(self) -> list[int]:
+        async def leader(js: JetStreamContext, stream: str) -> int:
+            cluster = (await js.stream_info(stream)).cluster
+            if cluster is None or not cluster.leader:
+                raise Error("the stream has no leader")
+            return int(cluster.leader)
+
+        return self._each_stream(leader)
+
+    def stored(self) -> int:
+        return sum(info.state.messages for info in self._each_stream(JetStreamContext.stream_info))
+
+    def produce(self, feed: Feed) -> None:
+        asyncio.run(self._produce(feed, self.leaders()))
+
+    async def _produce(self, feed: Feed, leaders: list[int]) -> None:
+        async with self._routes(leaders) as routes:
+            await asyncio.gather(*(js.publish(stream, b"", timeout=TIMEOUT_SECONDS) for js, stream in routes))
+            for values, (js, stream) in zip(feed.lists(250), cycle(routes)):
+                for value in values:
+                    await js.publish_async(stream, value)
+            for js, _ in routes:
+                await asyncio.wait_for(js.publish_async_completed(), TIMEOUT_SECONDS)
+            feed.acknowledged()
+
+    def trips(self, trips: Trips, nodes: list[int]) -> None:
+        asyncio.run(self._trips(trips, nodes))
+
+    async def _trips(self, trips: Trips, nodes: list[int]) -> None:
+        job = self.job
+
+        async def send(js: JetStreamContext, stream: str) -> None:
+            if job.kind == "failover":  # nothing answers for a dead leader, and the client does not ask again
+                headers = {"Nats-Msg-Id": uuid.uuid4().hex}
+                await _retry(lambda: js.publish(stream, trips.value, timeout=RETRY_SECONDS, headers=headers))
+            else:
+                await js.publish(stream, trips.value, timeout=TIMEOUT_SECONDS)
+
+        async def call(client: int, js: JetStreamContext) -> None:
+            again = True
+            while again:
+                sent_at = monotonic()
+                await send(js, self._streams[client % job.partitions])
+                again = trips.again(client, sent_at)
+
+        async with AsyncExitStack() as stack:
+            wanted = [nodes[client % job.partitions] for client in range(job.clients)]
+            clients = [await stack.enter_async_context(self._connect(node)) for node in wanted]
+            await asyncio.gather(*(call(client, js) for client, js in enumerate(clients)))
+
+    def end_to_end(self, trips: Trips) -> None:
+        asyncio.run(self._end_to_end(trips, self.leaders()[0]))
+
+    async def _end_to_end(self, trips: Trips, node: int) -> None:
+        arrived: asyncio.Queue[Msg] = asyncio.Queue()
+        stream, again = self._streams[0], True
+        async with self._connect(node) as sender, self._connect(node) as receiver:
+            await receiver.subscribe(stream, stream=stream, cb=arrived.put, ordered_consumer=True)
+            while again:
+                sent_at = monotonic()
+                acknowledged = await sender.publish_async(stream, trips.value)
+                await arrived.get()
+                again = trips.again(0, sent_at)
+                await asyncio.sleep(PAUSE_SECONDS)
+                await acknowledged
+
+    def consume(self, records: int) -> float:
+        return asyncio.run(self._consume(records, self.leaders()))
+
+    async def _consume(self, records: int, leaders: list[int]) -> float:
+        """Read with ordered consumers. A queue job uses a durable one, whose acks are replicated."""
+        acks, done, durable = self.job.kind == "queue", asyncio.Event(), uuid.uuid4().hex
+
+        async def handle(message: Msg) -> None:
+            nonlocal records
+            records -= message.data is not None
+            if acks:
+                await message.ack()
+            if not records:
+                done.set()
+
+        async def subscribe(js: JetStreamContext, stream: str) -> None:
+            if acks:
+                config = ConsumerConfig(max_ack_pending=PREFETCH, ack_wait=TIMEOUT_SECONDS)
+                await js.subscribe(stream, stream=stream, cb=handle, durable=durable, config=config, manual_ack=True)
+            else:
+                await js.subscribe(stream, stream=stream, cb=handle, ordered_consumer=True)
+
+        async with self._routes(leaders) as routes:
+            begin = monotonic()
+            await asyncio.gather(*(subscribe(js, stream) for js, stream in routes))
+            await asyncio.wait_for(done.wait(), TIMEOUT_SECONDS)
+            return monotonic() - begin
+
+
+if __name__ == "__main__":
+    main(Nats)

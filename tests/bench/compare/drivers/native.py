@@ -1,0 +1,129 @@
+"""quorumlog's asyncio client with default options."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from time import monotonic, sleep
+
+import quorumlog
+from quorumlog import aio
+from tests.bench.compare.drivers.base import Driver, main
+from tests.bench.compare.drivers.timing import Feed, Trips
+from tests.bench.compare.job import PAUSE_SECONDS, PREFETCH, REPLICAS, TIMEOUT_SECONDS
+
+LIST_BYTES = 1_000_000
+
+
+def leaders_of(bootstrap: str, topics: list[str]) -> list[int]:
+    """Return the index of the leader of each partition of these topics, once all have one."""
+    with quorumlog.connect(bootstrap) as client:
+        while True:  # the runner limits the time
+            leaders = [one.leader or 0 for topic in topics for one in client.topics.describe(topic).partitions]
+            if all(leaders):
+                return [leader - 1 for leader in leaders]
+            sleep(0.1)
+
+
+class Quorumlog(Driver):
+    """Nodes 1 to 3."""
+
+    def create(self) -> None:
+        with quorumlog.connect(self.job.bootstrap) as client:
+            create = client.queues.create if self.job.kind == "queue" else client.topics.create
+            create(self.job.topic, partitions=self.job.partitions, replicas=REPLICAS, timeout=TIMEOUT_SECONDS)
+
+    def delete(self) -> None:
+        with quorumlog.connect(self.job.bootstrap) as client:
+            (client.queues if self.job.kind == "queue" else client.topics).delete(self.job.topic)
+
+    def leaders(self) -> list[int]:
+        return leaders_of(self.job.bootstrap, [self.job.topic])
+
+    def stored(self) -> int:
+        with quorumlog.connect(self.job.bootstrap) as client:
+            return sum(client.offsets(self.job.topic).values())
+
+    def produce(self, feed: Feed) -> None:
+        asyncio.run(self._produce(feed))
+
+    async def _produce(self, feed: Feed) -> None:
+        topic = self.job.topic
+        async with aio.connect(self.job.bootstrap) as client, client.producer() as producer:
+            for partition in range(self.job.partitions):
+                await producer.send(topic, b"", partition=partition)
+            await producer.flush()
+            if self.job.bulk:
+                for values in feed.lists(LIST_BYTES // self.job.size):
+                    await producer.send_many(topic, values)
+            else:
+                for values in feed.lists(1000):
+                    for value in values:
+                        await producer.send(topic, value)
+            await producer.flush()
+            feed.acknowledged()
+
+    def trips(self, trips: Trips, nodes: list[int]) -> None:
+        asyncio.run(self._trips(trips))
+
+    async def _trips(self, trips: Trips) -> None:
+        job = self.job
+
+        async def call(client: int, producer: aio.Producer, once: bool) -> None:
+            again = True
+            while again:
+                sent_at = monotonic()
+                await (await producer.send(job.topic, trips.value, partition=client % job.partitions))
+                again = not once and trips.again(client, sent_at)
+
+        async with AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(aio.connect(job.bootstrap)) for _ in range(job.clients)]
+            producers = [await stack.enter_async_context(client.producer()) for client in clients]
+            for once in True, False:  # connections and producer ids first
+                await asyncio.gather(*(call(client, producer, once) for client, producer in enumerate(producers)))
+
+    def end_to_end(self, trips: Trips) -> None:
+        asyncio.run(self._end_to_end(trips))
+
+    async def _end_to_end(self, trips: Trips) -> None:
+        async with (
+            aio.connect(self.job.bootstrap) as sender,
+            aio.connect(self.job.bootstrap) as receiver,
+            sender.producer() as producer,
+            receiver.consumer(self.job.topic) as consumer,
+        ):
+            records, again = aiter(consumer), True
+            while again:
+                sent_at = monotonic()
+                acknowledged = await producer.send(self.job.topic, trips.value)
+                await anext(records)
+                again = trips.again(0, sent_at)
+                await asyncio.sleep(PAUSE_SECONDS)
+                await acknowledged
+
+    def consume(self, records: int) -> float:
+        return asyncio.run(self._work(records) if self.job.kind == "queue" else self._consume(records))
+
+    async def _work(self, records: int) -> float:
+        async with aio.connect(self.job.bootstrap) as client:
+            begin = monotonic()
+            async with client.worker(self.job.topic, prefetch=PREFETCH) as worker:
+                async for message in worker:
+                    records -= message.value is not None
+                    message.ack()
+                    if not records:
+                        return monotonic() - begin
+        raise RuntimeError(f"{records} messages were not received")
+
+    async def _consume(self, records: int) -> float:
+        async with aio.connect(self.job.bootstrap) as client:
+            begin = monotonic()
+            async with client.consumer(self.job.topic, stop="latest") as consumer:
+                async for record in consumer:
+                    records -= record.value is not None
+                seconds = monotonic() - begin
+        if records:
+            raise RuntimeError(f"{records} records were not read")
+        return seconds
+
+
+if __name__ == "__main__":
+    main(Quorumlog)

@@ -1,0 +1,40 @@
+"""Child processes that do not outlive the benchmark."""
+
+import contextlib
+import ctypes
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import IO
+
+_PR_SET_PDEATHSIG = 1
+_LIBC = ctypes.CDLL(None)
+
+
+def spawn(
+    command: Sequence[str | Path], folder: Path, out: IO[bytes], err: IO[bytes], env: Mapping[str, str] | None = None
+) -> subprocess.Popen[bytes]:
+    """Start a process in a group of its own; it dies with this one, however that ends."""
+    inherited = {
+        name: value for name, value in os.environ.items() if not name.startswith(("QUORUMLOG_", "RABBITMQ_", "OTEL_"))
+    }
+    return subprocess.Popen(
+        command,
+        cwd=folder,
+        env={**inherited, "TMPDIR": str(folder), **(env or {})},
+        stdin=subprocess.DEVNULL,
+        stdout=out,
+        stderr=err,
+        process_group=0,
+        preexec_fn=lambda: _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509 - there are no threads
+    )
+
+
+def end(process: subprocess.Popen[bytes]) -> None:
+    """Kill a process of `spawn` with its group."""
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()

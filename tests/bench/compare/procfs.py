@@ -1,0 +1,42 @@
+"""CPU time, memory and disk writes of processes, from /proc."""
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+QUIET_CORES = 0.2
+QUIET_BYTES_PER_SECOND = 2e6
+
+
+def _field(pid: int, file: str, name: str) -> int:
+    lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith(f"{name}:"))
+
+
+def written_bytes(pid: int) -> int:
+    """Return the bytes that it has sent on their way to a disk; a page counts each time it turns dirty."""
+    return _field(pid, "io", "write_bytes")
+
+
+def rss_megabytes(pids: Sequence[int], *, peak: bool = False) -> float:
+    """Return the mean resident memory, now or at each one's highest."""
+    return sum(_field(pid, "status", "VmHWM" if peak else "VmRSS") for pid in pids) * 1024 / 1e6 / len(pids)
+
+
+def cpu_seconds(pids: Sequence[int]) -> float:
+    """Return the processor time that they have used together."""
+    stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)
+    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
+
+
+def settle(pids: Sequence[int], *, quiet_seconds: float, seconds_max: float) -> bool:
+    """Wait until they have hardly worked or written for `quiet_seconds`; return whether it came to that."""
+    for _ in range(max(1, round(seconds_max / quiet_seconds))):
+        cpu, written = cpu_seconds(pids), sum(map(written_bytes, pids))
+        time.sleep(quiet_seconds)
+        cores = (cpu_seconds(pids) - cpu) / quiet_seconds
+        rate = (sum(map(written_bytes, pids)) - written) / quiet_seconds
+        if cores < QUIET_CORES and rate < QUIET_BYTES_PER_SECOND:
+            return True
+    return False

@@ -1,0 +1,33 @@
+"""Rewrite the tables in docs/performance.md and the README's chart from saved results."""
+
+import argparse
+from pathlib import Path
+
+from tests.bench.compare import FOLDER, ROOT
+from tests.bench.compare.chart import chart
+from tests.bench.compare.results import Results
+from tests.bench.compare.tables import report
+
+IMAGE = "![Throughput, latency and failover of quorumlog, Kafka, RabbitMQ and NATS](docs/comparison.svg)"
+
+
+def replace_section(page: Path, name: str, text: str) -> None:
+    """Replace what stands between the page's two markers of that name."""
+    begin, end = f"<!-- {name} -->", f"<!-- /{name} -->"
+    before, _, rest = page.read_text().partition(begin)
+    _, found, after = rest.partition(end)
+    if not found:
+        raise SystemExit(f"{page} needs the lines {begin} and {end}")
+    page.write_text(f"{before}{begin}\n\n{text.strip()}\n\n{end}{after}")
+
+
+def publish(results: Results, root: Path) -> None:
+    replace_section(root / "docs/performance.md", "compare", report(results))
+    (root / "docs/comparison.svg").write_text(chart(results))
+    replace_section(root / "README.md", "compare", IMAGE)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser("python -m tests.bench.compare.publish", description=__doc__)
+    parser.add_argument("results", type=Path, nargs="?", default=FOLDER / "results.json", help="default: %(default)s")
+    publish(Results.load(parser.parse_args().results), ROOT)

@@ -1,0 +1,55 @@
+"""The JSON file of results. A new run replaces only the workloads that it repeats."""
+
+import json
+import statistics
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Self
+
+from tests.bench.compare.job import Figures
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """One workload on one system in one round. It has no figures if it failed."""
+
+    system: str
+    workload: str
+    round: int
+    figures: Figures
+    conditions: str
+    """Machine, versions and durations, so that merged runs that differ in them can be told apart."""
+
+
+@dataclass(slots=True)
+class Results:
+    """All samples, and the reason for each system that was skipped."""
+
+    samples: list[Sample] = field(default_factory=list)
+    skipped: dict[str, str] = field(default_factory=dict)
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        try:
+            saved = json.loads(path.read_bytes())
+            return cls([Sample(**sample) for sample in saved["samples"]], saved["skipped"])
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise SystemExit(f"cannot read results of make compare from {path}: {error}") from error
+
+    def save(self, path: Path) -> None:
+        temporary = path.with_suffix(".tmp")
+        temporary.write_text(json.dumps(asdict(self), indent=1) + "\n")
+        temporary.replace(path)
+
+    def add(self, sample: Sample) -> None:
+        """Add a sample. One of round 1 replaces all earlier ones of its system and workload."""
+        replaced = self.of(sample.system, sample.workload) if sample.round == 1 else []
+        self.samples = [*(one for one in self.samples if one not in replaced), sample]
+        self.skipped.pop(sample.system, None)
+
+    def of(self, system: str, workload: str) -> list[Sample]:
+        return [one for one in self.samples if (one.system, one.workload) == (system, workload)]
+
+    def median(self, system: str, workload: str, figure: str) -> float | None:
+        values = [one.figures[figure] for one in self.of(system, workload) if one.figures]
+        return statistics.median(values) if values else None
