@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from quorumlog.node.amqp.decisions import check_same_queue
+from quorumlog.node.amqp.decisions import check_same_queue, is_declared
 from quorumlog.node.amqp.errors import AmqpError, Code, from_error, not_found
 from quorumlog.node.amqp.message import Message
 from quorumlog.node.amqp.routing import REPLY_TO, Queue, Target
 from quorumlog.node.amqp.topology import TOPICS_EXCHANGE
+from quorumlog.node.api.amqp_access import AmqpAccess, visible_topology
+from quorumlog.node.api.authorization import amqp_resource
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
@@ -43,17 +45,27 @@ class AmqpSession:
         self._service = self._broker.amqp
         self._cluster = self._service.cluster
         self._catalogue = self._broker.catalogue
+        self._access = AmqpAccess(api, context, vhost, self._cluster.routes)
         self.connection_id = self._cluster.new_id()
         self._owns_queues = False
         self._service.server.connections.add(self.connection_id)
 
-    def _authorize(self, operation: str, resource: str) -> None:
-        """Every operation passes here, with the exchange or queue that it concerns."""
-        try:
-            self._api.admit(self._context, operation)
-        except RequestRejected as rejected:
-            error = from_error(rejected.error)
-            raise AmqpError(error.code, f"cannot use {resource!r} in vhost {self.vhost!r}: {error.message}") from None
+    def check_login(self) -> None:
+        """Fail if the user was deleted or has a new password."""
+        if not self._api.access.is_current(self._context):
+            self._access.check("amqp_connect")
+
+    def check_consumer(self, queue: Queue) -> None:
+        """Fail if a running consumer has lost its permission."""
+        if self._api.access.enabled:
+            self._access.queue("consume", queue.name)
+
+    async def _is_repeated(self, request: AmqpRequest) -> bool:
+        """Clients declare all that they use, so repeating a declaration needs no permission to make it."""
+        if not self._api.access.enabled:
+            return False
+        await self._cluster.try_sync(self._cluster.clock.now())
+        return is_declared(self._catalogue.amqp, request)
 
     @property
     def disk_full(self) -> bool:
@@ -82,10 +94,16 @@ class AmqpSession:
 
     async def declare_exchange(self, exchange: pb.AmqpExchange, *, passive: bool) -> None:
         """Create an exchange, or check that it exists."""
-        self._authorize("amqp_describe_exchange" if passive else "amqp_declare_exchange", exchange.name)
+        self._access.exchange("describe_exchange", exchange.name)
         exchange.vhost = self.vhost
         if not passive:
-            await self._cluster.change(AmqpRequest(declare_exchange=exchange))
+            request = AmqpRequest(declare_exchange=exchange)
+            if not await self._is_repeated(request):
+                self._access.exchange("declare_exchange", exchange.name)
+                if exchange.HasField("alternate"):
+                    self._access.exchange("bind_source", exchange.name)
+                    self._access.route_to(exchange.alternate)
+                await self._cluster.change(request)
         elif (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
             await self._cluster.sync()
             if (self.vhost, exchange.name) not in self._catalogue.amqp.exchanges:
@@ -93,24 +111,32 @@ class AmqpSession:
 
     async def delete_exchange(self, name: str, *, if_unused: bool) -> None:
         """Delete an exchange, if it exists."""
-        self._authorize("amqp_delete_exchange", name)
+        self._access.exchange("delete_exchange", name)
         exchange = pb.AmqpExchange(vhost=self.vhost, name=name)
         await self._cluster.change(AmqpRequest(delete_exchange=exchange, if_unused=if_unused))
 
     async def change_binding(self, binding: pb.AmqpBinding, *, bound: bool) -> None:
         """Bind or unbind a queue or an exchange."""
-        self._authorize("amqp_bind_source", binding.source)
-        self._authorize("amqp_bind_destination", binding.destination)
-        binding.vhost = self.vhost
+        self._access.exchange("describe_exchange", binding.source)
+        binding.vhost, name = self.vhost, binding.destination
+        request = AmqpRequest(bind=binding) if bound else AmqpRequest(unbind=binding)
         if not binding.to_exchange:
-            await self._find_queue(binding.destination)
-        await self._cluster.change(AmqpRequest(bind=binding) if bound else AmqpRequest(unbind=binding))
+            await self._find_queue(name)
+        if await self._is_repeated(request):
+            return
+        self._access.exchange("bind_source", binding.source)
+        if binding.to_exchange:
+            self._access.route_to(name)
+        else:
+            self._access.queue("bind_queue", name)
+        await self._cluster.change(request)
 
-    async def _find_queue(self, name: str) -> Queue | None:
+    async def _find_queue(self, name: str, operation: str = "describe_queue") -> Queue | None:
         queue = self._cluster.routes.queue(self.vhost, name)
         if queue is None or queue.definition.connection_id not in (0, self.connection_id):
             await self._cluster.sync()
             queue = self._cluster.routes.queue(self.vhost, name)
+        self._access.queue(operation, name)
         if queue is not None and queue.definition.connection_id not in (0, self.connection_id):
             raise self._locked(name)
         return queue
@@ -121,16 +147,20 @@ class AmqpSession:
 
     async def declare_queue(self, wanted: pb.AmqpQueue, *, exclusive: bool) -> tuple[int, int]:
         """Create a queue, or check the existing one. Returns the numbers of its ready messages and consumers."""
-        self._authorize("amqp_declare_queue", wanted.name)
+        self._access.queue("describe_queue", wanted.name)
         cluster, name = self._cluster, wanted.name
         wanted.vhost = self.vhost
         if exclusive:
             wanted.connection_id, wanted.durable, self._owns_queues = self.connection_id, False, True
         if exclusive or (wanted.auto_delete and not wanted.durable):
             wanted.node_id, wanted.process_id = cluster.node_id, cluster.process_id
-        await self._replace_if_orphaned(name)
+        if self._api.access.allows(self._context, "create_queue", amqp_resource(self.vhost, name)):
+            await self._replace_if_orphaned(name)
+        else:
+            await self._find_queue(name)  # it may just have been made through another node
         while True:
             if created := cluster.routes.queue(self.vhost, name) is None:
+                self._access.new_queue(wanted)
                 wanted.queue_id = cluster.new_id()
                 await cluster.change(AmqpRequest(declare_queue=wanted))
             if (queue := await self._find_queue(name)) is not None:
@@ -157,23 +187,21 @@ class AmqpSession:
 
     async def describe_queue(self, name: str) -> tuple[int, int]:
         """The numbers of ready messages and consumers."""
-        self._authorize("amqp_describe_queue", name)
-        return await self._call(name, Request(describe=True))
+        return await self._call("describe_queue", name, Request(describe=True))
 
     async def purge_queue(self, name: str) -> int:
         """Drop the ready messages, and return their number."""
-        self._authorize("amqp_purge_queue", name)
-        return (await self._call(name, Request(purge=True)))[0]
+        return (await self._call("purge_queue", name, Request(purge=True)))[0]
 
-    async def _call(self, name: str, request: Request) -> tuple[int, int]:
-        if (queue := await self._find_queue(name)) and (counts := await self._cluster.call(queue, request)):
+    async def _call(self, operation: str, name: str, request: Request) -> tuple[int, int]:
+        queue = await self._find_queue(name, operation)
+        if queue and (counts := await self._cluster.call(queue, request)):
             return counts.messages, counts.consumers
         raise not_found("queue", self.vhost, name)
 
     async def delete_queue(self, name: str, *, if_unused: bool, if_empty: bool) -> int:
         """Delete a queue, if it exists. Returns the number of its ready messages."""
-        self._authorize("amqp_delete_queue", name)
-        queue = await self._find_queue(name)
+        queue = await self._find_queue(name, "delete_queue")
         if queue is None or (counts := await self._cluster.call(queue, Request(describe=True))) is None:
             return 0
         if (if_unused and counts.consumers) or (if_empty and counts.messages):
@@ -185,7 +213,7 @@ class AmqpSession:
     def route(self, message: Message, keys: list[bytes], received_at: float) -> list[Target] | None:
         """A message's targets. None if they may be out of date: `sync`, then ask again."""
         name = to_text(message.exchange)
-        self._authorize("amqp_publish", name)
+        self._access.publish(name, keys, self._catalogue)
         if not self._cluster.may_route(received_at):
             return None
         exchange = self._catalogue.amqp.exchanges.get((self.vhost, name))
@@ -194,6 +222,8 @@ class AmqpSession:
                 Code.ACCESS_REFUSED, f"cannot publish to internal exchange {name!r} in vhost {self.vhost!r}"
             )
         if targets := self._cluster.routes.route(self.vhost, name, message, keys):
+            if name and name != TOPICS_EXCHANGE and self._api.access.enabled:
+                self._access.topics(targets)
             return targets
         # A new binding waits for this node. A queue or topic that was made through another protocol does not.
         by_bindings = exchange is not None and name not in ("", TOPICS_EXCHANGE)
@@ -213,8 +243,7 @@ class AmqpSession:
 
     async def readable_queue(self, name: str) -> Queue:
         """The queue for basic.consume or basic.get."""
-        self._authorize("amqp_consume", name)
-        if (queue := await self._find_queue(name)) is None:
+        if (queue := await self._find_queue(name, "consume")) is None:
             raise not_found("queue", self.vhost, name)
         return queue
 
@@ -244,7 +273,7 @@ class AmqpSession:
 
     def open_reply_address(self, deliver: Reply[pb.Record]) -> str:
         """Receive direct replies at a new address."""
-        self._authorize("amqp_consume", REPLY_TO)
+        self._access.check("inbox")
         address = self.new_name(f"{REPLY_TO}.{self._cluster.node_id}.")
         self._service.server.reply_consumers[address] = deliver
         return address
@@ -267,7 +296,8 @@ class AmqpAdminApi:
 
         def answer(up_to_date: bool) -> None:
             if up_to_date:
-                reply(pb.DescribeAmqpResponse(topology=broker.catalogue.amqp.describe()))
+                topology = visible_topology(self._api.access, context, broker.catalogue.amqp.describe())
+                reply(pb.DescribeAmqpResponse(topology=topology))
             else:
                 reply(pb.DescribeAmqpResponse(error=make_error(pb.NO_LEADER, "the leader of __cluster did not answer")))
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeVar
 
 from quorumlog.node.api.client_api import ClientApi, Reply
-from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.node.api.context import AccessDenied, RequestContext, RequestRejected
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.kafka.errors import GroupError
@@ -58,9 +59,24 @@ class KafkaGroupsApi:
 
     def consumer_heartbeat(self, group: str, beat: Heartbeat, reply: Reply[HeartbeatResult]) -> None:
         """Take part in a group by the consumer protocol."""
-        self._run(
-            "heartbeat", group, reply, HeartbeatResult, lambda at, now: at.consumer_heartbeat(group, beat, reply, now)
-        )
+
+        def run(coordinator: KafkaCoordinator, now: float) -> None:
+            topics = self.topics()
+
+            def answer(result: HeartbeatResult) -> None:
+                if result.assignment and self.api.access.enabled:  # a regular expression matches any topic
+                    named = ((one, topics.by_id(one.topic_id)) for one in result.assignment)
+                    result = replace(
+                        result, assignment=[one for one, topic in named if topic and self._sees(topic.name)]
+                    )
+                reply(result)
+
+            coordinator.consumer_heartbeat(group, beat, answer, now)
+
+        self._run("heartbeat", group, reply, HeartbeatResult, run, described=beat.topic_names or ())
+
+    def _sees(self, topic: str) -> bool:
+        return self.api.access.allows(self.context, "metadata", topic)
 
     def commit_offsets(
         self,
@@ -77,23 +93,35 @@ class KafkaGroupsApi:
             reply,
             BatchResult,
             lambda at, now: at.offset_commit(group, sender, offsets, reply, now, transaction),
+            consumed=(one.topic for one in offsets),
         )
 
     def fetch_offsets(self, group: str, wanted: Sequence[NamedPartition] | None, reply: Reply[OffsetsResult]) -> None:
         """Committed offsets; None asks for all."""
+
+        def answer(result: OffsetsResult) -> None:
+            reply(replace(result, offsets=[one for one in result.offsets if self._sees(one.topic)]))
+
         self._run(
             "fetch_offsets",
             group,
             reply,
             OffsetsResult,
-            lambda at, _: at.offset_fetch(group, wanted, reply),
+            lambda at, _: at.offset_fetch(group, wanted, answer),
+            described=(topic for topic, _ in wanted or ()),
             reads=True,
         )
 
     def delete_offsets(self, group: str, named: Sequence[NamedPartition], reply: Reply[BatchResult]) -> None:
         """Remove committed offsets."""
         self._run(
-            "delete_offsets", group, reply, BatchResult, lambda at, _: at.offset_delete(group, named, reply), reads=True
+            "delete_offsets",
+            group,
+            reply,
+            BatchResult,
+            lambda at, _: at.offset_delete(group, named, reply),
+            reads=True,
+            consumed=(topic for topic, _ in named),
         )
 
     def delete(self, group: str, reply: Reply[GroupError]) -> None:
@@ -115,8 +143,9 @@ class KafkaGroupsApi:
     def list_groups(self, reply: Reply[list[Group]]) -> None:
         """The groups that this node coordinates, as in `describe`."""
         with self.api.serving(self.context, "list_groups") as broker:
+            visible = partial(self.api.access.allows, self.context, "list_groups")
             broker.groups.confirm_all(
-                lambda led: reply([one for at in led.values() for one in at.state.groups.values()])
+                lambda led: reply([one for at in led.values() for one in at.state.groups.values() if visible(one.name)])
             )
 
     def _run(
@@ -128,10 +157,21 @@ class KafkaGroupsApi:
         action: Callable[[KafkaCoordinator, float], None],
         *,
         reads: bool = False,
+        consumed: Iterable[str] = (),
+        described: Iterable[str] = (),
     ) -> None:
         with self.api.serving(self.context, operation) as broker:
             if (too_old := broker.catalogue.require(FeatureLevel.KAFKA, "a Kafka consumer group")) is not None:
                 raise RequestRejected(too_old)
+            code = GroupError.GROUP_AUTHORIZATION_FAILED
+            try:
+                self.api.access.check(self.context, operation, group)
+                code = GroupError.TOPIC_AUTHORIZATION_FAILED
+                self.api.access.check(self.context, "consume", *consumed)
+                self.api.access.check(self.context, "metadata", *described)
+            except AccessDenied:
+                reply(failure(code))
+                return
 
             def found(coordinator: KafkaCoordinator | pb.Error) -> None:
                 if isinstance(coordinator, pb.Error):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from quorumlog.node.api.client_api import ClientApi, Reply
-from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.context import AccessDenied, RequestContext
 from quorumlog.node.api.filtering import filtered
 from quorumlog.proto import client_pb2 as pb
 
@@ -21,14 +23,14 @@ class TransactionsApi:
         self, context: RequestContext, request: pb.InitTransactionsRequest, reply: Reply[pb.TransactionResponse]
     ) -> None:
         """Start an instance of a producer, and fence the previous one."""
-        with self.api.serving(context, "init_transactions", request.transactional_id) as broker:
+        with _replying(reply), self.api.serving(context, "init_transactions", request.transactional_id) as broker:
             broker.transactions.init(request, reply)
 
     def add(
         self, context: RequestContext, request: pb.AddToTransactionRequest, reply: Reply[pb.TransactionResponse]
     ) -> None:
         """Add partitions and groups."""
-        with self.api.serving(context, "add_to_transaction", request.transactional_id) as broker:
+        with _replying(reply), self.api.serving(context, "add_to_transaction", request.transactional_id) as broker:
             self.api.access.check_topics(context, "produce", request.partitions)
             self.api.access.check(context, "commit_offsets", *request.groups)
             broker.transactions.add(request, reply)
@@ -37,7 +39,7 @@ class TransactionsApi:
         self, context: RequestContext, request: pb.EndTransactionRequest, reply: Reply[pb.TransactionResponse]
     ) -> None:
         """Commit or abort."""
-        with self.api.serving(context, "end_transaction", request.transactional_id) as broker:
+        with _replying(reply), self.api.serving(context, "end_transaction", request.transactional_id) as broker:
             broker.transactions.end(request, reply, new_epoch=self.new_epochs)
 
     def list(
@@ -47,3 +49,12 @@ class TransactionsApi:
         with self.api.serving(context, "list_transactions") as broker:
             reply = filtered(self.api.access, context, "list_transactions", "transactions", "transactional_id", reply)
             broker.transactions.list_transactions(reply)
+
+
+@contextmanager
+def _replying(reply: Reply[pb.TransactionResponse]) -> Iterator[None]:
+    """Turn a missing permission into a response."""
+    try:
+        yield
+    except AccessDenied as denied:
+        reply(pb.TransactionResponse(error=denied.error))

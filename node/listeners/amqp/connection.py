@@ -292,6 +292,11 @@ class Connection:
             self._link.close(f"missed heartbeats: the client agreed to {interval} s, and was silent for twice as long")
         elif interval and self._quiet_seconds >= interval / 2:
             self._client.output.append(codec.frame(codec.HEARTBEAT, 0, b""))
+        try:
+            if self._state is _State.OPEN:
+                self._client.session.check_login()
+        except AmqpError as error:
+            self._fail(error, None)
         for channel in list(self._channels.values()):
             channel.tick(now)
         self._write()

@@ -279,8 +279,9 @@ class Consuming:
                 await subscription.flush()
 
     def tick(self, now: float) -> None:
-        """Follow added partitions, and enforce the consumer timeout. Raises AmqpError."""
+        """Follow added partitions, and enforce permissions and the consumer timeout. Raises AmqpError."""
         for consumer in self._consumers.values():
+            self._session.check_consumer(consumer.queue)
             self._subscribe(consumer)
         for subscription, consumer in list(self._subscriptions.items()):
             subscription.check_available()

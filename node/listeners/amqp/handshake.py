@@ -29,7 +29,8 @@ class Handshake:
         self._api = api
         self._config = config
         self._client = client
-        self._expected = Method.CONNECTION_START_OK
+        self._expected: Method | None = Method.CONNECTION_START_OK
+        self._context: RequestContext
 
     def start(self) -> None:
         """Answer the protocol header."""
@@ -44,28 +45,30 @@ class Handshake:
 
     def on_method(self, method: Method, arguments: list[Any]) -> AmqpSession | None:
         """Take the next step. The last one returns the session, which is not open yet. Raises AmqpError."""
-        client = self._client
         if method is not self._expected:
-            raise AmqpError(Code.COMMAND_INVALID, f"expected {self._expected}, got {method}")
+            raise AmqpError(Code.COMMAND_INVALID, f"expected {self._expected or 'nothing yet'}, got {method}")
         if method is Method.CONNECTION_START_OK:
+            self._expected = None
             self._log_in(*arguments[:3])
-            self._expected = Method.CONNECTION_TUNE_OK
         elif method is Method.CONNECTION_TUNE_OK:
             self._tune(*arguments)
             self._expected = Method.CONNECTION_OPEN
         else:
-            context = RequestContext(client.link.listener, client.principal, client.memory)
-            return AmqpSession(self._api, context, arguments[0])
+            return AmqpSession(self._api, self._context, arguments[0])
         return None
 
     def _log_in(self, properties: bytes, mechanism: str, response: bytes) -> None:
         client = self._client
-        client.principal = authenticate(mechanism, response, client.link, self._config)
         table = decode_table(properties)
         client.product = str(table.get("product"))[:100]
         if isinstance(capabilities := table.get("capabilities"), dict):
             client.capabilities = {name: bool(capabilities.get(name)) for name in CAPABILITIES}
-        client.send(0, Method.CONNECTION_TUNE, CHANNEL_MAX, FRAME_MAX, HEARTBEAT_SECONDS)
+        authenticate(mechanism, response, client, self._api, self._config, self._on_login)
+
+    def _on_login(self, context: RequestContext) -> None:
+        self._context, self._expected = context, Method.CONNECTION_TUNE_OK
+        self._client.principal = context.principal or ""
+        self._client.send(0, Method.CONNECTION_TUNE, CHANNEL_MAX, FRAME_MAX, HEARTBEAT_SECONDS)
 
     def _tune(self, channel_max: int, frame_max: int, heartbeat_seconds: int) -> None:
         channel_max, frame_max = channel_max or CHANNEL_MAX, frame_max or FRAME_MAX

@@ -1,15 +1,22 @@
-"""Authenticates AMQP clients. No other code looks at credentials."""
+"""Authenticates AMQP clients."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from ipaddress import ip_address
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, Code, from_error
+from quorumlog.node.api.client_api import ClientApi, Reply
+from quorumlog.node.api.context import GUEST_LOGIN, RequestContext
 from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.net.link import Link
-from quorumlog.proto.amqp_fields import Malformed, check_table, decode_table, to_text
+from quorumlog.node.security.sasl import SaslInvalid, parse_plain
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp_fields import Malformed, check_table, decode_table, to_bytes
 
 GUEST: Final = "guest"
 
@@ -19,27 +26,45 @@ def mechanisms(link: Link) -> list[str]:
     return ["PLAIN", "AMQPLAIN"] if link.principal is None else ["PLAIN", "AMQPLAIN", "EXTERNAL"]
 
 
-def authenticate(mechanism: str, response: bytes, link: Link, config: NodeConfig) -> str:
-    """Return the principal: the name in the client's certificate, or else guest. Raises AmqpError."""
+def authenticate(
+    mechanism: str, response: bytes, client: Client, api: ClientApi, config: NodeConfig, done: Reply[RequestContext]
+) -> None:
+    """Give `done` the client's identity. Raises AmqpError, now or in a deferred action of the connection."""
+    link = client.link
+    context = RequestContext(link.listener, link.principal, client.memory, link.host)
+
+    def conclude(result: RequestContext | pb.Error) -> None:
+        if isinstance(result, pb.Error):
+            raise from_error(result, Code.CONNECTION_FORCED) if result.retriable else _refused(result.message)
+        done(result)
+
     if mechanism not in mechanisms(link):
         raise _refused(f"the mechanism {mechanism[:40]!r} is not one of {', '.join(mechanisms(link))}")
-    if mechanism != "EXTERNAL" and _credentials(mechanism, response) != (GUEST, GUEST):
-        raise _refused("wrong user name or password; the only user is guest")
-    if link.principal is not None:
-        return link.principal
-    if not (config.amqp_remote_guest or (link.host and ip_address(link.host).is_loopback)):
-        raise _refused("guest can only connect from localhost; use a client certificate, or set amqp_remote_guest")
-    return GUEST
+    if mechanism == "EXTERNAL":
+        done(context)
+        return
+    user, password = _credentials(mechanism, response)
+    # What clients send when they were given no login.
+    is_default = (user, password) == (GUEST, GUEST.encode()) and GUEST not in api.access.state.users
+    if is_default and link.principal is not None:
+        done(context)
+    elif not is_default or api.access.enabled:
+        api.logins.log_in(context, user, password, lambda result: client.defer(partial(conclude, result)))
+    elif config.amqp_remote_guest or (link.host and ip_address(link.host).is_loopback):
+        done(replace(context, principal=GUEST, login=GUEST_LOGIN))
+    else:
+        raise _refused("guest can only connect from localhost; use a user or a certificate, or set amqp_remote_guest")
 
 
-def _credentials(mechanism: str, response: bytes) -> tuple[object, ...]:
-    if mechanism == "PLAIN":
-        return tuple(to_text(response).split("\0")[1:])
-    with suppress(Malformed):
+def _credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:
+    with suppress(Malformed, SaslInvalid):
+        if mechanism == "PLAIN":
+            return parse_plain(response[response.find(b"\0") :])  # RabbitMQ ignores the authorization id
         check_table(response)
-        table = decode_table(response)
-        return table.get("LOGIN"), table.get("PASSWORD")
-    return ()
+        match decode_table(response):
+            case {"LOGIN": str(user), "PASSWORD": str(password)}:
+                return user, to_bytes(password)
+    raise _refused(f"the {mechanism} response is malformed")
 
 
 def _refused(why: str) -> AmqpError:

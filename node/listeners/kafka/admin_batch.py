@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
-from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.context import AccessDenied, RequestContext
 from quorumlog.node.listeners.kafka.call import Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import TEXT_LENGTH_MAX, Code, code_of, text_of
@@ -43,6 +43,15 @@ def check(error: pb.Error) -> None:
         raise ItemFailed(Code.REQUEST_TIMED_OUT if error.retriable else code_of(error), text_of(error))
 
 
+def result_of(error: pb.Error) -> Message:
+    """The fields that `check` would fail an item with; empty if there is no error."""
+    try:
+        check(error)
+    except ItemFailed as failure:
+        return failure.result
+    return {}
+
+
 def run_batch(
     call: Call,
     items: Iterable[Message],
@@ -66,13 +75,14 @@ def run_batch(
 
     def advance(key: tuple[object, ...], steps: Steps[Message], value: object) -> None:
         try:
-            operation = steps.send(value)
+            steps.send(value)(call.then(partial(advance, key, steps)))
         except StopIteration as finished:
             results[key] = finished.value
         except ItemFailed as failure:
             results[key] = failure.result
+        except AccessDenied as denied:
+            results[key] = result_of(denied.error)
         else:
-            operation(call.then(partial(advance, key, steps)))
             return
         start_next()
 

@@ -96,6 +96,8 @@ def _delete_topic(call: Call, item: Message) -> Steps[Message]:
     if topic_id:
         name = (yield partial(topic_names, call.api, call.context, [topic_id]))[topic_id]
         if isinstance(name, pb.Error):
+            if name.code == pb.NOT_AUTHORIZED:
+                check(name)
             raise ItemFailed(Code.REQUEST_TIMED_OUT if name.retriable else Code.UNKNOWN_TOPIC_ID, name.message)
     check((yield from ask(call, call.api.delete_topic, pb.DeleteTopicRequest(name=name, topic_id=topic_id))).error)
     return {"name": name}

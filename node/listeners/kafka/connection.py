@@ -15,6 +15,7 @@ from quorumlog.node.listeners.kafka.codec import INT32, ProtocolError, Reader, d
 from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.refusals import Refusals
 from quorumlog.node.listeners.kafka.registry import API_VERSIONS, APIS, supported_versions
+from quorumlog.node.listeners.kafka.sasl import AUTHENTICATE, HANDSHAKE, Sasl
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.link import Link, other_protocol
 
@@ -30,6 +31,9 @@ TIME_SLICE_SECONDS: Final = 0.005
 RETRY_SECONDS: Final = 0.05
 OVERDRAFT_SECONDS: Final = 1.0
 _REQUEST_HEADER: Final = struct.Struct(">hhih")
+_TOKEN_HEADER: Final = _REQUEST_HEADER.pack(AUTHENTICATE.key, 0, 0, 0)
+"""Turns a bare SASL token into a request."""
+_BEFORE_LOGIN: Final = (API_VERSIONS.key, HANDSHAKE.key, AUTHENTICATE.key)
 
 
 class Connection:
@@ -41,6 +45,7 @@ class Connection:
         self.client_software = ""
         self.requests_read = 0
         self.refusals = Refusals()
+        self.sasl = Sasl(link.principal)
         self.metadata_delayed_at = float("-inf")
         self._slice_end = 0.0
         self._request_bytes_max = budgets_of(node.config).request_bytes
@@ -123,7 +128,8 @@ class Connection:
         buffer = self._partial
         while len(buffer) >= INT32.size:
             (size,) = INT32.unpack_from(buffer)
-            if not _REQUEST_HEADER.size <= size <= self._request_bytes_max:
+            is_token = self.sasl.raw and self.sasl.next_step is not None
+            if not (0 if is_token else _REQUEST_HEADER.size) <= size <= self._request_bytes_max:
                 raise ProtocolError(
                     other_protocol(bytes(buffer[:4]))
                     or f"a request claims {size} bytes; allowed are {_REQUEST_HEADER.size} to "
@@ -132,9 +138,13 @@ class Connection:
             end = INT32.size + size
             if len(buffer) < end:
                 return
-            self._frames.append(bytes(memoryview(buffer)[INT32.size : end]))
+            if is_token:
+                self._frames.append(_TOKEN_HEADER + buffer[:end])
+                self._buffered.hold(len(_TOKEN_HEADER) + INT32.size)
+            else:
+                self._frames.append(bytes(memoryview(buffer)[INT32.size : end]))
             self.requests_read += 1
-            self._frames_bytes += size
+            self._frames_bytes += len(self._frames[-1])
             del buffer[:end]
 
     def _advance(self) -> bool:
@@ -198,12 +208,15 @@ class Connection:
         _, version, correlation_id, client_id_size = reader.unpack(_REQUEST_HEADER)
         client_id = reader.text(max(client_id_size, 0))
         reservation = Reservation(node.api.pool, link.account, BASE_BYTES)
-        context = RequestContext(link.listener, link.principal, reservation)
+        context = RequestContext(link.listener, self.sasl.principal, reservation, link.host, self.sasl.login)
         number = self.requests_read - len(self._frames)
         call = Call(self, context, api, version, correlation_id, client_id, {}, number, len(frame), node.clock.now())
         self._calls.append(call)
         self._in_flight_bytes += len(frame)
-        node.api.require_level(context, api.name, FeatureLevel.KAFKA, "the Kafka protocol")
+        if self.sasl.next_step is not None and api is not AUTHENTICATE:
+            raise ProtocolError(f"{api.name} arrived in the middle of a SASL exchange")
+        operation = "log_in" if api.key in _BEFORE_LOGIN else "kafka_request"
+        node.api.require_level(context, operation, FeatureLevel.KAFKA, "the Kafka protocol")
         lowest, highest = api.versions
         if not lowest <= version <= highest:
             if api is not API_VERSIONS:
@@ -234,6 +247,8 @@ class Connection:
                 observer.on_call(f"kafka/{call.definition.name}", "OK", call.began)
         if out:
             self.link.write(b"".join(out))
+        if self.sasl.failure:
+            raise ProtocolError(self.sasl.failure)
 
     def _abort(self, reason: str) -> None:
         self._disconnected = True
@@ -267,6 +282,9 @@ def _encode(call: Call) -> list[bytes]:
     flexible = api.is_flexible(call.version)
     # The header of an ApiVersions response never has tags: the client does not know our versions yet.
     out = [b"", INT32.pack(call.correlation_id), b"\0" if flexible and api is not API_VERSIONS else b""]
-    encoder(api.response, call.version, flexible)(out, call.response)
+    if api is AUTHENTICATE and call.connection.sasl.raw and call.response is not None:
+        out[1:] = [call.response["auth_bytes"]]
+    else:
+        encoder(api.response, call.version, flexible)(out, call.response)
     out[0] = INT32.pack(sum(map(len, out)))
     return out

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from quorumlog.node.api.context import AccessDenied
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.messages import (
     BatchResult,
@@ -19,13 +20,12 @@ from quorumlog.node.groups.kafka.messages import (
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
-from quorumlog.node.listeners.kafka.errors import text_of
+from quorumlog.node.listeners.kafka.errors import code_of, text_of
 from quorumlog.node.listeners.kafka.group_calls import by_topic, for_each, groups_api
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClassicMember
 
-GROUP_KEY: Final = 0
-TRANSACTION_KEY: Final = 1
+_KEY_FIELDS: Final = {0: "group", 1: "transactional_id"}
 
 
 def _find_coordinator(call: Call) -> None:
@@ -40,12 +40,13 @@ def _find_coordinator(call: Call) -> None:
             else:
                 done({"node_id": node_id, "host": endpoint.host, "port": endpoint.port})
 
-        if call.request["key_type"] == GROUP_KEY:
-            call.api.find_coordinator(call.context, pb.FindCoordinatorRequest(group=key), call.then(found))
-        elif call.request["key_type"] == TRANSACTION_KEY:
-            call.api.find_coordinator(call.context, pb.FindCoordinatorRequest(transactional_id=key), call.then(found))
-        else:
+        if (field := _KEY_FIELDS.get(call.request["key_type"])) is None:
             done(_no_coordinator(GroupError.INVALID_REQUEST, "share groups are not supported"))
+            return
+        try:
+            call.api.find_coordinator(call.context, pb.FindCoordinatorRequest(**{field: key}), call.then(found))
+        except AccessDenied as denied:
+            done(_no_coordinator(code_of(denied.error), text_of(denied.error)))
 
     def answer(found: dict[str, Message]) -> None:
         call.reply({"coordinators": [{"key": key, **row} for key, row in found.items()]})
@@ -56,7 +57,7 @@ def _find_coordinator(call: Call) -> None:
         for_each(call, call.request["coordinator_keys"], find, answer)
 
 
-def _no_coordinator(error: GroupError, message: str) -> Message:
+def _no_coordinator(error: int, message: str) -> Message:
     return {"error_code": error, "error_message": message, "node_id": -1, "port": -1}
 
 

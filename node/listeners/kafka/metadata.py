@@ -63,6 +63,8 @@ class _Lookup:
                 self._query.topics.append(name)
             else:
                 code = Code.LEADER_NOT_AVAILABLE if name.retriable else Code.UNKNOWN_TOPIC_ID
+                if name.code == pb.NOT_AUTHORIZED:
+                    code = code_of(name)
                 self._unknown_ids.append({"error_code": code, "topic_id": topic_id, "name": None})
         if names:
             self._query.no_topics = not self._query.topics
@@ -98,6 +100,8 @@ class _Lookup:
     def _describe(self, topic: pb.TopicMetadata, brokers: Container[int]) -> Message:
         if topic.error.code == pb.UNKNOWN_TOPIC:
             return {"name": topic.name, "error_code": self._auto_create(topic.name)}
+        if topic.error.code == pb.NOT_AUTHORIZED:
+            return {"name": topic.name, "error_code": code_of(topic.error)}
         if topic.error.code:
             return {"name": topic.name, "error_code": Code.LEADER_NOT_AVAILABLE}
         return {
@@ -112,6 +116,8 @@ class _Lookup:
         call, config = self._call, self._call.node.config
         if not (config.kafka_auto_create_topics and call.request["allow_auto_topic_creation"]):
             return Code.UNKNOWN_TOPIC_OR_PARTITION
+        if not call.api.access.allows(call.context, "create_topic", name):
+            return code_of(call.api.access.denial(call.context, "create_topic", name))
         recent, now = call.node.auto_created_at, call.node.clock.now()
         while recent and recent[0] <= now - 1:
             recent.popleft()

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from quorumlog.node.listeners.kafka import (
+    admin_acls,
     admin_configs,
     admin_topics,
+    admin_users,
     fetch,
     group_admin,
     group_offsets,
@@ -14,6 +16,7 @@ from quorumlog.node.listeners.kafka import (
     list_offsets,
     metadata,
     produce,
+    sasl,
     transactions,
 )
 from quorumlog.node.listeners.kafka.call import Api, Call
@@ -63,6 +66,9 @@ APIS: Final[dict[int, Api]] = {
         *list_offsets.APIS,
         *admin_configs.APIS,
         *admin_topics.APIS,
+        *admin_acls.APIS,
+        *admin_users.APIS,
+        *sasl.APIS,
         *metadata.APIS,
         *groups.APIS,
         *group_offsets.APIS,
