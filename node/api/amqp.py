@@ -14,6 +14,7 @@ from quorumlog.node.api.amqp_access import AmqpAccess, visible_topology
 from quorumlog.node.api.authorization import amqp_resource
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.node.api.quotas import UserLimiter, limiter_of
 from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
 from quorumlog.node.broker.amqp.publisher import FAN_OUT_BYTES_MAX
 from quorumlog.node.broker.amqp.subscription import Action, Delivery, Subscription
@@ -71,6 +72,10 @@ class AmqpSession:
     def disk_full(self) -> bool:
         """Whether publishers must wait."""
         return self._broker.gate.disk_full is not None
+
+    def limiter(self) -> UserLimiter | None:
+        """The user's token buckets; None if it has no quota."""
+        return limiter_of(self._api, self._context.principal)
 
     def new_name(self, prefix: str) -> str:
         """A unique name for a queue or a consumer."""

@@ -73,6 +73,13 @@ class WorkStream:
             workers, worker = self._attached
             workers.detach(worker, error)
 
+    def set_throttled(self, throttled: bool) -> None:
+        """Pause or resume deliveries. Acks and lease renewals go on."""
+        if self._attached is not None:
+            workers, worker = self._attached
+            with self._working():
+                workers.set_throttled(worker, throttled)
+
     def on_written(self, response: pb.WorkResponse) -> None:
         """A response has left the node's memory. Deliveries pause while too many have not."""
         if self._attached is not None and response.HasField("deliveries"):

@@ -1,4 +1,4 @@
-"""Reads and changes quotas and limits, on any node. `rate_limiter.py` enforces the quotas."""
+"""Reads and changes quotas and limits, on any node. Listeners enforce quotas through `limiter_of`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,22 @@ from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.core.counts import all_counts
 from quorumlog.node.broker.core.metadata_group import Outcome
+from quorumlog.node.broker.core.rate_limiter import RETRY_SECONDS_MAX, Ticket, UserLimiter
+from quorumlog.node.broker.handlers.fetch import FETCH_SIZE_BYTES_DEFAULT
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ClusterCommand
 
+__all__ = ["FETCH_SIZE_BYTES_DEFAULT", "RETRY_SECONDS_MAX", "QuotasApi", "Ticket", "UserLimiter", "limiter_of"]
+
 TIMEOUT_SECONDS: Final = 3.0
+
+
+def limiter_of(api: ClientApi, principal: str | None) -> UserLimiter | None:
+    """The user's token buckets; None if it has no quota. Ask for each request, so that changes apply at once."""
+    broker = api.host.broker
+    return broker.rate_limiter.of(principal) if broker is not None and broker.catalogue.quotas.users else None
 
 
 class QuotasApi:

@@ -457,6 +457,8 @@ class Broker(Components):
     def _on_forwarded(self, sender: int, forwarded: peer_pb2.Forwarded) -> None:
         if forwarded.leader_of:
             self._leader_lookup.on_message(sender, forwarded)
+        elif forwarded.HasField("membership"):
+            self.removed_nodes.on_message(sender, forwarded)
         elif forwarded.transaction:
             self.transactions.on_message(sender, forwarded.transaction)
         elif forwarded.HasField("redrive"):

@@ -15,6 +15,7 @@ from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
 from quorumlog.node.broker.controller.reassignment import Reassigner
+from quorumlog.node.broker.controller.removed_nodes import RemovedNodes
 from quorumlog.node.broker.controller.scheduler import ReassignmentScheduler
 from quorumlog.node.broker.controller.upgrade import ClusterUpgrade
 from quorumlog.node.broker.core.cold_reads import ColdReader, TimedReads
@@ -24,6 +25,7 @@ from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.broker.core.loop_lag import LoopLag
 from quorumlog.node.broker.core.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.outbox import Lane, Outbox, Packet
+from quorumlog.node.broker.core.rate_limiter import RateLimiter
 from quorumlog.node.broker.core.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.broker.core.ticker import Ticker
@@ -104,6 +106,7 @@ class Components(ReplicaHooks, ABC):
         self.catalogue = Catalogue()
         self.outbox = Outbox(self._send_packet)
         self.gate = ProduceGate()
+        self.rate_limiter = RateLimiter(self.catalogue, self.clock)
         self.endpoints = tuple(sorted(endpoints))
         self._rng = rng
         self._storage = opened.storage
@@ -350,6 +353,7 @@ class Components(ReplicaHooks, ABC):
     def _build_transactions(self) -> None:
         self.transactions = TransactionsHandler(
             router=self.router,
+            multi=self.multi,
             cluster=self.cluster,
             admin=self.admin,
             participants=Participants(self.router, self.multi, self.groups, self.clock),
@@ -361,6 +365,9 @@ class Components(ReplicaHooks, ABC):
 
     def _build_controller(self, opened: Opened) -> None:
         self.upgrades = ClusterUpgrade(self.node_id, self.catalogue, self.cluster, self.liveness)
+        self.removed_nodes = RemovedNodes(
+            opened.identity, self.catalogue, self.cluster, self.liveness, self._send_forward
+        )
         self.node_admission = NodeAdmission(
             catalogue=self.catalogue,
             cluster=self.cluster,

@@ -25,9 +25,12 @@ class QuotaTable:
     def __init__(self) -> None:
         self.users: dict[str, dict[str, int]] = {}
         self.limits: dict[str, int] = {}
+        self.changes = 0
+        """Applied by this process; not stored."""
 
     def apply(self, change: pb.QuotaSettings) -> None:
         """Set the values that the change names; 0 removes one."""
+        self.changes += 1
         self.limits = _merged(self.limits, change.limits)
         for quota in change.quotas:
             if rates := _merged(self.users.pop(quota.user, {}), quota.rates):

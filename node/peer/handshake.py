@@ -94,6 +94,10 @@ class Handshake:
         known = next((node for node in broker.peers() if node.node_id == hello.node_id), None)
         is_known = known is not None and known.incarnation == hello.incarnation
         if is_known or hello.member_at_version > broker.catalogue.catalogue_version:
+            if _is_removed(broker, hello):
+                broker.removed_nodes.ask_members(hello.node_id)
+                message = f"node {hello.node_id} was removed, and no member has told {me} that it was added again"
+                return peer_pb2.Refusal(message=message)
             broker.upgrades.on_hello(hello)
             if old := refuse_old_node(hello.node_id, hello.features, broker.catalogue.feature_level):
                 return peer_pb2.Refusal(message=f"{old.message}: {old.hint}", final=True)
@@ -110,6 +114,11 @@ class Handshake:
             f"{IF_FORGOTTEN}. Otherwise start it with the current incarnation's data folder, or with an empty one"
         )
         return peer_pb2.Refusal(message=message, final=True, expelled=True)
+
+
+def _is_removed(broker: Broker, node: peer_pb2.Hello | internal_pb2.NodeDescriptor) -> bool:
+    """Only with TLS: without it a peer can claim any node id."""
+    return bool(broker.config.tls) and broker.removed_nodes.is_removed(node.node_id, node.incarnation)
 
 
 def descriptor_of(hello: peer_pb2.Hello) -> internal_pb2.NodeDescriptor:
@@ -154,6 +163,7 @@ class KnownPeers:
             node_id: node
             for node_id, node in self._met.items()
             if node.admitted_at_version > catalogue.catalogue_version or not catalogue.nodes or self._has_moved(node)
+            if not _is_removed(broker, node)
         }
         return list(({node.node_id: node for node in broker.peers()} | self._met).values())
 

@@ -33,6 +33,8 @@ class Worker:
         """The next leader would wait for it."""
         self.silent = False
         """It let a lease expire. More messages would only lose an attempt each, until it is heard again."""
+        self.throttled = False
+        """Its user is over the fetch quota."""
         self.closed = False
         self.unwritten_bytes = 0
         self.unwritten: deque[int] = deque()
@@ -41,7 +43,8 @@ class Worker:
     @property
     def wants_more(self) -> bool:
         """Whether it can take a message now."""
-        return self.credit > 0 and self.unwritten_bytes < UNWRITTEN_BYTES_MAX and self.registered and not self.silent
+        paused = self.silent or self.throttled
+        return self.credit > 0 and self.unwritten_bytes < UNWRITTEN_BYTES_MAX and self.registered and not paused
 
     def send(self, response: pb.WorkResponse) -> None:
         """Send, unless it has gone."""
@@ -127,6 +130,11 @@ class Workers:
         worker.unwritten_bytes -= worker.unwritten.popleft()
         if was_full:
             self._review(worker)
+
+    def set_throttled(self, worker: Worker, throttled: bool) -> None:
+        """Pause or resume deliveries."""
+        worker.throttled = throttled
+        self._review(worker)
 
     def detach(self, worker: Worker, error: pb.Error | None = None) -> None:
         """End a stream or a Receive call. What a stream still holds has failed an attempt."""

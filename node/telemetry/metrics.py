@@ -104,6 +104,9 @@ class Metric(Enum):
     QUEUE_OUTCOMES = "quorumlog.queue.outcomes", "counter", "{message}", "Acks, retries and drops", "queue", "outcome"
     DELAYED = "quorumlog.delayed.messages", "gauge", "{message}", "Delayed messages that are not appended yet", TOPIC
 
+    THROTTLED = "quorumlog.quota.throttled", "counter", "{event}", "Delays and refusals by a quota", "user", "quota"
+    LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Share of a count limit that is used", "limit"
+
     CLUSTER_NODES = "quorumlog.cluster.nodes", "gauge", "{node}", "Members of the cluster, up or down"
     PLANE_NODES = "quorumlog.coordination.nodes", "gauge", "{node}", "Live nodes according to the coordination plane"
     PLANE_LED = "quorumlog.coordination.led", "gauge", "", "1 while the coordination plane has a leader"

@@ -16,7 +16,13 @@ from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.groups import survey_groups
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.queues import survey_queues
-from quorumlog.node.telemetry.survey import survey_database, survey_plane, survey_process, survey_replicas
+from quorumlog.node.telemetry.survey import (
+    survey_database,
+    survey_plane,
+    survey_process,
+    survey_quotas,
+    survey_replicas,
+)
 from quorumlog.node.telemetry.traffic import Traffic
 
 
@@ -61,6 +67,7 @@ class Sampler:
                 survey_database(member.storage.pressure(), sample)
                 survey_plane(member.broker, sample)
                 await survey_replicas(member.broker, sample)
+                survey_quotas(member.broker, sample)
                 survey_queues(member.broker, sample)
                 await survey_groups(member.broker, member.times, sample)
             return sample

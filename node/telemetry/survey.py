@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.core.counts import all_counts
 from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.replica.replica import Replica
@@ -60,6 +61,17 @@ def _unstable_bytes(replica: Replica) -> int:
     if not log.is_cached(first):
         return log.tail_bytes
     return sum(len(entry.data) for entry in log.entries(first, last, log.tail_bytes))
+
+
+def survey_quotas(broker: Broker, sample: Sample) -> None:
+    """Who is throttled, and how near the count limits are."""
+    names, limits = Names(), broker.catalogue.quotas.limits
+    for user, limiter in broker.rate_limiter.users.items():
+        for kind, count in (+limiter.throttled).items():
+            sample.add(Metric.THROTTLED, count, *names.labels(user), kind)
+    for name, count in all_counts(broker.catalogue, broker.multi).items():
+        if name in limits:
+            sample.add(Metric.LIMIT_USED, count / limits[name], name)
 
 
 def survey_database(pressure: Pressure, sample: Sample) -> None:

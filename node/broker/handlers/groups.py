@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from quorumlog.node.broker.core.counts import refuse_new_key
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import ReplicaStopped
@@ -139,6 +140,10 @@ class GroupsHandler:
         level = FeatureLevel.TRANSACTIONS if command.HasField("transaction") else FeatureLevel.BASE
         if (too_old := self._router.catalogue.require(level, "a transaction")) is not None:
             on_result(too_old)
+            return
+        creates = command.WhichOneof("command") in ("add_member", "set_classic", "commit_offsets", "kafka_commit")
+        if creates and (too_many := refuse_new_key(self._router.catalogue, self._multi, replica, command.group)):
+            on_result(too_many)
             return
         payload = command.SerializeToString()
         if len(payload) > MESSAGE_BYTES_MAX:

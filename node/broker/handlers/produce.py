@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from quorumlog.node.broker.core.counts import refuse_new_producer
 from quorumlog.node.broker.core.gate import ProduceGate
 from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.broker.core.routing import Found, Router
@@ -157,6 +158,10 @@ class ProduceHandler:
             judgement = replica.partition.judge(header)
             if judgement.verdict is not Verdict.APPEND:
                 return self._answer_judgement(found, replica, header, judgement, request.attempt, answer)
+            if not replica.partition.knows_producer(header.producer_id) and (
+                too_many := refuse_new_producer(self._router.catalogue, replica, self._clock.wall_ms())
+            ):
+                return self._refuse(found, replica, too_many, answer)
         if request.HasField("delayed"):
             refusal = self._scheduling.store(
                 found, request.delayed, batch, lambda result: self._on_result(found, result, answer)

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from quorumlog.node.broker.core.counts import refuse_new_key
 from quorumlog.node.broker.core.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.outbox import Outbox
 from quorumlog.node.broker.core.replica_manager import era_of
@@ -23,6 +24,7 @@ from quorumlog.node.metadata.decisions import create_transactions_topic
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, Partition
 from quorumlog.node.replica.machine import CommandMachine
+from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.timers import Timers
 from quorumlog.node.transactions.coordinator import Host, Reply, TransactionCoordinator
@@ -67,6 +69,7 @@ class TransactionsHandler:
     """`__transactions` is created when the first transactional producer asks for its coordinator."""
 
     router: Router
+    multi: MultiRaft
     cluster: MetadataGroup
     admin: AdminHandler
     participants: Participants
@@ -177,6 +180,8 @@ class TransactionsHandler:
             reply(pb.TransactionResponse(error=partition))
         elif (hosted := self._hosted.get(partition.group_id)) is None:
             reply(pb.TransactionResponse(error=self._not_coordinator(partition.group_id)))
+        elif too_many := refuse_new_key(self.router.catalogue, self.multi, hosted.replica, name):
+            reply(pb.TransactionResponse(error=too_many))
         else:
             hosted.coordinator.submit(name, request, reply)
 

@@ -10,12 +10,14 @@ from typing import Any, Final
 from quorumlog.node.amqp import tasks
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.tasks import Task
+from quorumlog.node.api.quotas import Ticket
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import METHOD, Method, close_frame, decode_method
 from quorumlog.node.listeners.amqp.consuming import Consuming
 from quorumlog.node.listeners.amqp.content import Content
 from quorumlog.node.listeners.amqp.declarations import Declarations
 from quorumlog.node.listeners.amqp.publishing import Publishing
+from quorumlog.node.listeners.amqp.throttling import enqueue, wait_for_turn
 
 log = logging.getLogger(__name__)
 
@@ -117,10 +119,19 @@ class Channel:
             tasks.run(self._await(method, task), self._client.defer)
 
     def _start(self, method: Method | None, handler: Handler, arguments: Sequence[Any]) -> Task | None:
+        if (limiter := self._client.session.limiter()) is not None and handler != self._close:
+            size_bytes = len(arguments[0].body) + len(arguments[0].encoded) if method is _PUBLISH else 0
+            if (ticket := enqueue(limiter, method, size_bytes)) is not None:
+                return self._start_later(ticket, size_bytes, handler, arguments)
         try:
             return handler(*arguments)
         except Exception as error:  # noqa: BLE001
             return self._close(as_amqp_error(error), method)
+
+    async def _start_later(self, ticket: Ticket, size_bytes: int, handler: Handler, arguments: Sequence[Any]) -> None:
+        await wait_for_turn(self._client, ticket, size_bytes)
+        if (task := handler(*arguments)) is not None:
+            await task
 
     async def _await(self, method: Method | None, task: Task) -> None:
         try:

@@ -45,6 +45,8 @@ class Client:
     pending_bytes: int = 0
     """Of commands and publishes that wait for the node. Reading pauses while there are too many."""
     kept_bytes: int = 0
+    blocked_until: float = float("-inf")
+    """Because it is over its quota."""
 
     def send(self, channel: int, method: Method, *arguments: object) -> None:
         """Send a method at the end of this time slice."""

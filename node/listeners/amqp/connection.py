@@ -22,6 +22,7 @@ from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import FRAME_HEADER, PROTOCOL_HEADER, Method
 from quorumlog.node.listeners.amqp.handshake import Handshake
 from quorumlog.node.listeners.amqp.overdraft import Overdraft
+from quorumlog.node.listeners.amqp.throttling import BLOCKED_BYTES
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.net.link import Link, other_protocol
 from quorumlog.proto.amqp_headers import ENVELOPE_BYTES_MAX
@@ -70,6 +71,7 @@ class Connection:
         self._position = 0
         self._deferred: deque[Callable[[], None]] = deque()
         self._blocked = ""
+        self._pending_bytes_max = PENDING_BYTES_MAX
         self._scheduled = self._retrying = self._disconnected = self._failed = self._paused = False
         self._silent_seconds = self._quiet_seconds = 0.0
         self._deadline = clock.now() + config.handshake_timeout_seconds
@@ -170,15 +172,17 @@ class Connection:
 
     @property
     def _holds_back(self) -> bool:
-        return self._client.pending_bytes >= PENDING_BYTES_MAX or self._state is _State.OPENING
+        return self._client.pending_bytes >= self._pending_bytes_max or self._state is _State.OPENING
 
     def _read_frames(self, deadline: float) -> bool:
         if self._short_of_memory():
             self._set_blocked("low on memory")
             return False
         disk_full = self._session is not None and self._session.disk_full and not self._disconnected
+        over_quota = deadline < self._client.blocked_until
+        self._pending_bytes_max = BLOCKED_BYTES if over_quota else PENDING_BYTES_MAX
         if not disk_full:
-            self._set_blocked("")
+            self._set_blocked("over the user's quota" if over_quota else "")
         began = self._position
         try:
             if self._state is _State.NEW:
@@ -206,7 +210,8 @@ class Connection:
 
     def _split(self, deadline: float, disk_full: bool) -> bool:
         client, data, state, now = self._client, self._buffer, self._state, self._clock.now
-        while (start := self._position + FRAME_HEADER.size) <= len(data) and client.pending_bytes < PENDING_BYTES_MAX:
+        pending_max = self._pending_bytes_max
+        while (start := self._position + FRAME_HEADER.size) <= len(data) and client.pending_bytes < pending_max:
             kind, number, size = FRAME_HEADER.unpack_from(data, self._position)
             if size > client.frame_max:  # like RabbitMQ, allow for clients that do not count the frame's own bytes
                 raise AmqpError(
@@ -285,7 +290,8 @@ class Connection:
         self._link.call_later(TICK_SECONDS, self._tick)
         now, interval = self._clock.now(), self._client.heartbeat_seconds
         self._quiet_seconds += TICK_SECONDS
-        self._silent_seconds = 0.0 if self._paused else self._silent_seconds + TICK_SECONDS
+        excused = self._paused or now < self._client.blocked_until  # some clients send nothing while blocked
+        self._silent_seconds = 0.0 if excused else self._silent_seconds + TICK_SECONDS
         if now >= self._deadline:
             self._link.close(None if self._failed else "the handshake took too long (handshake_timeout_seconds)")
         elif interval and self._silent_seconds > 2 * interval + TICK_SECONDS:

@@ -14,10 +14,13 @@ from quorumlog.node.amqp.message import Message, from_record
 from quorumlog.node.amqp.routing import REPLY_TO, Queue
 from quorumlog.node.amqp.tasks import Task
 from quorumlog.node.api.amqp import Action, Delivery, Subscription
+from quorumlog.node.api.quotas import UserLimiter
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import Method, add_content, deliver_frame
+from quorumlog.node.listeners.amqp.throttling import POLL_SECONDS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import to_text
+from quorumlog.proto.quotas import FETCH_BYTES
 
 CREDIT_MAX: Final = 1024
 """Messages on their way to one consumer."""
@@ -63,7 +66,7 @@ class Consuming:
         self._unacked: OrderedDict[int, _Unacked] = OrderedDict()
         self._reply_tag: bytes | None = None
         self._last_tag = self._prefetch = self._global_prefetch = self._prefetched = 0
-        self._scheduled = False
+        self._scheduled = self._throttled = False
         self.handlers: dict[Method, Callable[..., Task | None]] = {
             Method.BASIC_QOS: self._qos,
             Method.BASIC_CONSUME: self._consume,
@@ -163,6 +166,8 @@ class Consuming:
                 getter.no_ack = no_ack and not client.leaving
                 message = self._hand_out(getter, subscription, *got, client.clock.now())
                 subscription.want(0)
+                if (limiter := self._session.limiter()) is not None:
+                    limiter.charge(FETCH_BYTES, len(message.body) + len(message.encoded))
                 fields = self._last_tag, got[0].redelivered, message.exchange, message.routing_key
                 client.send(self._channel, Method.BASIC_GET_OK, *fields, subscription.messages_left)
                 add_content(client.output, self._channel, message, client.frame_max)
@@ -178,6 +183,7 @@ class Consuming:
 
     def _deliver(self) -> None:
         self._scheduled, now = False, self._client.clock.now()
+        limiter = self._session.limiter()
         for consumer in list(self._consumers.values()):
             if any(subscription.ended for subscription in consumer.partitions):
                 self._on_queue_lost(consumer)
@@ -185,9 +191,13 @@ class Consuming:
             last_tag = self._last_tag
             for subscription in consumer.partitions:
                 for _ in range(min(self._room(consumer), len(subscription.inbox))):
+                    if limiter is not None and self._pause_if_over_quota(limiter):
+                        break
                     delivery, record = subscription.inbox.popleft()
                     message = self._hand_out(consumer, subscription, delivery, record, now)
                     self._send_delivery(consumer.tag, delivery.redelivered, message)
+                    if limiter is not None:
+                        limiter.charge(FETCH_BYTES, len(message.body) + len(message.encoded))
             if self._last_tag != last_tag:  # those that share a limit take turns
                 consumer.partitions.rotate(-1)
                 self._consumers.move_to_end(consumer.tag)
@@ -198,8 +208,19 @@ class Consuming:
                 if room and subscription.inbox:
                     self.wake()
 
+    def _pause_if_over_quota(self, limiter: UserLimiter) -> bool:
+        if limiter.debt_seconds(FETCH_BYTES):
+            self._throttled = True
+            limiter.throttled[FETCH_BYTES] += 1
+            self._client.link.call_later(POLL_SECONDS, self._resume)
+        return self._throttled
+
+    def _resume(self) -> None:
+        self._throttled = False
+        self.wake()
+
     def _room(self, consumer: _Consumer) -> int:
-        room = CREDIT_MAX if self._client.link.writable and not self._client.leaving else 0
+        room = CREDIT_MAX if self._client.link.writable and not (self._client.leaving or self._throttled) else 0
         if consumer.prefetch and not consumer.no_ack:
             room = min(room, consumer.prefetch - len(consumer.unacked))
         if self._global_prefetch and not consumer.no_ack:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from quorumlog.node.api.client_api import Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
+from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.api.streams import SubscribeStream
 from quorumlog.node.listeners.grpc.service import (
     STREAM_QUEUE_MAX,
@@ -15,9 +17,11 @@ from quorumlog.node.listeners.grpc.service import (
     api_call,
     read_and_write,
 )
+from quorumlog.node.listeners.grpc.throttling import FindLimiter, ProduceThrottle, wait_for_turn, wait_to_push
 from quorumlog.node.net.grpc_errors import Context, unknown_fields, unknown_produce_fields
 from quorumlog.proto import client_pb2
 from quorumlog.proto.client_pb2_grpc import LogServicer
+from quorumlog.proto.quotas import FETCH_BYTES, REQUESTS
 
 PRODUCE_IN_FLIGHT_MAX: Final = 4096
 """Batches of one stream without their result yet; beyond it the stream is not read, and gRPC holds the client back."""
@@ -48,7 +52,7 @@ class LogService(ClientService, LogServicer):
             self.api.admit(caller, "produce")
         outgoing = Outgoing()
         writer = asyncio.create_task(_write_results(context, outgoing))
-        in_flight = 0
+        in_flight, throttle = 0, ProduceThrottle()
 
         def on_result(result: client_pb2.ProduceResult) -> None:
             nonlocal in_flight
@@ -61,7 +65,9 @@ class LogService(ClientService, LogServicer):
                 if not isinstance(request, client_pb2.ProduceRequest):
                     break
                 in_flight += len(request.batches)
-                self._produce(caller, request, on_result)
+                limiter = limiter_of(self.api, caller.principal)
+                throttled = None if limiter is None else await throttle.admit(limiter, request)
+                self._produce(caller, request, on_result, throttled)
                 del request  # the next one may be long in coming
                 while in_flight > PRODUCE_IN_FLIGHT_MAX or len(outgoing) > STREAM_QUEUE_MAX:
                     await outgoing.changed()
@@ -95,10 +101,14 @@ class LogService(ClientService, LogServicer):
         return await self.unary(request, context, ask)
 
     def _produce(
-        self, caller: RequestContext, request: client_pb2.ProduceRequest, reply: Reply[client_pb2.ProduceResult]
+        self,
+        caller: RequestContext,
+        request: client_pb2.ProduceRequest,
+        reply: Reply[client_pb2.ProduceResult],
+        throttled: client_pb2.Error | None,
     ) -> None:
         """Reject batch by batch: a status of the stream would also speak for earlier batches that may yet commit."""
-        if (error := unknown_produce_fields(request)) is None:
+        if (error := throttled or unknown_produce_fields(request)) is None:
             try:
                 self.api.produce(caller, request, reply)
                 return
@@ -120,8 +130,9 @@ class LogService(ClientService, LogServicer):
         outgoing = Outgoing()
         async with api_call(context) as caller:
             stream = self.api.subscribe(caller, outgoing.put)
+        both = stream, context, outgoing, partial(limiter_of, self.api, caller.principal)
         try:
-            await read_and_write(_read_changes(stream, context, outgoing), _write_pushed(stream, context, outgoing))
+            await read_and_write(_read_changes(*both), _write_pushed(*both))
         finally:
             stream.close()
 
@@ -138,12 +149,14 @@ class LogService(ClientService, LogServicer):
         return await self.unary(request, context, self.api.init_producer)
 
 
-async def _read_changes(stream: SubscribeStream, context: Context, outgoing: Outgoing) -> None:
+async def _read_changes(stream: SubscribeStream, context: Context, outgoing: Outgoing, quota: FindLimiter) -> None:
     while isinstance(request := await context.read(), client_pb2.SubscribeRequest):
         if (error := unknown_fields(request)) is not None:
             stream.close()
             outgoing.put(client_pb2.FetchResponse(error=error))
             break
+        if (limiter := quota()) is not None and not request.credit_bytes:
+            await wait_for_turn(limiter, REQUESTS)
         if not stream.on_request(request):
             break
         # Credit holds back records only; what fails is answered without any.
@@ -152,8 +165,11 @@ async def _read_changes(stream: SubscribeStream, context: Context, outgoing: Out
     outgoing.close()
 
 
-async def _write_pushed(stream: SubscribeStream, context: Context, outgoing: Outgoing) -> None:
+async def _write_pushed(stream: SubscribeStream, context: Context, outgoing: Outgoing, quota: FindLimiter) -> None:
     while responses := await outgoing.take(1):
+        if (limiter := quota()) is not None:
+            await wait_to_push(limiter)
+            limiter.charge(FETCH_BYTES, responses[0].ByteSize())
         await context.write(responses[0])
         if responses[0].HasField("error"):
             return

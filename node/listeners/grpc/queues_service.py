@@ -4,10 +4,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from quorumlog.node.api.amqp import AmqpAdminApi
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.queues import QueuesApi, WorkStream
+from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.listeners.grpc.service import STREAM_QUEUE_MAX, ClientService, Outgoing, api_call, read_and_write
+from quorumlog.node.listeners.grpc.throttling import WorkThrottle
 from quorumlog.node.net.grpc_errors import Context, unknown_fields
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesServicer
@@ -77,9 +81,11 @@ class QueuesService(ClientService, QueuesServicer):
         outgoing = Outgoing()
         async with api_call(context) as caller:
             stream = self._queues.work(caller, outgoing.put)
+        throttle = WorkThrottle(stream, partial(limiter_of, self.api, caller.principal))
         try:
-            await read_and_write(_read(stream, context, outgoing), _write(stream, context, outgoing))
+            await read_and_write(_read(stream, context, outgoing), _write(stream, context, outgoing, throttle))
         finally:
+            throttle.close()
             stream.close()
 
 
@@ -94,8 +100,9 @@ async def _read(stream: WorkStream, context: Context, outgoing: Outgoing) -> Non
     outgoing.close()
 
 
-async def _write(stream: WorkStream, context: Context, outgoing: Outgoing) -> None:
+async def _write(stream: WorkStream, context: Context, outgoing: Outgoing, throttle: WorkThrottle) -> None:
     while responses := await outgoing.take(1):
+        throttle.on_response(responses[0])
         await context.write(responses[0])
         if responses[0].HasField("error"):
             return

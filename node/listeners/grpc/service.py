@@ -13,7 +13,9 @@ from google.protobuf.message import Message
 
 from quorumlog.node.api.client_api import Cancel, ClientApi
 from quorumlog.node.api.context import ITEM_BYTES, RequestContext, RequestRejected
+from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.listeners.grpc.login import CURRENT_LOGIN, host_of
+from quorumlog.node.listeners.grpc.throttling import admit_unary, charge_response
 from quorumlog.node.net.access import certified_name
 from quorumlog.node.net.grpc_errors import Context, fail, unknown_fields
 from quorumlog.node.net.metering import CURRENT_RESERVATION
@@ -43,6 +45,10 @@ class ClientService:
     ) -> ResponseT:
         """Call an API method and wait for its response; an error of the whole call becomes its status."""
         await reject_unknown_fields(request, context)
+        caller = caller_of(context)
+        limiter = limiter_of(self.api, caller.principal)
+        if limiter is not None and (throttled := await admit_unary(limiter, request)) is not None:
+            await fail(context, throttled)
         answer: asyncio.Future[ResponseT] = asyncio.get_running_loop().create_future()
 
         def reply(response: ResponseT) -> None:
@@ -50,7 +56,7 @@ class ClientService:
                 answer.set_result(response)
 
         try:
-            cancel = method(caller_of(context), request, reply)
+            cancel = method(caller, request, reply)
         except RequestRejected as rejected:
             await fail(context, rejected.error)
         except Exception:
@@ -64,6 +70,8 @@ class ClientService:
             if cancel is not None:
                 cancel()
             raise
+        if limiter is not None:
+            charge_response(limiter, request, response)
         return await checked(response, context)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from quorumlog.node.api.context import ITEM_BYTES, RequestContext, RequestRejected, Reservation
+from quorumlog.node.api.quotas import Ticket, limiter_of
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.listeners.kafka.call import Api, Call, NodeState
 from quorumlog.node.listeners.kafka.codec import INT32, ProtocolError, Reader, decoder, encoder
@@ -16,6 +17,7 @@ from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.refusals import Refusals
 from quorumlog.node.listeners.kafka.registry import API_VERSIONS, APIS, supported_versions
 from quorumlog.node.listeners.kafka.sasl import AUTHENTICATE, HANDSHAKE, Sasl
+from quorumlog.node.listeners.kafka.throttling import enqueue, throttle_time_ms
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.link import Link, other_protocol
 
@@ -53,6 +55,8 @@ class Connection:
         self._partial = bytearray()
         self._frames: deque[bytes] = deque()
         self._frames_bytes = 0
+        self._ticket: Ticket | None = None
+        """Of the first frame, while it waits for the user's quota."""
         self._calls: deque[Call] = deque()
         self._in_flight_bytes = 0
         self._deferred: deque[tuple[Call, Callable[[], None]]] = deque()
@@ -61,7 +65,7 @@ class Connection:
     @property
     def busy(self) -> bool:
         """See StreamHandler."""
-        return bool(self._calls)
+        return bool(self._calls or self._ticket)
 
     @property
     def out_of_time(self) -> bool:
@@ -185,7 +189,7 @@ class Connection:
                 action()
         elif first is not None and self._disconnected and not first.definition.pipelined:
             _cancel(first)
-        elif self._frames and self._may_start(_api_of(self._frames[0])):
+        elif self._frames and self._may_start(_api_of(self._frames[0])) and self._within_quota(self._frames[0]):
             self._start(self._frames.popleft())
         else:
             return False
@@ -199,6 +203,16 @@ class Connection:
                 return False
         # Without a socket there is nothing for the memory watch to close, so these requests must drain.
         return self._disconnected or (self.link.writable and not self._starved())
+
+    def _within_quota(self, frame: bytes) -> bool:
+        if self._ticket is None:
+            if (limiter := limiter_of(self.node.api, self.sasl.principal)) is not None:
+                self._ticket = enqueue(limiter, _api_of(frame), len(frame))
+        elif not self._ticket.seconds_left():
+            self._ticket = None
+        elif self._disconnected and not self._buffered.has_room:
+            raise ProtocolError("no memory for the requests of a client that is over its quota and has left")
+        return self._ticket is None
 
     def _start(self, frame: bytes) -> None:
         node, link, api = self.node, self.link, _api_of(frame)
@@ -241,6 +255,8 @@ class Connection:
             self._in_flight_bytes -= call.size_bytes
             call.context.reservation.close()
             if call.response is not None and not self._disconnected:
+                if (limiter := limiter_of(self.node.api, call.context.principal)) is not None:
+                    call.response = call.response | {"throttle_time_ms": throttle_time_ms(limiter, call.definition)}
                 out += _encode(call)
             call.response = None  # a timer may keep the call alive
             if (observer := self.node.api.observer) is not None:

@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterator
 from itertools import islice
 from typing import Final
 
+from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.listeners.kafka.batches import to_kafka
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
@@ -13,18 +14,35 @@ from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.partitions import check_epoch, partition_number, read_code_of, topic_name
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.quotas import FETCH_BYTES
 
 RESPONSE_BYTES_MAX: Final = 9 << 20
 """A little more than the broker reads for one fetch. Converted batches grow, so they are limited again here."""
+HOLD_SECONDS: Final = 1.5
+"""A fetch that would wait longer for its quota gets no records instead: a heartbeat may be behind it."""
+EMPTY_SECONDS: Final = 0.25
 _TOPIC_IDS_FROM: Final = 13
 _OUT_OF_RANGE: Final = (1 << 63) - 1
 
 
 def _fetch(call: Call) -> None:
-    asked = call.request
-    if asked["session_epoch"] > 0:
+    limiter = limiter_of(call.api, call.context.principal)
+    if call.request["session_epoch"] > 0:
         call.reply({"error_code": Code.FETCH_SESSION_ID_NOT_FOUND})
-        return
+    elif limiter is None or not (seconds := limiter.debt_seconds(FETCH_BYTES)):
+        _read(call)
+    else:
+        limiter.throttled[FETCH_BYTES] += 1
+        if seconds <= HOLD_SECONDS:
+            call.after(seconds, lambda: _read(call))
+        else:
+            call.after(EMPTY_SECONDS, lambda: call.reply({"responses": []}))
+
+
+def _read(call: Call) -> None:
+    asked = call.request
+    if (limiter := limiter_of(call.api, call.context.principal)) is not None:
+        asked["max_bytes"] = limiter.cap(FETCH_BYTES, asked["max_bytes"])
     request = pb.FetchRequest(
         max_bytes=max(1, asked["max_bytes"]),
         max_wait_ms=max(0, asked["max_wait_ms"]) if asked["min_bytes"] > 0 else 0,
@@ -50,13 +68,15 @@ def _respond(call: Call, found: pb.FetchResponse) -> Iterator[None]:
     topics = call.request["topics"]
     wanted = [partition for topic in topics for partition in topic["partitions"]]
     responses = [_describe(call, *pair) for pair in zip(wanted, found.partitions, strict=True)]
-    left_bytes = min(max(1, call.request["max_bytes"]), RESPONSE_BYTES_MAX)
+    left_bytes = room_bytes = min(max(1, call.request["max_bytes"]), RESPONSE_BYTES_MAX)
     for step in range(len(wanted)):
         index = (call.number + step) % len(wanted)  # so that the last partitions do not starve
         fetched, response = found.partitions[index], responses[index]
         if left_bytes > 0 and fetched.batches and "error_code" not in response:
             limit = min(left_bytes, wanted[index]["partition_max_bytes"])
             left_bytes -= yield from _add_records(call, fetched, wanted[index]["fetch_offset"], limit, response)
+    if (limiter := limiter_of(call.api, call.context.principal)) is not None:
+        limiter.charge(FETCH_BYTES, room_bytes - left_bytes)
     ordered = iter(responses)
     call.reply({"responses": [one | {"partitions": list(islice(ordered, len(one["partitions"])))} for one in topics]})
 

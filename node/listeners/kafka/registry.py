@@ -7,6 +7,7 @@ from typing import Final
 from quorumlog.node.listeners.kafka import (
     admin_acls,
     admin_configs,
+    admin_quotas,
     admin_topics,
     admin_users,
     fetch,
@@ -65,6 +66,7 @@ APIS: Final[dict[int, Api]] = {
         *fetch.APIS,
         *list_offsets.APIS,
         *admin_configs.APIS,
+        *admin_quotas.APIS,
         *admin_topics.APIS,
         *admin_acls.APIS,
         *admin_users.APIS,

@@ -1,5 +1,7 @@
 """Whom a member lets in: members as the catalogue knows them, and those that were admitted after what it knows."""
 
+from pathlib import Path
+
 from quorumlog.node.broker.core.outbox import Lane
 from quorumlog.node.peer.handshake import Handshake, KnownPeers, descriptor_of
 from quorumlog.node.peer.service import PROTOCOL_VERSION
@@ -14,8 +16,8 @@ LINEAGE = internal_pb2.Lineage(repair_id=b"r" * 16, ancestors=[internal_pb2.Ance
 class Door(LoneBroker):
     """Node 1, and what it answers to nodes that knock."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, **settings) -> None:
+        super().__init__(**settings)
         me = self.broker.catalogue.nodes[1].descriptor()
         self.handshake = Handshake(me, 7, LINEAGE)
         self.known_peers = KnownPeers(self.broker)
@@ -144,3 +146,35 @@ def test_a_member_that_comes_back_to_its_registered_address_is_spoken_to_there_a
     assert door.known_peers.meet(descriptor_of(wrong))
     assert door.known_peers.meet(descriptor_of(right))
     assert not door.known_peers.meet(descriptor_of(right)), "nothing new"
+
+
+def test_a_removed_nodes_certificate_is_refused_until_the_node_is_added_again() -> None:
+    door, other = Door(tls=Path("pki")), Door()
+    claiming = descriptor(2)
+    claiming.admitted_at_version = 10**9
+    door.known_peers.meet(claiming)
+    for one in door, other:
+        one.admit(descriptor(2))
+        removal = internal_pb2.RemoveNode(node_id=2, incarnation=incarnation(2))
+        good(one.broker.catalogue.apply(0, internal_pb2.ClusterCommand(remove_node=removal)))
+    door.broker.catalogue.restore(door.broker.catalogue.snapshot())
+    anew = descriptor(2)
+    anew.incarnation, anew.admitted_at_version = ANEW, 10**9
+
+    def knock(node):
+        """Returns whether it is let in. The two members know each other as node 3."""
+        refusal = door.refusal(node)
+        for sender, receiver in (door, other), (other, door):
+            for message in sender.broker.outbox.control(3).forwarded:
+                receiver.broker._on_forwarded(3, message)
+        assert refusal is None or not refusal.final
+        return refusal is None
+
+    door.broker.liveness.on_connected(3, 1, door.clock.now())
+    assert known(door, 2) is None, "its open streams end"
+    assert [knock(claiming), knock(anew), knock(anew)] == [False] * 3
+    other.admit(anew)  # `door` misses this
+    assert [knock(anew), knock(anew), knock(claiming)] == [False, True, False]
+    door.admit(anew)
+    assert knock(anew)
+    assert not door.broker.catalogue.removed_nodes

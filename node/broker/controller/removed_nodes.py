@@ -1,0 +1,69 @@
+"""Keeps a removed node out although its certificate is still valid.
+
+A peer that claims newer metadata is normally believed, because this node may have missed its admission. A removed node
+is believed only when a member confirms that it was added again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from google.protobuf.message import DecodeError
+
+from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.metadata_group import MetadataGroup
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.storage.datadir.identity import Identity
+from quorumlog.proto.internal_pb2 import NodeDescriptor
+from quorumlog.proto.peer_pb2 import Forwarded
+
+
+class RemovedNodes:
+    """Both ends of that question."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        catalogue: Catalogue,
+        cluster: MetadataGroup,
+        liveness: Liveness,
+        send: Callable[[int, Forwarded], None],
+    ) -> None:
+        self._catalogue = catalogue
+        self._identity = identity
+        self._cluster = cluster
+        self._liveness = liveness
+        self._send = send
+        self._confirmed: dict[int, NodeDescriptor] = {}
+
+    def is_removed(self, node_id: int, incarnation: bytes) -> bool:
+        """Whether it was removed, and is not known to have been added again as this incarnation."""
+        catalogue = self._catalogue
+        if node_id in catalogue.nodes or catalogue.founding is None or catalogue.feature_level < FeatureLevel.SECURITY:
+            return False
+        me, replica = self._identity, self._cluster.replica
+        if catalogue.refuse_stranger(me.node_id, me.incarnation) or replica is None or not replica.counting:
+            return False  # this node is replaying old metadata, perhaps from that very peer
+        again = self._confirmed.get(node_id)
+        if again and again.incarnation == incarnation and again.admitted_at_version > catalogue.catalogue_version:
+            return False
+        # Lower feature levels kept no record of removals, but the first nodes are known.
+        return node_id in catalogue.removed_nodes or any(one.node_id == node_id for one in catalogue.founding.nodes)
+
+    def ask_members(self, node_id: int) -> None:
+        """Find out whether it was added again, in time for its next attempt."""
+        for peer in filter(self._liveness.is_alive, self._liveness.peers):
+            self._send(peer, Forwarded(is_member=node_id))
+
+    def on_message(self, sender: int, message: Forwarded) -> None:
+        """Take a peer's question or answer."""
+        if (known := self._catalogue.nodes.get(message.is_member)) is not None:
+            self._send(sender, Forwarded(member=known.descriptor().SerializeToString()))
+        elif message.member:
+            with suppress(DecodeError):
+                node = NodeDescriptor.FromString(message.member)
+                newest = node.admitted_at_version >= self._confirmed.get(node.node_id, node).admitted_at_version
+                if newest and node.node_id != sender:
+                    self._confirmed[node.node_id] = node

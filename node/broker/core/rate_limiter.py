@@ -1,0 +1,133 @@
+"""Token buckets for users' quotas on one node.
+
+A request is charged when it arrives, and waits until what was charged before it is paid off. So a user's connections
+take turns, and a batch that is larger than the quota still gets through. Fetched bytes are charged once they are known.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from typing import Final
+
+from quorumlog.node.clock import Clock
+from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.quotas import ANONYMOUS, DEFAULT_USER, RATES, REQUESTS
+
+BURST_SECONDS: Final = 1.0
+"""An idle user saves up this much of each rate."""
+RETRY_SECONDS_MAX: Final = 5.0
+"""The longest wait that a client is told, so that it soon notices a raised quota."""
+IDLE_USERS_MAX: Final = 10_000
+
+
+@dataclass(slots=True)
+class _Bucket:
+    rate: int = 0
+    changes: int = 0
+    refilled_at: float = 0.0
+    charged: int = 0
+    paid: float = 0.0
+
+
+class UserLimiter:
+    """One user's buckets. A `kind` is one of `RATES`; every request also counts toward `REQUESTS`."""
+
+    def __init__(self, user: str, catalogue: CatalogueState, clock: Clock) -> None:
+        self.throttled: Counter[str] = Counter()
+        """How often each quota has held something back."""
+        self._user = user
+        self._catalogue = catalogue
+        self._clock = clock
+        self._buckets = {kind: _Bucket() for kind in RATES}
+
+    def _refilled(self, kind: str) -> _Bucket:
+        """A change of the quotas fills the buckets, so that no debt outlasts the quota that caused it."""
+        bucket, now, quotas = self._buckets[kind], self._clock.now(), self._catalogue.quotas
+        rate = quotas.rate(self._user, kind)
+        limited = rate and bucket.changes == quotas.changes
+        full = bucket.charged + rate * BURST_SECONDS
+        bucket.paid = min(full, bucket.paid + (now - bucket.refilled_at) * rate) if limited else full
+        bucket.rate, bucket.changes, bucket.refilled_at = rate, quotas.changes, now
+        return bucket
+
+    def debt_seconds(self, kind: str, charged: int | None = None) -> float:
+        """The time until one bucket has paid off everything, or the first `charged` units."""
+        bucket = self._refilled(kind)
+        debt = (bucket.charged if charged is None else charged) - bucket.paid
+        return debt / bucket.rate if bucket.rate and debt > 0 else 0.0
+
+    def delay(self, kind: str) -> float:
+        """The seconds that a request would have to wait now."""
+        return self.debt_seconds(self._tightest(kind))
+
+    def _tightest(self, kind: str) -> str:
+        return max(kind, REQUESTS, key=self.debt_seconds)
+
+    def cap(self, kind: str, size_bytes: int) -> int:
+        """Limit the size of a response, so that the pause after it is short."""
+        return min(size_bytes, self._catalogue.quotas.rate(self._user, kind) or size_bytes)
+
+    def charge(self, kind: str, amount: int) -> None:
+        """Take from one bucket."""
+        self._refilled(kind).charged += amount
+
+    def enqueue(self, kind: str, size_bytes: int = 0) -> Ticket | None:
+        """Charge a request. None if it may run at once."""
+        own, requests, ticket = self._refilled(kind), self._refilled(REQUESTS), None
+        if own.charged > own.paid or requests.charged > requests.paid:
+            self.throttled[self._tightest(kind)] += 1
+            ticket = Ticket(self, kind, own.charged, requests.charged)
+        own.charged += size_bytes
+        requests.charged += 1
+        return ticket
+
+    def refusal(self, kind: str, retry_seconds: float) -> pb.Error:
+        """The error for a request that would have to wait too long."""
+        kind = self._tightest(kind)
+        self.throttled[kind] += 1
+        return make_error(
+            pb.THROTTLED,
+            f"user {self._user!r} is over its quota of {self._buckets[kind].rate} {kind.replace('_', ' ')} per second",
+            hint="slow down, or raise it: quorumlog quota set",
+            retry_after_ms=1 + int(1000 * min(max(retry_seconds, 0), RETRY_SECONDS_MAX)),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Ticket:
+    """A request's place in line."""
+
+    limiter: UserLimiter
+    kind: str
+    charged_before: int
+    requests_before: int
+
+    def seconds_left(self) -> float:
+        """0 once it may run. Ask again now and then: the quota may change."""
+        debt_seconds = self.limiter.debt_seconds
+        return max(debt_seconds(self.kind, self.charged_before), debt_seconds(REQUESTS, self.requests_before))
+
+
+class RateLimiter:
+    """The buckets of all users, shared by all listeners."""
+
+    def __init__(self, catalogue: CatalogueState, clock: Clock) -> None:
+        self.users: dict[str, UserLimiter] = {}
+        self._catalogue = catalogue
+        self._clock = clock
+        self._prune_at = IDLE_USERS_MAX
+
+    def of(self, principal: str | None) -> UserLimiter | None:
+        """None if no quota applies."""
+        quotas, user = self._catalogue.quotas.users, principal or ANONYMOUS
+        if user not in quotas and DEFAULT_USER not in quotas:
+            return None
+        if user not in self.users:
+            if len(self.users) >= self._prune_at:
+                self.users = {name: one for name, one in self.users.items() if any(map(one.debt_seconds, RATES))}
+                self._prune_at = len(self.users) + IDLE_USERS_MAX
+            self.users[user] = UserLimiter(user, self._catalogue, self._clock)
+        return self.users[user]
