@@ -50,6 +50,12 @@ class Layout:
         free = (one for one, node in self._nodes.items() if node.fit and one not in chosen and one not in barred)
         return min(free, key=key, default=None)
 
+    def on_used_hosts(self, number: int, draining: Collection[int]) -> set[int]:
+        """Return the nodes whose host keeps a replica of a partition; none if there is no other host to use."""
+        hosts = {one: node.host_key for one, node in self._nodes.items() if one not in draining}
+        used = {hosts.get(one) for one in self.sets[number]}
+        return set() if used.issuperset(hosts.values()) else {one for one, host in hosts.items() if host in used}
+
     def add(self, number: int, barred: Collection[int] = ()) -> bool:
         """Give a partition one more replica, not on a node `barred`. False when there is no room."""
         target = self.best(self._topics[number], self.sets[number], barred)

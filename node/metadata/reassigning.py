@@ -336,7 +336,7 @@ def heal(
             # It needs a copy more, not one in the place of another: of two voters neither may lose its disk.
             plan.filled_first.add(partition.group_id)
         else:
-            _empty(layout, number, partition, catalogue, emptied, wanted)
+            _empty(layout, number, partition, catalogue, emptied, unfit, wanted)
             if partition.in_doubt:
                 _make_way(layout, number, topic, set(emptied).intersection(unfit))
         # A group gets rid of lost voters before it waits for new ones, unless that might cost it copies elsewhere.
@@ -364,6 +364,7 @@ def _empty(
     partition: Partition,
     catalogue: CatalogueState,
     emptied: Collection[int],
+    unfit: Collection[int],
     wanted: int,
 ) -> None:
     for node_id in partition.replicas:
@@ -372,7 +373,9 @@ def _empty(
         if len(layout.sets[number]) > wanted:
             layout.drop(number, node_id)
         else:
-            layout.evict(number, node_id, _barred(catalogue, partition))
+            # An intact replica can wait for a node on the right host to come back.
+            shared = layout.on_used_hosts(number, emptied) if node_id not in unfit else ()
+            layout.evict(number, node_id, {*_barred(catalogue, partition), *shared})
 
 
 def _make_way(layout: Layout, number: int, topic: Topic, gone: Collection[int]) -> None:

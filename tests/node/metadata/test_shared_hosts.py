@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from quorumlog.node.broker.health.placement_findings import placement_findings
 from quorumlog.node.metadata import decisions, reassigning
 from quorumlog.proto import internal_pb2
-from tests.node.metadata.founded import NOW_MS, Cluster, descriptor, good
+from tests.node.metadata.founded import NOW_MS, Cluster, bad, descriptor, good
 from tests.node.metadata.test_reassigning import carry_out, heal, settle
 
 
@@ -68,3 +68,13 @@ def test_replicas_on_one_machine_are_reported_until_they_are_balanced():
     assert "reassign --balance" in finding.fix
     carry_out(cluster, reassigning.balance(cluster.catalogue))
     assert not list(placement_findings(cluster.catalogue, lambda _: True))
+
+
+def test_a_drain_waits_for_the_node_that_keeps_replicas_apart():
+    cluster = cluster_on("aabbcc", 6)
+    assert "nodes 6 are down" in bad(reassigning.drain(cluster.catalogue, 5, unfit=[6])).message
+    good(cluster.drain(5))
+    assert not reassigning.heal(cluster.catalogue, [6]).groups
+    assert reassigning.heal(cluster.catalogue, [5, 6]).groups, "the copies of a dead machine are replaced anywhere"
+    run_controller(cluster)
+    assert_spread(cluster.catalogue)
