@@ -15,11 +15,13 @@ UNIT = DEPLOY / "systemd/quorumlog.service"
 SETTINGS = dict(line.split("=", 1) for line in UNIT.read_text().splitlines() if line[:1].isalpha())
 
 
-@pytest.mark.checks("linted: systemd-analyze verify, and security (exposure at most 2.0)", "systemd/quorumlog.service")
+@pytest.mark.checks("linted: systemd-analyze verify, and security (exposure at most 2.0)", "systemd/*.service")
 def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path) -> None:
-    (unit := tmp_path / UNIT.name).write_text(UNIT.read_text().replace(image.PREFIX, sys.prefix))
-    run("systemd-analyze", "verify", "--recursive-errors=no", unit)
-    run("systemd-analyze", "security", "--offline=yes", "--threshold=20", unit)
+    for source in UNIT.parent.glob("*.service"):
+        unit = tmp_path / source.name.replace("@", "@4")
+        unit.write_text(source.read_text().replace(image.PREFIX, sys.prefix))
+        run("systemd-analyze", "verify", "--recursive-errors=no", unit)
+        run("systemd-analyze", "security", "--offline=yes", "--threshold=20", unit)
 
 
 @pytest.mark.checks("run: ExecStart with a NOTIFY_SOCKET", "systemd/quorumlog.service", "systemd/node.toml")

@@ -112,7 +112,7 @@ class Amqp(Driver):
     def stored(self) -> int:
         with pika.BlockingConnection(self._parameters(0)) as connection:
             channel = connection.channel()
-            return sum(channel.queue_declare(queue, passive=True).method.message_count for queue in self._queues)
+            return sum(channel.queue_declare(queue, passive=True).method.message_count or 0 for queue in self._queues)
 
     def produce(self, feed: Feed) -> None:
         asyncio.run(self._produce(feed, self.leaders()))
