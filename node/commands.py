@@ -20,6 +20,7 @@ from quorumlog.node.config.settings import FIELDS, ConfigError, NodeConfig
 from quorumlog.node.config.sources import load_config, misspelt_in
 from quorumlog.node.dev import DevCluster
 from quorumlog.node.errors import NodeError
+from quorumlog.node.listeners.http.console.launcher import check_installed
 from quorumlog.node.runtime.pidfile import pid_file
 from quorumlog.node.runtime.systemd import Notifier
 from quorumlog.proto.paths import user_path
@@ -77,6 +78,9 @@ def dev(parser: argparse.ArgumentParser) -> None:
         "that is taken or --port is given)",
     )
     parser.add_argument("--amqp-port", type=int, help="AMQP port of the first node (default 5672); like --kafka-port")
+    parser.add_argument(
+        "--console-port", type=int, help="web console port of the first node (default 7370); like --kafka-port"
+    )
     parser.set_defaults(run=run_dev)
 
 
@@ -109,6 +113,7 @@ def _load(arguments: argparse.Namespace, verb: str) -> NodeConfig:
     loaded = load_config(arguments.config, os.environ)
     if not arguments.insecure:
         loaded.check_private()
+    check_installed(loaded)
     return loaded
 
 
@@ -206,8 +211,9 @@ def run_dev(arguments: argparse.Namespace) -> int:
     if arguments.nodes is not None and not 1 <= arguments.nodes <= 9:
         print(f"quorumlog dev: --nodes {arguments.nodes} is not between 1 and 9", file=sys.stderr)
         return 2
-    ports = arguments.kafka_port, arguments.amqp_port
-    for flag, port in zip(("--port", "--kafka-port", "--amqp-port"), (arguments.port, *ports), strict=True):
+    ports = arguments.kafka_port, arguments.amqp_port, arguments.console_port
+    flags = "--port", "--kafka-port", "--amqp-port", "--console-port"
+    for flag, port in zip(flags, (arguments.port, *ports), strict=True):
         if port is not None and not 0 <= port <= 65_000:
             print(f"quorumlog dev: {flag} {port} is not between 0 and 65000", file=sys.stderr)
             return 2

@@ -18,8 +18,9 @@ from typing import Final
 from quorumlog.node.clock import Clock, SystemClock
 from quorumlog.node.config.settings import USUAL_MEMORY_BYTES, split_address
 from quorumlog.node.config.sources import load_config
-from quorumlog.node.dev_ports import PROTOCOLS, choose_ports, with_ports
+from quorumlog.node.dev_ports import LISTENERS, PROTOCOLS, choose_ports, with_ports
 from quorumlog.node.errors import NodeError
+from quorumlog.node.listeners.http.console.options import INSTALL_HINT, is_installed
 from quorumlog.node.runtime.pidfile import serving_pid
 from quorumlog.proto.text import read_text
 
@@ -130,12 +131,13 @@ class DevCluster:
         advise: Callable[[str], None],
         kafka_port: int | None = None,
         amqp_port: int | None = None,
+        console_port: int | None = None,
     ) -> None:
         self._say = say
         self._advise = advise
         self._clock: Clock = SystemClock()
         self._temporary = data is None
-        self._first_ports = {"kafka": kafka_port, "amqp": amqp_port}
+        self._first_ports = {"kafka": kafka_port, "amqp": amqp_port, "console": console_port}
         self._usual_ports = port is None
         self._addresses: dict[str, list[str]] = {}
         """Of the listeners that the cluster's feature level allows."""
@@ -167,6 +169,7 @@ class DevCluster:
             reserved = {_port_of(one) for node in self._nodes for one in (node.client_address, node.peer_address)}
             for listener in PROTOCOLS:
                 reserved.update(self._choose_ports(listener, reserved))
+            self._choose_console_ports(reserved)
             self._write_configs()
             for node in self._nodes:
                 node.start()
@@ -179,12 +182,17 @@ class DevCluster:
                         self._say(f"{listener} {','.join(addresses)}")
                     else:
                         self._advise(self._why_off(listener))
+                if console := self._console_url(members):
+                    self._say(f"console {console}")
                 self._say(f"ready {','.join(node.client_address for node in self._nodes if node.node_id in members)}")
                 self._advise_of_changes(members)
                 if self._temporary:
                     self._advise(f"Ctrl-C stops the cluster and deletes its data in {self._data}; --data DIR keeps it")
                 else:
                     self._advise(f"Ctrl-C stops the cluster; its data stays in {self._data}")
+                if not console:
+                    step = f"restart with --console-port {LISTENERS['console'][1]}" if is_installed() else INSTALL_HINT
+                    self._advise(f"the web console is off: {step}")
                 await self._watch(stopping)
         finally:
             await self._stop()
@@ -192,7 +200,7 @@ class DevCluster:
 
     def _choose_ports(self, listener: str, reserved: set[int]) -> list[int]:
         """Unlike the gRPC ports, these may change between runs. Raises DevFailed."""
-        (name, usual), asked, setting = PROTOCOLS[listener], self._first_ports[listener], f"{listener}_address"
+        (name, usual), asked, setting = LISTENERS[listener], self._first_ports[listener], f"{listener}_address"
         saved = {node: getattr(load_config(node.config, {}), setting) for node in self._nodes if node.config.exists()}
         if saved and asked is None:
             # Addresses set by hand stay. So does a file of release 0.1, which could not read the new settings.
@@ -211,6 +219,22 @@ class DevCluster:
             if saved.get(node) != f"localhost:{port}":
                 node.new_ports[listener] = port
         return ports
+
+    def _choose_console_ports(self, reserved: set[int]) -> None:
+        """Without its extra the console is off, also in a folder that had one. Raises DevFailed."""
+        if is_installed():
+            self._choose_ports("console", reserved)
+        elif self._first_ports["console"] is not None:
+            raise DevFailed(f"--console-port is given, but the console is not installed: {INSTALL_HINT}")
+        else:
+            for node in self._nodes:
+                if node.config.exists() and load_config(node.config, {}).console_address.startswith("localhost:"):
+                    node.new_ports["console"] = 0
+
+    def _console_url(self, members: set[int]) -> str:
+        """That of the first member that has a console; empty if none has."""
+        addresses = (load_config(node.config, {}).console_address for node in self._nodes if node.node_id in members)
+        return next((f"http://{one.replace('localhost:', '127.0.0.1:')}" for one in addresses if one), "")
 
     def _why_off(self, listener: str) -> str:
         """Name the steps that a folder of release 0.1 still needs."""

@@ -1,4 +1,4 @@
-"""Chooses the Kafka and AMQP ports of `quorumlog dev`, and writes them into a node.toml."""
+"""Chooses the Kafka, AMQP and console ports of `quorumlog dev`, and writes them into a node.toml."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from quorumlog.node.net.binding import bind
 
 PROTOCOLS: Final = {"kafka": ("Kafka", 9092), "amqp": ("AMQP", 5672)}
 """By listener: its name for people, and its usual port."""
+LISTENERS: Final = PROTOCOLS | {"console": ("the console", 7370)}
 SPARE_PORTS: Final = range(12_000, 32_000)
 """Below the ephemeral ports, so that a node that was killed finds its port free again."""
 
@@ -35,10 +36,10 @@ def choose_ports(preferred: Sequence[int], reserved: Collection[int]) -> list[in
 
 
 def with_ports(config: str, ports: Mapping[str, int]) -> str:
-    """Return the text of a node.toml with these ports, by listener."""
+    """Return the text of a node.toml with these ports, by listener. 0 turns one off."""
     for listener, port in ports.items():
         config = re.sub(rf"(?m)^[ \t]*{listener}_(address|advertised)\b.*\n?", "", config).rstrip("\n")
-        config += f'\n{listener}_address = "localhost:{port}"\n'
+        config += f'\n{listener}_address = "localhost:{port}"\n' if port else "\n"
         if listener == "kafka":
             config += f'kafka_advertised = "127.0.0.1:{port}"\n'
     return config

@@ -30,6 +30,7 @@ from quorumlog.node.errors import PortTaken, StorageFailed
 from quorumlog.node.listeners.amqp.connection import Connection as AmqpConnection
 from quorumlog.node.listeners.amqp.overdraft import Overdraft
 from quorumlog.node.listeners.grpc.servers import Servers
+from quorumlog.node.listeners.http.console.launcher import ConsoleLauncher
 from quorumlog.node.listeners.kafka.listener import listen_for_kafka
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.node.net.tcp import TcpListeners
@@ -104,6 +105,7 @@ class NodeServer:
         self._tcp = TcpListeners(
             self.api, config, self._transport, throttle, self._servers.memory, self._servers.connections_max
         )
+        self._console = ConsoleLauncher(config)
         self.telemetry = Telemetry(self, self._clock, None if self._rotation is None else self._rotation.time_left)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
@@ -150,6 +152,7 @@ class NodeServer:
         await listen_for_kafka(self._tcp)
         await self._tcp.listen("amqp", partial(AmqpConnection, self.api, config, self._clock, Overdraft(self.api.pool)))
         descriptor = self._describe(opened.identity.incarnation)
+        self._console.listen(descriptor.client_address)
         self._handshake = Handshake(descriptor, self._session_id, opened.lineage)
         self._bootstrap = ClusterBootstrap(
             opened, descriptor, self._clock, self._transport, config, self._begin, lambda: self._opened is None
@@ -290,6 +293,7 @@ class NodeServer:
                 broker.pump()
         for task in self._tasks:
             task.cancel()
+        await self._console.stop()
         await self._tcp.stop()
         await self._servers.stop()
         if self._links is not None:

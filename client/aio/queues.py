@@ -173,7 +173,7 @@ class Queues:
             while (left := limit - len(records)) and (
                 rows := (await found.peek(partition, offset, left, deadline)).records
             ):
-                records += [_record(found.queue.topic, partition, row) for row in rows]
+                records += [record_of(found.queue.topic, partition, row) for row in rows]
                 offset = rows[-1].offset + 1
         return records
 
@@ -227,7 +227,8 @@ def _deadline(timeout: Timeout) -> Deadline:
     return Deadline(durations.limit("timeout", timeout))
 
 
-def _record(topic: str, partition: int, row: pb.Record) -> Record:
+def record_of(topic: str, partition: int, row: pb.Record) -> Record:
+    """Return a peeked message as a record."""
     key, value = row.key if row.HasField("key") else None, row.value if row.HasField("value") else None
     return Record(
         topic,

@@ -57,10 +57,15 @@ def _context(files: TlsFiles, certificates_required: bool) -> ssl.SSLContext:
     if certificates_required:
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=files.authorities.decode("ascii", "ignore"))
+    load_certificate(context, files)
+    return context
+
+
+def load_certificate(context: ssl.SSLContext, files: TlsFiles) -> None:
+    """Make the context present this certificate. Raises ssl.SSLError."""
     # `ssl` loads keys only from files, and those in the tls folder may have changed since they were validated.
     in_memory = hasattr(os, "memfd_create")
     with os.fdopen(os.memfd_create("tls"), "wb") if in_memory else tempfile.NamedTemporaryFile() as file:
         file.write(files.certificate + b"\n" + files.key)
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}" if in_memory else file.name)
-    return context

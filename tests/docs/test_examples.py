@@ -19,7 +19,7 @@ from quorumlog.testing.cluster import DevCluster
 from tests.docs.markdown import FENCE, ROOT, files
 
 # The first node's port in `quorumlog dev`, by the setting that holds the address.
-DEV_PORTS = {"client_address": 7070, "kafka_address": 9092, "amqp_address": 5672}
+DEV_PORTS = {"client_address": 7070, "kafka_address": 9092, "amqp_address": 5672, "console_address": 7370}
 END_OF_BLOCK = "--- end of block ---"
 
 

@@ -47,7 +47,7 @@ class Dev:
         assert line, f"it ended: {self.process.stderr.read() if self.process.stderr else ''}"
         return line.rstrip("\n")
 
-    def until_ready(self, nodes: int = 3) -> str:
+    def until_ready(self, nodes: int = 3, console: bool = True) -> str:
         """Read the lines of a start; returns the bootstrap addresses."""
         for number in range(1, nodes + 1):
             found = NODE_LINE.fullmatch(self.line())
@@ -58,6 +58,9 @@ class Dev:
         assert word == "kafka"
         word, self.amqp = self.line().split()
         assert word == "amqp"
+        if console:
+            word, self.console = self.line().split()
+            assert word == "console"
         ready = self.line()
         assert ready == "ready " + ",".join(address for _, address in self.nodes.values())
         return ready.removeprefix("ready ")

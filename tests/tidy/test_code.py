@@ -17,6 +17,7 @@ DIRECTIONS = {
     "proto": {"proto"},
     "raft": {"raft"},
     "node": {"node", "proto", "raft"},
+    "node/listeners/http/console": {"client", "node", "proto"},  # a process of its own, and a client of the nodes
     "client": {"client", "proto"},
     "chaos": {"chaos", "client", "proto"},
     "chaos/sim": {"chaos", "client", "node", "proto", "raft"},
@@ -46,6 +47,9 @@ THIRD_PARTY = {
     "greenlet": ("client/sync/greenlets.py",),
     "typing_extensions": ("client/records.py",),  # for type checkers only
     "uvloop": ("node/commands.py", "node/runtime/usage.py"),
+    "jinja2": ("node/listeners/http/console/rendering.py",),
+    "starlette": ("node/listeners/http/console/",),
+    "uvicorn": ("node/listeners/http/console/server.py",),
     "cronsim": ("node/scheduling/cron.py",),
     "pysyncobj": ("node/coordination/",),
     "opentelemetry": ("node/telemetry/", "client/aio/telemetry/"),
@@ -153,7 +157,7 @@ def imports(source: Source) -> Iterator[tuple[int, str]]:
 
 def directions(source: Source) -> set[str]:
     """What a module may import of this package: by its folder, or by a more exact one."""
-    return DIRECTIONS.get("/".join(source.name.split("/")[:2]), DIRECTIONS[source.folder])
+    return DIRECTIONS[max((folder for folder in DIRECTIONS if source.name.startswith(f"{folder}/")), key=len)]
 
 
 def part_of(module: str) -> str:

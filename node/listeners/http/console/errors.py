@@ -1,0 +1,46 @@
+"""Errors as HTTP responses."""
+
+from typing import Final
+
+from quorumlog import errors
+from quorumlog.errors import QuorumlogError
+
+
+class HttpError(QuorumlogError):
+    """A refusal by the console itself."""
+
+    def __init__(self, status: int, code: str, message: str, hint: str = "") -> None:
+        super().__init__(message, hint=hint, code=code)
+        self.status = status
+
+
+def invalid(message: str, hint: str = "") -> HttpError:
+    """Return the error for bad input."""
+    return HttpError(400, "INVALID_REQUEST", message, hint)
+
+
+_STATUSES: Final[dict[int, tuple[type[QuorumlogError], ...]]] = {
+    401: (errors.AuthenticationFailed,),
+    403: (errors.NotAuthorized,),
+    404: (errors.UnknownTopic, errors.UnknownPartition, errors.UnknownGroup, errors.UnknownQueue),
+    409: (errors.TopicExists, errors.QueueExists, errors.GroupNotEmpty, errors.QueueFull, errors.LimitExceeded),
+    413: (errors.RecordTooLarge,),
+    429: (errors.Throttled,),
+    503: (errors.Retriable, errors.Closed),
+}
+
+
+def status_of(error: QuorumlogError) -> int:
+    """Return the HTTP status."""
+    if isinstance(error, HttpError):
+        return error.status
+    if isinstance(error, errors.DeliveryFailed):
+        return 503 if error.outcome is errors.Outcome.UNKNOWN else status_of(error.batches[0].error)
+    if isinstance(error.__cause__, errors.Throttled):
+        return 429
+    return next((status for status, kinds in _STATUSES.items() if isinstance(error, kinds)), 400)
+
+
+def error_json(error: QuorumlogError) -> dict[str, object]:
+    """Return the body of the response."""
+    return {"error": {"code": error.code, "message": error.message, "hint": error.hint, "outcome": error.outcome.value}}

@@ -1,0 +1,133 @@
+"""Fetches, searches and produces records."""
+
+import asyncio
+import codecs
+from contextlib import suppress
+from typing import Final
+
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.offsets import list_offsets
+from quorumlog.cli.arguments import Position
+from quorumlog.cli.formats import record_fields
+from quorumlog.cli.group import lookup_for
+from quorumlog.cli.input_formats import exported_record
+from quorumlog.core.consumer.positions import Where, to_start
+from quorumlog.errors import TimedOut
+from quorumlog.node.listeners.http.console.accounts import TIMEOUT, Account
+from quorumlog.node.listeners.http.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
+from quorumlog.node.listeners.http.console.errors import invalid
+from quorumlog.node.listeners.http.console.search import BYTES_MAX, SECONDS_MAX, Filter, Search
+from quorumlog.records import Record, TopicPartition
+
+LIMIT_MAX: Final = 1000
+RESPONSE_BYTES: Final = 4 << 20
+PREVIEW_HEADERS: Final = 4
+PREVIEW_HEADER_BYTES: Final = 40
+
+searches = asyncio.Semaphore(2)
+"""Bounds the memory that records take in this process."""
+
+
+def record_json(record: Record, truncate: int | None) -> Json:
+    """Return a record as `consume --output json` does, or a preview with `truncate` bytes of key and value."""
+    if truncate is None:
+        return record_fields(record)
+    headers = record.headers[:PREVIEW_HEADERS]
+    preview = record._replace(
+        key=_cut(record.key, truncate),
+        value=_cut(record.value, truncate),
+        headers=tuple((name[:PREVIEW_HEADER_BYTES], _cut(value, PREVIEW_HEADER_BYTES)) for name, value in headers),
+    )
+    return record_fields(preview) | {"truncated": preview != record, "value_bytes": len(record.value or b"")}
+
+
+def _cut(data: bytes | None, size: int) -> bytes | None:
+    if data is None or len(data) <= size:
+        return data
+    with suppress(UnicodeDecodeError):  # text is cut between characters, so that it stays text
+        return codecs.getincrementaldecoder("utf-8")().decode(data[:size]).encode()
+    return data[:size]
+
+
+async def fetch(account: Account, arguments: Arguments, name: str) -> Json:
+    """Return matching records, and a cursor that continues after them."""
+    newest = arguments.text("from", "") == "newest"
+    start = arguments.position("from") if arguments.has("from") and not newest else Position("earliest")
+    key, header, text = (arguments.text(part, "") for part in ("key", "header", "text"))
+    limit, truncate = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS, arguments.number("truncate", 1)
+    starts, ends = await _ranges(account, arguments, name, start)
+    search = Search(starts, ends, Filter(key.encode(), header, text.casefold()), limit, newest=newest)
+    if search.pending:
+        async with account.searching, searches:
+            await _scan(account, name, search)
+    records, cursor = search.result(RESPONSE_BYTES if truncate is None else BYTES_MAX)
+    return {
+        "records": [record_json(record, truncate) for record in records],
+        "cursor": ",".join(f"{partition}:{offset}" for partition, offset in cursor.items()),
+        "more": any(offset < ends[partition] for partition, offset in cursor.items()),
+        "scanned": search.scanned,
+        "skipped": search.skipped,
+        "bound_reached": bool(search.pending),
+    }
+
+
+async def _ranges(
+    account: Account, arguments: Arguments, name: str, start: Position
+) -> tuple[dict[int, int], dict[int, int]]:
+    """Return where to start and to stop in each partition."""
+    cursor = {}
+    for entry in filter(None, arguments.text("cursor", "").split(",")):
+        number, _, offset = entry.partition(":")
+        cursor[whole_number("a cursor's partition", number)] = whole_number("a cursor's offset", offset, 0, OFFSET_MAX)
+    deadline = Deadline(TIMEOUT)
+    topic = await account.cluster.topic(name, TIMEOUT)
+    only = arguments.number("partition", 0, len(topic.leaders) - 1)
+
+    async def offsets(at: Where) -> dict[int, int]:
+        partitions = None if only is None else [only]
+        found = await list_offsets(account.cluster, topic, partitions, to_start("from", at), deadline)
+        return {partition: one.offset for partition, one in found.items()}
+
+    firsts, ends = await asyncio.gather(offsets("earliest" if cursor else lookup_for(start)), offsets("latest"))
+    return {number: max(first, cursor.get(number, start.offset or 0)) for number, first in firsts.items()}, ends
+
+
+async def _scan(account: Account, name: str, search: Search) -> None:
+    deadline = Deadline(SECONDS_MAX)
+    partitions = {name: {partition: search.positions[partition] for partition in search.pending}}
+    consumer = account.client.consumer(partitions=partitions, stop="latest", reset="earliest", prefetch_bytes=2 << 20)
+    async with consumer:
+        while search.pending and not search.exhausted and not deadline.passed:
+            if records := await consumer.poll(max_records=1000, timeout=0.1):
+                search.add(records)
+                if records[0].partition not in search.pending:
+                    consumer.pause(TopicPartition(name, records[0].partition))
+            else:  # transaction markers and compaction leave offsets without records
+                for place, offset in consumer.positions().items():
+                    search.advance(place.partition, offset)
+            await asyncio.sleep(0)
+    if search.pending and all(search.positions[number] == start for number, start in partitions[name].items()):
+        raise TimedOut(f"no records of {name} arrived within {SECONDS_MAX:g} s", hint="check the overview and quotas")
+
+
+async def produce(account: Account, arguments: Arguments, name: str) -> Json:
+    """Append one record, and return where it is."""
+    fields = dict(arguments.given) | {"partition": arguments.number("partition")}
+    if isinstance(headers := fields.get("headers"), dict):
+        fields["headers"] = [{"name": header, "value": value} for header, value in headers.items()]
+    try:
+        record = exported_record(1, fields)
+    except ValueError as error:
+        raise invalid(f"this is not a record: {error}", 'send {"value": "text"} or {"value_base64": "AAE="}') from None
+    await account.cluster.topic(name, TIMEOUT)  # it may have been deleted and created again
+    future = await account.producer.send(
+        name,
+        record.value,
+        key=record.key,
+        headers=record.headers,
+        partition=record.partition,
+        timestamp=record.timestamp,
+        timeout=TIMEOUT,
+    )
+    sent = await future
+    return {"topic": name, "partition": sent.partition, "offset": sent.offset}

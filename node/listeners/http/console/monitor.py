@@ -1,0 +1,109 @@
+"""One user's view of the cluster, sampled as `top` does, and only while somebody asks for it."""
+
+import asyncio
+import math
+from collections import deque
+from dataclasses import dataclass
+from typing import Final
+
+from quorumlog.aio.cluster import Cluster
+from quorumlog.cli.doctor.causes import Diagnosis
+from quorumlog.cli.doctor.examine import examine_with
+from quorumlog.cli.doctor.sample import Sample, sample_of
+from quorumlog.cli.top.history import History
+from quorumlog.cli.top.view import View
+from quorumlog.errors import NotAuthorized
+from quorumlog.util.clock import monotonic, wall_ms
+
+INTERVAL_SECONDS: Final = 1.5
+SECONDS_PER_REPLICA: Final = 0.005
+"""A node's status costs it time for each replica, so large nodes are asked less often."""
+WAIT_SECONDS: Final = 0.6
+"""A silent node delays a sample for seconds. After this long, the previous sample is shown instead."""
+STALE_SECONDS: Final = 30.0
+CHART_SECONDS: Final = 300
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A sample, and what `top` and `doctor` make of it."""
+
+    sample: Sample
+    view: View
+    diagnoses: list[Diagnosis]
+
+
+class Monitor:
+    """All pages of a user share its samples. `points` are for the charts."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._history = History()
+        self._latest: Snapshot | None = None
+        self._denied: NotAuthorized | None = None
+        self._due = -math.inf
+        self._sampling: asyncio.Task[None] | None = None
+        self.points: deque[dict[str, float | None]] = deque(maxlen=int(CHART_SECONDS / INTERVAL_SECONDS))
+
+    def invalidate(self) -> None:
+        """The user has changed something, and expects to see it."""
+        if self._denied is None:
+            self._due = -math.inf
+
+    async def snapshot(self) -> Snapshot:
+        """Return a recent snapshot. Raises NotAuthorized."""
+        if self._sampling is None and monotonic() >= self._due:
+            if self._latest is not None and monotonic() - self._latest.sample.at > STALE_SECONDS:
+                self._latest, self._history = None, History()
+            self._sampling = asyncio.create_task(self._sample())
+        if (sampling := self._sampling) is not None:
+            await asyncio.wait([sampling], timeout=None if self._latest is None else WAIT_SECONDS)
+            if sampling.done():
+                sampling.result()
+        if self._denied is not None:
+            raise self._denied.with_traceback(None)
+        assert self._latest is not None
+        return self._latest
+
+    async def view(self) -> View | None:
+        """Return the view, or None for a user who may not describe the cluster."""
+        try:
+            return (await self.snapshot()).view
+        except NotAuthorized:
+            return None
+
+    async def _sample(self) -> None:
+        at, time_ms = monotonic(), wall_ms()
+        try:
+            found = await examine_with(self._cluster, self._cluster.bootstrap, groups=True)
+        finally:
+            self._sampling = None
+        self._denied = next((error for error in found.failures.values() if isinstance(error, NotAuthorized)), None)
+        if self._denied is not None:
+            self._latest, self._due = None, at + STALE_SECONDS  # each refusal is a line in the audit log
+            return
+        replicas = max((len(answer.replicas) for answer in found.answers.values()), default=0)
+        self._due = at + min(STALE_SECONDS / 2, max(INTERVAL_SECONDS, replicas * SECONDS_PER_REPLICA))
+        sample = sample_of(found, at)
+        self._latest = Snapshot(sample, *self._history.add(sample))
+        self.points.append({"time_ms": time_ms, **_point(self._latest.view)})
+        while (self.points[0]["time_ms"] or 0) < time_ms - 1000 * CHART_SECONDS:
+            self.points.popleft()
+
+
+def _point(view: View) -> dict[str, float | None]:
+    traffic = view.traffic
+
+    def latency(share: float) -> float | None:
+        seconds = traffic.latency_seconds(share) if traffic else None
+        if traffic and seconds == math.inf:  # JSON has no infinity
+            return max((bound for bound in traffic.batches if bound < math.inf), default=None)
+        return seconds
+
+    return {
+        "records_per_second": traffic.records_per_second if traffic else None,
+        "bytes_per_second": traffic.bytes_per_second if traffic else None,
+        "latency_p50_seconds": latency(0.5),
+        "latency_p99_seconds": latency(0.99),
+        "lag": sum(group.lag for group in view.groups),
+    }

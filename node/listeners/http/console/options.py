@@ -1,0 +1,23 @@
+"""What a node tells its console process."""
+
+from dataclasses import dataclass
+from importlib.util import find_spec
+from typing import Final
+
+INSTALL_HINT: Final = "pip install '.[console]' in a clone of quorumlog"
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """`hosts` are the names that the Host header may have. `sockets` are inherited descriptors that already listen."""
+
+    node_id: int
+    bootstrap: str
+    tls: str | None
+    hosts: list[str]
+    sockets: list[int]
+
+
+def is_installed() -> bool:
+    """Whether the extra is there, without importing it."""
+    return all(find_spec(name) for name in ("jinja2", "starlette", "uvicorn"))

@@ -1,0 +1,92 @@
+// Sends forms to the JSON API, as their data attributes say. In the texts, {name} stands for a field.
+//   api                    method and URL
+//   body                   fixed fields, as JSON
+//   confirm, consequence   ask first
+//   preview                show the changes of a dry run in that question
+//   done                   what to say afterwards
+//   then                   or where to go; empty reloads
+import { $, api, element, notify } from "./common.js";
+
+const fill = (text, fields) => text.replace(/\{(\w+)\}/g, (whole, name) => fields[name] ?? whole);
+
+/** Enables the input that belongs to the chosen kind of position. */
+export function showPosition(select) {
+  for (const kind of ["offset", "time"]) select.form.elements[kind].disabled = select.value !== kind;
+}
+
+function parseHeader(line) {
+  const split = line.indexOf("=");
+  if (split < 1) throw new Error(`The header “${line}” is not name=value.`);
+  return { name: line.slice(0, split).trim(), value: line.slice(split + 1) };
+}
+
+export function fieldsOf(form, submitter) {
+  const { offset, time, ...given } = Object.fromEntries(new FormData(form, submitter));
+  const fields = JSON.parse(form.dataset.body ?? "{}");
+  for (const [name, value] of Object.entries(given)) {
+    const [object, key] = name.split(":");
+    if (key) (fields[object] ??= {})[key] = value.trim() || null;
+    else if (name === "headers") fields.headers = value.split(/\r?\n/).filter((line) => line.trim()).map(parseHeader);
+    else if (value || name === "value") fields[name] = value;
+  }
+  if (offset || time) fields[$("[data-position]", form).name] = offset ?? `@${new Date(time).toISOString()}`;
+  return fields;
+}
+
+function table(changes) {
+  const row = (tag, cells) => element("tr", "", ...cells.map((cell) => element(tag, "", String(cell ?? "–"))));
+  const titles = Object.keys(changes[0]).map((name) => name[0].toUpperCase() + name.slice(1).replace("_", " "));
+  const rows = changes.map((change) => row("td", Object.values(change)));
+  return element("table", "", element("thead", "", row("th", titles)), element("tbody", "", ...rows));
+}
+
+function ask(question, consequence, changes = []) {
+  const dialog = $("#confirm");
+  $("#question").textContent = question;
+  $("#consequence").textContent = consequence;
+  $("#preview").replaceChildren(...(changes.length ? [table(changes)] : []));
+  dialog.returnValue = "";
+  dialog.showModal();
+  return new Promise((resolve) => (dialog.onclose = () => resolve(dialog.returnValue === "yes")));
+}
+
+function toast(text, tone) {
+  const notice = element("p", `notice ${tone}`, text);
+  $("#toast").replaceChildren(notice);
+  setTimeout(() => notice.remove(), tone === "bad" ? 20000 : 6000);
+}
+
+async function submit(form, submitter) {
+  const { confirm, consequence, preview, done, then } = form.dataset;
+  const [method, url] = form.dataset.api.split(" ");
+  const fields = fieldsOf(form, submitter);
+  const plan = preview === undefined ? {} : await api(method, url, { ...fields, dry_run: true });
+  if (confirm && !(await ask(fill(confirm, fields), consequence, plan.changes))) return;
+  // A reset applies the offsets that were shown, even if the log has grown since.
+  const result = await api(method, url, { ...fields, offsets: plan.offsets });
+  if (then === "") return location.reload();
+  if (then) return location.assign(fill(then, result));
+  form.closest("dialog")?.close();
+  toast(fill(done, result), "good");
+  document.dispatchEvent(new Event("changed"));
+}
+
+document.addEventListener("submit", async (event) => {
+  const form = event.target;
+  if (!form.dataset.api) return;
+  event.preventDefault();
+  if (form.hasAttribute("aria-busy")) return;
+  const notice = $(".notice", form);
+  form.setAttribute("aria-busy", "true");
+  try {
+    if (notice) notify(notice);
+    await submit(form, event.submitter);
+  } catch (error) {
+    if (notice && form.checkVisibility()) notify(notice, error.message);
+    else toast(error.message, "bad");
+  } finally {
+    form.removeAttribute("aria-busy");
+  }
+});
+
+document.addEventListener("change", ({ target }) => target.matches("[data-position]") && showPosition(target));

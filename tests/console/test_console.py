@@ -1,0 +1,301 @@
+"""The console of a real cluster, through its API and in a browser. The last two tests change the cluster for good."""
+
+import os
+import random
+import signal
+from contextlib import closing, suppress
+from pathlib import Path
+from urllib.parse import quote
+
+import confluent_kafka as ck
+import pika
+import pytest
+
+import quorumlog
+from quorumlog.testing.cluster import DevCluster
+from tests.console.web import HTML, Http, chromium, console_address
+from tests.integration.cluster import eventually
+from tests.integration.test_dev import runs
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with DevCluster(3, random.Random()) as cluster:
+        yield cluster
+        for node in cluster.nodes.values():  # a controlled shutdown would wait for the node that is gone
+            if runs(node.pid):
+                cluster.kill(node.node_id)
+        assert "Traceback" not in (log := cluster.nodes[1].config.with_name("node.log").read_text()), log
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with quorumlog.connect(cluster.bootstrap) as client:
+        yield client
+
+
+@pytest.fixture
+def http(cluster):
+    return Http(console_address(cluster, 1))
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture
+def visit(browser, http):
+    yield lambda path: browser.driver.get(f"http://{http.address}{path}")
+    assert browser.errors() == []
+
+
+def values(answer):
+    return [record["value"] for record in answer["records"]]
+
+
+def children(pid):
+    found = []
+    for path in Path("/proc").glob("[0-9]*/status"):
+        with suppress(OSError):
+            found += [int(path.parent.name)] * (f"PPid:\t{pid}\n" in path.read_text())
+    return found
+
+
+def test_create_tail_configure_and_delete_a_topic(browser, visit, client):
+    visit("/topics")
+    browser.click("button", "Create topic")
+    browser.fill("#create", partitions="3", name="a b\n")
+    browser.find("#create .notice", "use only a-z")
+    browser.fill("#create", name="orders\n")
+    browser.find(".empty", "No messages found")
+    assert len(client.topics.describe("orders").partitions) == 3
+
+    browser.click("#tail")
+    with client.producer() as producer:
+        producer.send("orders", '{"id":12345678901234567890,"pad":"%s end"}' % ("é" * 300))
+    browser.click("summary", "12345")
+    assert '\n  "id": 12345678901234567890,' in browser.find("pre", "é end").text
+    browser.click("button", "Hex")
+    browser.find("pre", "7b 22 69 64")
+
+    browser.click("button", "Send message")
+    browser.fill("#send", key="k", value="typed", headers="a=b=c")
+    browser.click("#send .primary")
+    browser.find("summary", "typed")
+    browser.fill("#search", **{"from": "An offset"}, offset="0", header="a=b=c\n")
+    browser.find("#progress", "1 shown · 2 read")
+
+    visit("/topics/orders/settings")
+    browser.click("button", "Delete topic")
+    browser.click("#confirm button", "Cancel")
+    browser.fill("main", **{"configs:retention.ms": "1h\n"})
+    browser.click("#confirm .primary")
+    browser.find(".badge", "changed")
+    assert client.topics.describe("orders").configs == {"retention.ms": "3600000"}
+    browser.click("button", "Delete topic")
+    browser.click("#confirm .primary")
+    browser.find("button", "Create topic")
+    eventually("it is gone", lambda: "orders" not in [topic.name for topic in client.topics.list()])
+
+
+def test_a_reset_applies_what_its_preview_showed(browser, visit, client, http):
+    client.topics.create("bills")
+    client.groups.reset("billing", "bills", to="earliest")
+    http("POST /api/topics/bills/records", {"value": "before"})
+    visit("/groups")
+    browser.click("td a", "billing")
+    browser.click("button", "Reset offsets")
+    browser.fill("#reset", to="The end")
+    browser.click("button", "Preview")
+    browser.find("#preview td")
+    assert browser.texts("#preview td") == ["0", "0", "1", "0"]
+    assert client.groups.describe("billing").offsets[0].offset == 0
+    http("POST /api/topics/bills/records", {"value": "after"})
+    browser.click("#confirm .primary")
+    browser.find("#toast", "are reset")
+    assert client.groups.describe("billing").offsets[0].offset == 1
+    assert "out of range" in str(http("POST /api/groups/billing/reset", {"topic": "bills", "to": 3}, 400))
+    http("DELETE /api/groups/billing")
+    http("GET /api/groups/billing", status=404)
+
+
+def test_inspect_and_redrive_a_dead_letter(browser, visit, client, http):
+    client.queues.create("emails")
+    http("POST /api/topics/emails/records", {"value": "welcome"})
+    with client.worker("emails") as worker:
+        next(worker).reject(HTML)
+        eventually("it is dead", lambda: client.queues.peek("emails.dead"))
+        visit("/queues")
+        browser.click("a.badge", "1")
+        browser.click("summary", HTML)
+        browser.find("pre", "welcome")
+        browser.click("button", "Redrive dead letters")
+        browser.click("#redrive .primary")
+        browser.find("#toast", "redriven: 1")
+        with next(worker) as job:
+            assert job.value == b"welcome"
+    http("POST /api/topics/emails/records", {"value": "unwanted"})
+    eventually("it is purged", lambda: http("POST /api/queues/emails/purge") == {"purged": 1})
+
+
+def test_html_in_records_and_names_stays_text(browser, visit, client, cluster, http):
+    client.topics.create("html")
+    http("POST /api/topics/html/records", {"key": HTML, "value": HTML + "\u202e", "headers": {HTML: HTML}})
+    with pika.BlockingConnection(pika.URLParameters(f"amqp://{cluster.amqp_addresses[0]}")) as connection:
+        channel = connection.channel()
+        channel.queue_declare(HTML, durable=True)
+        channel.queue_bind(HTML, "amq.topic", HTML, {HTML: HTML})
+
+    def shows(selector, text=HTML):
+        browser.find(selector, text)
+        assert browser.texts("main img, main script") == []
+
+    visit("/topics/html")
+    browser.click("summary", HTML)
+    shows("pre", HTML + "\\u202e")
+    shows("dd", f"{HTML}: {HTML}")
+    eventually("the binding is known", lambda: http("GET /api/amqp")["bindings"]["total"])
+    visit("/exchanges")
+    shows("td", f"{HTML}={HTML}")
+    visit(f"/topics?q={quote(HTML)}")
+    shows("h3")
+    settings = {"bootstrap.servers": cluster.kafka_bootstrap, "group.id": HTML, "client.id": HTML}
+    with closing(ck.Consumer(settings)) as consumer:
+        consumer.subscribe(["html"])
+        eventually("it has joined", lambda: consumer.poll(0.1) or consumer.assignment())
+        visit("/groups")
+        browser.click("td a", HTML)
+        shows("h1")
+        shows("td", "Kafka")
+        http(f"POST /api/groups/{quote(HTML, safe='')}/reset", {"topic": "html", "to": "end"}, 409)
+
+
+def test_fetching_pages_through_every_committed_record_once(client, http):
+    http("POST /api/topics", {"name": "wide", "partitions": 20, "configs": {"retention.ms": -1}})
+    with client.producer(transactional_id="writer") as producer:
+        with producer.transaction():
+            for n in range(100):
+                producer.send("wide", f"Größe {n}", key=str(n), partition=n % 20, timestamp=1.7e9 + n)
+        with suppress(KeyError), producer.transaction():
+            producer.send("wide", "aborted", partition=0).result()
+            raise KeyError
+    records = "GET /api/topics/wide/records"
+    eventually("all are committed", lambda: len(values(http(f"{records}?limit=200"))) == 100)
+    found, answer = [], {"more": True, "cursor": ""}
+    while answer["more"]:
+        answer = http(f"{records}?limit=30&cursor={answer['cursor']}")
+        found += values(answer)
+    assert found == [f"Größe {n}" for n in range(100)]
+    assert values(http(f"{records}?from=newest&limit=5")) == found[:-6:-1]
+    assert values(http(f"{records}?from=@1700000098")) == found[98:]
+    assert values(http(f"{records}?from=3&partition=1&limit=1")) == [found[61]]
+    assert values(http(f"{records}?key=7")) == [found[7]]
+    assert values(http(f"{records}?text={quote('GRÖSSE 42')}")) == [found[42]]
+    http("POST /api/topics/wide/records", {"value_base64": "/wA="})
+    (new,) = eventually("it follows", lambda: http(f"{records}?cursor={answer['cursor']}")["records"])
+    assert new["value_base64"] == "/wA="
+    assert http("GET /api/topics/wide/records?limit=1")["more"]
+
+
+def test_bad_requests_are_refused_with_their_cause(http):
+    http("POST /api/topics", {"name": "strict"})
+    records = "/api/topics/strict/records"
+    for request, body, status, cause in [
+        ("POST /api/topics", {"name": "strict"}, 409, "exists"),
+        ("POST /api/topics", {"name": 1}, 400, "string"),
+        ("POST /api/topics", {"name": "x", "partitions": 1 << 40}, 400, "whole number"),
+        ("POST /api/topics", '{"name": "\\ud800"}', 400, "not valid JSON"),
+        ("POST /api/topics", "[" * 100_000, 400, "not valid JSON"),
+        ("PATCH /api/topics/strict", {"configs": {"retention.ms": "soon"}}, 400, "soon"),
+        ("DELETE /api/topics/strict", {"dry_run": True}, 400, "dry_run"),
+        ("POST /api/nodes/1/drain", {"dry_run": "no"}, 400, "true or false"),
+        (f"POST {records}", {"key": "k"}, 400, "no value"),
+        (f"POST {records}", {"value_base64": "%"}, 400, "base64"),
+        (f"POST {records}", {"value": "x", "partition": 9}, 404, "partition"),
+        (f"POST {records}", {"value": "x", "timestamp_ms": (1 << 63) - 1}, 400, "timestamp"),
+        (f"POST {records}", {"value": "x" * (2 << 20)}, 413, "bytes"),
+        (f"GET {records}?from=yesterday", None, 400, "@TIME"),
+        (f"GET {records}?cursor=0", None, 400, "cursor"),
+        ("GET /api/topics/none/records", None, 404, "none"),
+        ("GET /api/none", None, 404, "/api/none"),
+    ]:
+        assert cause in http(request, body, status)["error"]["message"]
+    http(f"POST {records}", status=413, headers={"Content-Length": str(1 << 30)})
+    assert values(http(f"GET {records}")) == []
+    for encoding in ("utf-8-sig", "utf-16"):
+        http(f"POST {records}", '{"value":\r\n"é"}\r\n'.encode(encoding))
+    assert values(http(f"GET {records}")) == ["é", "é"]
+
+
+def test_other_sites_and_host_names_are_refused(http):
+    for headers, status in [
+        ({"Host": "rebound.example", "Origin": "http://rebound.example"}, 403),
+        ({"Origin": "http://127.0.0.1:1"}, 403),
+        ({"Origin": "null"}, 403),
+        ({"Sec-Fetch-Site": "same-site"}, 403),
+        ({"Content-Type": "text/plain"}, 415),
+        ({"Host": "localhost:1", "Origin": "http://localhost:1"}, 200),  # only this one creates it
+    ]:
+        http("POST /api/topics", {"name": "guarded"}, status, headers)
+        assert http.headers["Content-Security-Policy"].startswith("default-src 'none'; script-src 'self';")
+    http("GET /", status=403, headers={"Host": "rebound.example"})
+    http("GET /static/../app.py", status=404)
+
+
+def test_schedules_and_queue_details(client, http):
+    client.queues.create("reports")
+    client.schedules.put("nightly", "reports", "run", cron="0 3 * * *")
+    eventually("it is listed", lambda: "0 3 * * *" in http("GET /schedules"))
+    assert "reports.dead" in http("GET /queues/reports?tab=details")
+    http("DELETE /api/schedules/reports/nightly")
+    assert client.schedules.list("reports") == []
+
+
+def test_transfer_leadership_and_preview_a_drain(browser, visit, client, http):
+    client.topics.create("led")
+    visit("/topics/led/partitions")
+    before = client.topics.describe("led").partitions[0].leader_epoch
+    browser.click("button[name=to]")
+    browser.click("#confirm .primary")
+    browser.find("#toast", "leads now")
+    eventually("the term grows", lambda: http("GET /api/cluster?q=led")["partitions"]["items"][0]["term"] > before)
+    visit("/cluster")
+    browser.click("button", "Drain")
+    browser.find("#toast .bad", "node")  # three replicas need three nodes
+
+
+def test_the_console_process_follows_its_node_and_the_others_carry_on(browser, visit, cluster, http):
+    node, other = cluster.nodes[3].pid, Http(console_address(cluster, 3))
+    assert children(node) == []
+    assert len(other("GET /api/overview")["nodes"]) == 3
+    (first,) = children(node)
+    os.kill(first, signal.SIGKILL)
+    eventually(
+        "the node notices", lambda: "console exited" in cluster.nodes[3].config.with_name("node.log").read_text()
+    )
+    other("GET /")
+    (second,) = children(node)
+    visit("/")
+    browser.find(".chart", "Throughput")
+    cluster.kill(3)
+    eventually("its console ends", lambda: not runs(second))
+    browser.find(".finding", "node 3")
+    browser.find("td", "unreachable")
+    http("POST /api/topics", {"name": "later", "replicas": 2})
+
+
+def test_an_open_page_asks_for_a_login_once_permissions_are_on(browser, visit, client, http):
+    visit("/topics")
+    client.users.create("admin", "pass: wörd")
+    client.acls.enable("admin")
+    browser.fill(".login", user="admin", password="wrong\n")
+    browser.find(".notice", "wrong user name or password")
+    browser.fill(".login", password="pass: wörd\n")
+    browser.find("h1", "Topics")
+    http("GET /api/topics", status=401)
+    browser.click("button", "Log out")
+    browser.find(".login")

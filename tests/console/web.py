@@ -1,0 +1,111 @@
+"""An HTTP client and a headless Chromium for the console's tests."""
+
+import base64
+import http.client
+import json
+import os
+import shutil
+import tempfile
+import tomllib
+from contextlib import closing, contextmanager
+
+import pytest
+
+from tests.integration.cluster import eventually
+
+HTML = "<img src=x onerror=\"document.title='run'\"></td><script>document.title='run'</script>"
+
+
+def console_address(cluster, node_id):
+    return tomllib.loads(cluster.nodes[node_id].config.read_text())["console_address"].replace("localhost", "127.0.0.1")
+
+
+class Http:
+    def __init__(self, address, login=None, tls=None):
+        self.address, self.tls = address, tls
+        self.sent = {"Content-Type": "application/json"}
+        if login:
+            self.sent["Authorization"] = "Basic " + base64.b64encode(login.encode()).decode()
+
+    def __call__(self, request, body=None, status=200, headers=None):
+        """Send `METHOD PATH`, check the status unless it is None, and return the body."""
+        if self.tls:
+            connection = http.client.HTTPSConnection(self.address, timeout=60, context=self.tls)
+        else:
+            connection = http.client.HTTPConnection(self.address, timeout=60)
+        with closing(connection):
+            data = json.dumps(body) if isinstance(body, dict) else body
+            connection.request(*request.split(), data, self.sent | (headers or {}))
+            response = connection.getresponse()
+            text = response.read().decode()
+        self.status, self.headers = response.status, response.headers
+        assert status in (None, response.status), f"{request}: {response.status} {text[-1500:]}"
+        return json.loads(text) if response.headers["content-type"] == "application/json" else text
+
+
+class Browser:
+    def __init__(self, driver):
+        self.driver = driver
+
+    def find(self, selector, text=""):
+        """Wait for a visible element that contains the text."""
+        script = """return [...document.querySelectorAll(arguments[0])]
+            .find((one) => one.checkVisibility() && one.textContent.includes(arguments[1]))"""
+        return self._retry(
+            f"{selector} with {text!r} appears", lambda: self.driver.execute_script(script, selector, text)
+        )
+
+    def click(self, selector, text=""):
+        self._retry(f"{selector} is clicked", lambda: self.find(selector, text).click() or True)
+
+    def fill(self, within, **fields):
+        for name, value in fields.items():
+            field = self.find(f"{within} [name='{name}']")
+            if field.tag_name != "select":
+                field.clear()
+            field.send_keys(value)
+
+    def texts(self, selector):
+        script = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"
+        return self.driver.execute_script(script, selector)
+
+    def errors(self):
+        """Script errors and policy violations since the last call."""
+        return [
+            one for one in self.driver.get_log("browser") if one["level"] == "SEVERE" and one["source"] != "network"
+        ]
+
+    def _retry(self, what, step):
+        from selenium.common import WebDriverException
+
+        def attempt():
+            try:
+                return step()
+            except WebDriverException:  # the page is loading, or has replaced the element
+                return None
+
+        return eventually(what, attempt)
+
+
+@contextmanager
+def chromium():
+    """The installed browser, confined to 127.0.0.1. With both paths given, Selenium downloads nothing."""
+    binary, driver = shutil.which("chromium") or shutil.which("chromium-browser"), shutil.which("chromedriver")
+    if not (binary and driver):
+        reason = "chromium and chromedriver are not on PATH; on Debian: apt install chromium chromium-driver"
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
+    from selenium import webdriver
+
+    options = webdriver.ChromeOptions()
+    options.binary_location = binary
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
+        for flag in (
+            *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
+            *("--disable-background-networking", "--disable-component-update", "--no-proxy-server"),
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            *("--disable-dev-shm-usage", "--window-size=1280,900", f"--user-data-dir={profile}"),
+            *(["--no-sandbox"] if os.geteuid() == 0 else []),
+        ):
+            options.add_argument(flag)
+        with webdriver.Chrome(options, webdriver.ChromeService(driver)) as session:
+            yield Browser(session)
