@@ -65,9 +65,12 @@ class Completion:
         """Wake everybody, now that it is done. Not under a lock: a callback may wait for whoever wants that."""
         callbacks = self._callbacks
         callbacks.reverse()
-        with contextlib.suppress(IndexError):
-            while True:
-                _call(callbacks.pop())
+        while callbacks:
+            try:
+                callback = callbacks.pop()
+            except IndexError:  # `on_done` has taken it in another thread
+                return
+            _call(callback)
 
     def wait(self, timeout: Timeout, what: str) -> None:
         """Block this thread until it is done. A signal handler that raises (Ctrl-C) ends the wait.

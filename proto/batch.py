@@ -152,37 +152,28 @@ def check_crc(header: BatchHeader, payload: bytes) -> int:
     return crc32c(payload, crc32c(header.pack()))
 
 
-def seal(header: BatchHeader, payload: bytes) -> pb.RecordBatch:
-    """Return the batch as a client sends it, with its CRC. `payload` is compressed as the header says."""
-    return _message(header, payload, crc=check_crc(header, payload))
+def seal(header: BatchHeader, payload: bytes, into: pb.RecordBatch | None = None) -> pb.RecordBatch:
+    """Return the batch as a client sends it, with its CRC. `payload` is compressed as the header says.
+
+    `into` is a field of another message to fill, which saves copying the payload there.
+    """
+    return _fill(pb.RecordBatch() if into is None else into, header, payload, check_crc(header, payload))
 
 
-def _message(
-    header: BatchHeader,
-    payload: bytes,
-    *,
-    crc: int,
-    base_offset: int = 0,
-    leader_epoch: int = 0,
-    append_time_ms: int = 0,
-) -> pb.RecordBatch:
-    return pb.RecordBatch(
-        base_offset=base_offset,
-        leader_epoch=leader_epoch,
-        append_time_ms=append_time_ms,
-        crc=crc,
-        format=pb.BatchFormat.ValueType(header.format),
-        flags=header.flags,
-        compression=pb.Compression.ValueType(header.compression),
-        count=header.count,
-        last_offset_delta=header.last_offset_delta,
-        first_timestamp_ms=header.first_timestamp_ms,
-        max_timestamp_ms=header.max_timestamp_ms,
-        producer_id=header.producer_id,
-        producer_epoch=header.producer_epoch,
-        base_sequence=header.base_sequence,
-        payload=payload,
-    )
+def _fill(batch: pb.RecordBatch, header: BatchHeader, payload: bytes, crc: int) -> pb.RecordBatch:
+    batch.crc = crc
+    batch.format = pb.BatchFormat.ValueType(header.format)
+    batch.flags = header.flags
+    batch.compression = pb.Compression.ValueType(header.compression)
+    batch.count = header.count
+    batch.last_offset_delta = header.last_offset_delta
+    batch.first_timestamp_ms = header.first_timestamp_ms
+    batch.max_timestamp_ms = header.max_timestamp_ms
+    batch.producer_id = header.producer_id
+    batch.producer_epoch = header.producer_epoch
+    batch.base_sequence = header.base_sequence
+    batch.payload = payload
+    return batch
 
 
 def header_of(batch: pb.RecordBatch) -> BatchHeader:
@@ -233,14 +224,8 @@ def to_wire(
 ) -> pb.RecordBatch:
     """Return the batch as it is fetched: what was stored, what the leader stamped, and the CRC the client had set."""
     header, payload = unpack_stored(stored)
-    return _message(
-        header,
-        payload,
-        crc=crc,
-        base_offset=base_offset,
-        leader_epoch=leader_epoch,
-        append_time_ms=append_time_ms,
-    )
+    batch = pb.RecordBatch(base_offset=base_offset, leader_epoch=leader_epoch, append_time_ms=append_time_ms)
+    return _fill(batch, header, payload, crc)
 
 
 def check_batch(

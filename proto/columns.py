@@ -66,9 +66,8 @@ def encode_columns(
         if len(timestamps_ms) != count:
             raise ValueError(f"{len(timestamps_ms)} timestamps for {count} values")
         first = timestamps_ms[0] if count else 0
-        deltas = [timestamp - first for timestamp in timestamps_ms]
-        if any(deltas):
-            columns.timestamp_deltas_ms.extend(deltas)
+        if timestamps_ms.count(first) != count:
+            columns.timestamp_deltas_ms.extend([timestamp - first for timestamp in timestamps_ms])
     if headers:
         _encode_headers(columns, headers, count)
     return columns.SerializeToString()
@@ -177,8 +176,9 @@ def check_timestamps(columns: pb.Columns, first_timestamp_ms: int, max_timestamp
     """Raise BatchInvalid unless no timestamp is negative and the largest one is `max_timestamp_ms`."""
     earliest = latest = first_timestamp_ms
     if columns.timestamp_deltas_ms:
-        earliest += min(columns.timestamp_deltas_ms)
-        latest += max(columns.timestamp_deltas_ms)
+        deltas = columns.timestamp_deltas_ms[:]  # a slice is much faster than protobuf's iterator
+        earliest += min(deltas)
+        latest += max(deltas)
     if earliest < 0 or latest > _TIMESTAMP_MS_MAX:
         raise _invalid(f"timestamps from {earliest} to {latest} ms", "timestamps are ms since 1970, not negative")
     if latest != max_timestamp_ms:
@@ -194,7 +194,7 @@ def read_columns(columns: pb.Columns, first_timestamp_ms: int) -> RecordColumns:
     keys: list[bytes | None] = columns.keys[:] or [None] * count  # type: ignore[assignment]
     for position in _null_positions(columns.null_keys):
         keys[position] = None
-    timestamps_ms = [first_timestamp_ms + delta for delta in columns.timestamp_deltas_ms]
+    timestamps_ms = [first_timestamp_ms + delta for delta in columns.timestamp_deltas_ms[:]]
     headers: list[RecordHeaders] = [()] * count
     for row in columns.headers:
         headers[row.record] = tuple([(header.name, header.value or _empty_or_null(header)) for header in row.headers])

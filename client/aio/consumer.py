@@ -5,7 +5,7 @@ import contextlib
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
-from types import GeneratorType, TracebackType
+from types import TracebackType
 from typing import Any, Self
 
 from quorumlog.aio.cluster import Cluster, Deadline
@@ -23,6 +23,8 @@ from quorumlog.util.frames import AsyncLoopIterator, Loops
 from quorumlog.util.process import PROCESS
 
 Pausable = TopicPartition | Iterable[TopicPartition] | None
+# So many iterations of the event loop send a fetch, or take over its response.
+_FETCH_LOOP_ITERATIONS = 4
 
 
 class Consumer(Subscription, Typed[V, K]):
@@ -39,6 +41,8 @@ class Consumer(Subscription, Typed[V, K]):
         super().__init__(cluster, settings)
         self._chunk: Chunk | None = None
         self._records: Iterator[Record[Any, Any]] = iter(())
+        self._plain = type(self).take_record is Consumer.take_record
+        """Whether iteration may save the call of `take_record`, which telemetry overrides."""
         self._close_requested = False
         self._commit_in_doubt = False
         """Whether a transaction is committing its offsets, and the program has not heard the outcome."""
@@ -89,6 +93,7 @@ class Consumer(Subscription, Typed[V, K]):
         self._check_usable()
         self._cluster.pool.check_loop()
         self.hand_back()
+        await self._let_fetches_run()
         if self._stopping:
             await self._end()
             return None
@@ -127,6 +132,14 @@ class Consumer(Subscription, Typed[V, K]):
             if self._stop_requested():
                 await self._end()
                 return None
+            self._check_usable()
+
+    async def _let_fetches_run(self) -> None:
+        """A program that never awaits anything else would otherwise start no fetch until all buffers are empty."""
+        chunk = self._chunk
+        if chunk is not None and chunk.cursor.fetch_offset < chunk.cursor.high_watermark:
+            for _ in range(_FETCH_LOOP_ITERATIONS):
+                await asyncio.sleep(0)
             self._check_usable()
 
     async def _end(self) -> None:
@@ -168,16 +181,10 @@ class Consumer(Subscription, Typed[V, K]):
 
     def take_record(self) -> Record[V, K] | None:
         """Return the next record of the present chunk; None if another chunk is needed."""
-        try:
-            return next(self._records, None)
-        except BaseException:
-            # A signal handler may raise when `next` has the record and nobody else yet. Only then does the generator
-            # still wait to be asked for another one.
-            if isinstance(self._records, GeneratorType) and self._records.gi_frame is not None:
-                self._records = iter(())
-                assert self._chunk is not None, "the records are those of a chunk"
-                self._chunk.take_back()
-            raise
+        # Not `next()`: signal handlers run after a call, and one that raised there would lose the record.
+        for record in self._records:
+            return record
+        return None
 
     async def next_records(self, deadline: Deadline) -> bool:
         """Let `take_record` go on with another chunk; False at the end or at `deadline`."""
@@ -191,11 +198,12 @@ class Consumer(Subscription, Typed[V, K]):
         return self._iterate(self.__anext__, iterating=True)
 
     async def __anext__(self) -> Record[V, K]:
-        record = self.take_record()
-        while record is None:
+        if self._plain:
+            for ready in self._records:
+                return ready
+        while (record := self.take_record()) is None:
             if not await self.next_records(_NO_DEADLINE):
                 raise StopAsyncIteration
-            record = self.take_record()
         return record
 
     def batches(self) -> AsyncIterator[list[Record[V, K]]]:

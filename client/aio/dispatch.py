@@ -25,6 +25,9 @@ SLEEP_SECONDS = 60.0
 # get more time.
 STARVED_SECONDS = 0.05
 HELD_UP_SECONDS = 1.0
+# A pass visits every partition that has records. With many of them, a pause keeps the passes from taking all the CPU.
+PAUSE_PARTITIONS_MIN = 64
+PAUSE_SECONDS_PER_PARTITION = 25e-6
 
 
 class Dispatcher:
@@ -40,7 +43,9 @@ class Dispatcher:
         self._core = core
         self._loop = core.loop = asyncio.get_running_loop()
         self._streams: dict[str, ProduceStream] = {}
-        self._woken_at = math.inf
+        self.woken_at = math.inf
+        """Since when the loop has been asked to look for what can be sent; infinite if it has not."""
+        self._paused_until = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._asleep = asleep()
@@ -57,21 +62,21 @@ class Dispatcher:
     def wake(self) -> None:
         """Look soon for what can be sent. Safe to call from any thread; cheap when called again before that has
         happened."""
-        if self._woken_at < math.inf or self._stopped:
+        if self.woken_at < math.inf or self._stopped:
             return
-        self._woken_at = monotonic()
+        self.woken_at = monotonic()
         try:
             if asyncio._get_running_loop() is self._loop:
-                self._loop.call_soon(self._pump)
+                self._loop.call_soon(self._on_wake)
             elif not self._loop.is_closed():
-                self._loop.call_soon_threadsafe(self._pump)
+                self._loop.call_soon_threadsafe(self._on_wake)
         except BaseException:
-            self._woken_at = math.inf  # a signal handler has raised, and the loop may know nothing
+            self.woken_at = math.inf  # a signal handler has raised, and the loop may know nothing
             raise
 
     def starved(self, now: float) -> bool:
         """Whether the loop has not come to look for what can be sent: perhaps nothing in the program waits for it."""
-        return now - self._woken_at > STARVED_SECONDS
+        return now - self.woken_at > STARVED_SECONDS
 
     async def room(self, seen: int) -> None:
         """Wait until something has happened that may let a refused record into the buffer, counted from when `progress`
@@ -100,10 +105,16 @@ class Dispatcher:
 
     # -- sending
 
+    def _on_wake(self) -> None:
+        if (pause := self._paused_until - monotonic()) > 0:
+            self._loop.call_later(pause, self._pump)
+        else:
+            self._pump()
+
     def _pump(self) -> None:
         now = monotonic()
-        late = now - min(self._woken_at, self._timer_at)
-        self._woken_at = math.inf
+        late = now - min(self.woken_at, self._timer_at)
+        self.woken_at = math.inf
         if self._stopped:
             return
         core = self._core
@@ -115,14 +126,16 @@ class Dispatcher:
             core.slept(slept)
         if core.expire(now):
             self.made_room()
-        for stream in list(self._streams.values()):
+        for stream in self._streams.values():
+            if stream.stalled(now, STALLED_SECONDS) and _idle(self._checker):
+                self._checker = asyncio.ensure_future(self._check_stalled())
             stream.expire(now)
-        if _idle(self._checker) and any(s.stalled(now, STALLED_SECONDS) for s in self._streams.values()):
-            self._checker = asyncio.ensure_future(self._check_stalled())
         for address, attempts in core.poll(now, self._leader_of):
             self._stream(address).send(attempts)
         if self._leaderless and _idle(self._refresher):
             self._refresher = asyncio.ensure_future(self._find_leaders())
+        if (partitions := core.busy_partitions) >= PAUSE_PARTITIONS_MIN:
+            self._paused_until = now + min(partitions * PAUSE_SECONDS_PER_PARTITION, STARVED_SECONDS / 2)
         self._arm(now)
 
     def _held_up(self, seconds: float) -> None:
@@ -138,7 +151,7 @@ class Dispatcher:
         if self._streams and self._core.unsettled:
             look_at = now + STALLED_SECONDS / 2  # for streams that are late
             at = look_at if at is None else min(at, look_at)
-        if at is None or self._timer_at <= at:
+        if at is None or self._timer_at <= (at := max(at, self._paused_until)):
             return  # one that comes too early looks again; arming one anew for every record would cost more
         if self._timer is not None:
             self._timer.cancel()
@@ -146,7 +159,7 @@ class Dispatcher:
         self._timer = self._loop.call_later(max(0.001, at - now), self._time_out)
 
     def _time_out(self) -> None:
-        self._woken_at = min(self._woken_at, self._timer_at)
+        self.woken_at = min(self.woken_at, self._timer_at)
         self._timer_at = math.inf
         self._pump()
 
@@ -186,7 +199,7 @@ class Dispatcher:
         self._cluster.heard(address)
         # Twice as much in flight would take twice as long: still well within the time of a request, and of a ping.
         if monotonic() - attempt.sent_at < REQUEST_SECONDS / 4:
-            self._core.widen(address, attempt.batch.size_bytes)
+            self._core.flow.widen(address, attempt.batch.size_bytes)
         if result.HasField("error") and result.error.code != pb.OK:
             self._on_error(attempt, result.error, address)
         else:
@@ -194,7 +207,8 @@ class Dispatcher:
                 attempt, result.base_offset, append_time_ms=result.append_time_ms, duplicate=result.duplicate
             )
         self.made_room()
-        self.wake()
+        if self._core.unsettled or self._leaderless:
+            self.wake()
 
     def _on_error(self, attempt: Attempt, error: pb.Error, address: str) -> None:
         sender = attempt.sender
@@ -217,7 +231,8 @@ class Dispatcher:
 
     def _on_request_done(self, address: str) -> None:
         self._core.request_done(address)
-        self.wake()
+        if self._core.unsettled:
+            self.wake()
 
     def _on_end(self, stream: ProduceStream, lost: list[Request], cause: QuorumlogError) -> None:
         if self._streams.get(stream.address) is stream:
@@ -227,7 +242,7 @@ class Dispatcher:
             self._cluster.cache.forget_node(stream.address)
             self._cluster.note(stream.address, cause)
         if lost and now - lost[0].sent_at > REQUEST_SECONDS / 2:
-            self._core.narrow(stream.address)
+            self._core.flow.narrow(stream.address)
         for request in lost:
             self._core.request_done(stream.address)
             for attempt in request.attempts.values():

@@ -172,14 +172,18 @@ class ProduceStream:
 
     def _message(self, request: Request) -> pb.ProduceRequest | None:
         """Return what to write; None where nothing of the request is to be sent any more."""
-        batches = []
+        # Built in place: protobuf copies the payload for each message that it is put into.
+        message = pb.ProduceRequest(
+            correlation_id=request.correlation_id, timeout_ms=round(self._request_timeout * 1000)
+        )
         sent = []
         for attempt in request.attempts.values():
             if attempt.batch.done:
                 continue  # given up while it waited here; its records are gone
             try:
-                batches.append(self._encode(attempt))
+                self._encode(attempt, message.batches.add())
             except Exception as error:  # noqa: BLE001 - of whatever kind: the other batches are none of its business
+                del message.batches[len(sent) :]
                 place = f"{attempt.sender.topic}[{attempt.sender.partition}]"
                 cause = unexpected(f"encoding records for {place}", error, Outcome.NOT_APPENDED)
                 self._on_unsendable(attempt, cause)
@@ -191,28 +195,24 @@ class ProduceStream:
             del self._in_flight[request.correlation_id]
             self._on_request_done(self.address)
             return None
-        return pb.ProduceRequest(
-            correlation_id=request.correlation_id, batches=batches, timeout_ms=round(self._request_timeout * 1000)
-        )
+        return message
 
-    def _encode(self, attempt: Attempt) -> pb.PartitionBatch:
+    def _encode(self, attempt: Attempt, part: pb.PartitionBatch) -> None:
         sender, batch = attempt.sender, attempt.batch
-        records = encode(batch, sender.producer_id, self._compression, sender.transactional)
-        return pb.PartitionBatch(
-            topic_id=sender.topic_id,
-            topic=sender.topic,
-            partition=sender.partition,
-            attempt=attempt.number,
-            batch=records if batch.trigger is None else None,
-            delayed=None if batch.trigger is None else batch.trigger.wrap(records, batch.timestamps_ms),
-        )
+        part.topic_id, part.topic, part.partition = sender.topic_id, sender.topic, sender.partition
+        part.attempt = attempt.number
+        if batch.trigger is None:
+            encode(batch, sender.producer_id, self._compression, sender.transactional, part.batch)
+        else:
+            records = encode(batch, sender.producer_id, self._compression, sender.transactional)
+            part.delayed.CopyFrom(batch.trigger.wrap(records, batch.timestamps_ms))
 
     def _take(self, result: pb.ProduceResult) -> None:
         request = self._in_flight.get(result.correlation_id)
         attempt = request.attempts.pop(result.batch, None) if request is not None else None
         if request is None or attempt is None:
             return
+        self._on_result(attempt, result, self.address)
         if not request.attempts:
             del self._in_flight[request.correlation_id]
             self._on_request_done(self.address)
-        self._on_result(attempt, result, self.address)

@@ -2,14 +2,16 @@
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 from typing import Any, Self
 
+from quorumlog.aio.burst import BURST_SECONDS, Burst
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.conditional import Append, ConditionalWriter, behind_earlier_sends, init_producer
 from quorumlog.aio.consumer import Consumer
-from quorumlog.aio.dispatch import Dispatcher
+from quorumlog.aio.dispatch import STARVED_SECONDS, Dispatcher
 from quorumlog.aio.routes import Route, TopicLookups, has_partition, not_looked_up, pause_for_topic
 from quorumlog.aio.send_tracer import SendTracer
 from quorumlog.aio.timeouts import within
@@ -17,7 +19,7 @@ from quorumlog.aio.timers import HalfMessage, Preparing
 from quorumlog.aio.transaction import Transaction, TransactionManager
 from quorumlog.aio.transactional_id import TransactionalId
 from quorumlog.core.metadata import Topic
-from quorumlog.core.producer.batch import Headers
+from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, headers_size_bytes
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
 from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.partitioner import StickyPartitioner
@@ -69,6 +71,7 @@ class Producer(Typed[SentV, SentK]):
         self._on_dropped: Callable[[Producer[Any, Any]], None] | None = None
         self._process = PROCESS.generation
         self._routes: dict[str, Route] = {}
+        self._bursts: dict[str, Burst] = {}
         self._core: ProducerCore | None = None
         self._dispatcher: Dispatcher | None = None
         self._opening = asyncio.Lock()
@@ -146,7 +149,7 @@ class Producer(Typed[SentV, SentK]):
             TimedOut: no room within `timeout`.
             OffsetConflict: the partition does not end at `expected_offset`.
         """
-        deadline = Deadline(limit("timeout", timeout))
+        seconds = None if timeout is None else limit("timeout", timeout)
         pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
         if priority is not None or ttl is not None or tag is not None:
             pairs += option_headers(priority, ttl, tag)
@@ -156,13 +159,22 @@ class Producer(Typed[SentV, SentK]):
         if expected_offset is not None:
             append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)
             return SendFuture(await self._append(append, timeout), 0)
-        if self._dispatcher is not None and self._dispatcher.starved(deadline.began):
-            await asyncio.sleep(LEAVING_SECONDS)
+        if not pairs and timestamp is None and timing is None:
+            burst = self._bursts.get(topic)
+            if burst is not None and (future := burst.append(value, key, partition)) is not None:
+                return future
+        if (dispatcher := self._dispatcher) is not None:
+            now = monotonic()
+            if now - dispatcher.woken_at > STARVED_SECONDS:
+                await asyncio.sleep(LEAVING_SECONDS)
+            elif (future := self._buffer(topic, value, key, pairs, partition, timestamp, timing, now)) is not None:
+                if dispatcher.woken_at == math.inf:
+                    dispatcher.wake()  # so that the next call can tell whether the loop has run
+                return future
+        deadline = Deadline(seconds)
         while True:
             seen = self.progress(topic)
-            future = self.try_send(
-                topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp, timing=timing
-            )
+            future = self._buffer(topic, value, key, pairs, partition, timestamp, timing, monotonic())
             if future is not None:
                 return future
             await self.ready(topic, deadline, seen)
@@ -217,6 +229,20 @@ class Producer(Typed[SentV, SentK]):
         timing: Timing | None = None,
     ) -> SendFuture | None:
         """Do what `send` does if that needs no waiting, otherwise return None. Safe to call from any thread."""
+        return self._buffer(topic, value, key, headers, partition, timestamp, timing, monotonic())
+
+    def _buffer(
+        self,
+        topic: str,
+        value: Any,
+        key: Any,
+        headers: Headers,
+        partition: int | None,
+        timestamp: When | None,
+        timing: Timing | None,
+        now: float,
+    ) -> SendFuture | None:
+        """`try_send` with positional arguments, which are faster."""
         route = self._routes.get(topic)
         core, dispatcher = self._core, self._dispatcher
         if route is None or core is None or dispatcher is None or self._closed or self._process != PROCESS.generation:
@@ -234,18 +260,19 @@ class Producer(Typed[SentV, SentK]):
             partition = route.partitioner.for_key(key)
         else:
             # KIP-794: the same number of bytes for every partition, one partition after the other.
-            partition = route.partitioner.sticky
-            route.sticky_bytes += len(value or b"") + 16
-            if route.sticky_bytes >= self._settings.batch_size:
-                route.sticky_bytes = 0
+            size = RECORD_OVERHEAD_BYTES + len(value or b"") + (headers_size_bytes(headers) if headers else 0)
+            route.sticky_bytes += size
+            if route.sticky_bytes > core.batch_limit:  # before this record, which would begin a batch of its own
+                route.sticky_bytes = size
                 route.partitioner.turn()
+            partition = route.partitioner.sticky
         if timing is None:
             trigger, stamp = None, wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
         elif self._transactions is not None:
             raise _not_transactional("delay, at and prepare")
         else:
             trigger, stamp = timing
-        now, tracer, follow = monotonic(), self._tracer, None
+        tracer, follow = self._tracer, None
         if tracer is not None and (now >= tracer.root_at or tracer.context()):
             headers, follow = tracer.begin(core.fits, topic, value, key, headers)
         try:
@@ -254,9 +281,19 @@ class Producer(Typed[SentV, SentK]):
             if route.doubt_limit():
                 return None
             raise
-        dispatcher.wake()
-        if follow is not None and future is not None:
+        if future is None:
+            dispatcher.wake()
+            return None
+        if core.needs_poll and dispatcher.woken_at == math.inf:
+            dispatcher.wake()
+        if follow is not None:
             follow(future._batch, future._index, 1)
+        plain = not headers and timestamp is None and timing is None
+        if plain and future._index and (tracer is None or now + BURST_SECONDS < tracer.root_at):
+            burst = self._bursts.get(topic)
+            if burst is None or burst.timestamp_ms != stamp:
+                burst = self._bursts[topic] = Burst(core, route, tracer, stamp)
+            burst.include(partition)
         return future
 
     async def send_many(
@@ -461,8 +498,8 @@ class Producer(Typed[SentV, SentK]):
     def _start(self, producer_id: int, epoch: int) -> ProducerCore:
         core = ProducerCore(self._settings, producer_id, epoch, self._cluster.rng)
         self._dispatcher = Dispatcher(self._cluster, core)
-        routes = self._routes  # the core must not keep a dropped producer alive
-        core.on_topic_gone = lambda topic: routes.pop(topic, None)
+        routes, bursts = self._routes, self._bursts  # the core must not keep a dropped producer alive
+        core.on_topic_gone = lambda topic: (routes.pop(topic, None), bursts.pop(topic, None))
         core.on_settled = None if self._tracer is None else self._tracer.count
         return core
 

@@ -33,7 +33,6 @@ class Consumer(Typed[V, K]):
         self._session = session  # keeps the connection open
         self._portal = session.portal
         self._consumer = consumer
-        self._take_record = consumer.take_record
         self._polled = False
 
     def open(self, *, timeout: Timeout = None) -> None:
@@ -50,11 +49,13 @@ class Consumer(Typed[V, K]):
         )
 
     def __next__(self) -> Record[V, K]:
-        record = self._take_record()
-        while record is None:
-            if not self._portal.call(self._consumer.next_records(_NO_DEADLINE)):
+        consumer = self._consumer
+        if consumer._plain:
+            for ready in consumer._records:
+                return ready
+        while (record := consumer.take_record()) is None:
+            if not self._portal.call(consumer.next_records(_NO_DEADLINE)):
                 raise StopIteration
-            record = self._take_record()
         return record
 
     def batches(self) -> Iterator[list[Record[V, K]]]:

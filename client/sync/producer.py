@@ -19,6 +19,7 @@ from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.scheduling import HalfMessage
 from quorumlog.sync.session import Session
 from quorumlog.sync.transactions import Transaction
+from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Duration, Timeout, When, limit
 from quorumlog.util.process import PROCESS
 
@@ -36,7 +37,6 @@ class Producer(Typed[SentV, SentK]):
         self._create = create
         self._latest = create(session.client)
         self._by_process = {PROCESS.generation: self._latest}
-        self._try_send = self._latest.try_send
         self._serializer = self._latest._serializer
 
     @property
@@ -52,7 +52,7 @@ class Producer(Typed[SentV, SentK]):
                     hint="create one in each process, with its own transactional_id",
                 )
             producer = self._by_process.setdefault(PROCESS.generation, self._create(self._session.client))
-            self._latest, self._try_send = producer, producer.try_send
+            self._latest = producer
         return producer
 
     def transaction(self, consumer: Consumer[Any, Any] | None = None, *, timeout: Timeout = 120.0) -> Transaction:
@@ -87,10 +87,12 @@ class Producer(Typed[SentV, SentK]):
         if expected_offset is not None:
             append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)
             return SendFuture(self._session.call(self._producer._append(append, timeout), timeout), 0)
+        if not pairs and timestamp is None and timing is None:
+            burst = self._latest._bursts.get(topic)
+            if burst is not None and (future := burst.append(value, key, partition)) is not None:
+                return future
         try:
-            future = self._try_send(
-                topic, value, key=key, headers=pairs, partition=partition, timestamp=timestamp, timing=timing
-            )
+            future = self._latest._buffer(topic, value, key, pairs, partition, timestamp, timing, monotonic())
             if future is not None:
                 return future
         except ForkedProcess:

@@ -1,9 +1,10 @@
 """The consumer over a real gRPC connection: positions, stops, errors and groups."""
 
 import asyncio
+import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -21,6 +22,7 @@ from quorumlog.proto.batch import RecordColumns, open_batch
 from quorumlog.records import Offset, Record, TopicPartition
 from quorumlog.waiting import Wait
 from tests.client.fake_cluster import FakeCluster, FakeNode
+from tests.client.signals import signal_at
 
 
 def fill(cluster: FakeCluster, topic: str, partitions: int, count: int) -> None:
@@ -811,23 +813,15 @@ def test_records_that_had_come_when_the_reading_was_interrupted_are_not_skipped(
     asyncio.run(read())
 
 
-def test_a_record_whose_handing_out_was_interrupted_is_handed_out_by_the_next(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def interrupted(records: Iterator[Record], default: None) -> Record | None:
-        """Let a signal strike when `next` has the record and its caller not yet: Python runs handlers there."""
-        record = next(records, default)
-        if record is not None and record.offset == 5:
-            raise TimeoutError("the time is up")
-        return record
-
-    fill(cluster, "orders", 1, 10)
+def test_a_record_whose_handing_out_was_interrupted_is_handed_out_by_the_next(cluster: FakeCluster) -> None:
+    fill(cluster, "orders", 1, 100)
     with quorumlog.connect(cluster.bootstrap) as client, client.consumer("orders", stop="latest") as consumer:
-        with monkeypatch.context() as signals:
-            signals.setattr("quorumlog.aio.consumer.next", interrupted, raising=False)
-            with pytest.raises(TimeoutError):
-                list(consumer)
-        assert [record.offset for record in consumer] == [5, 6, 7, 8, 9]
+        records = []
+        for moment in range(8):
+            records.append(consumer.__next__())
+            with contextlib.suppress(KeyboardInterrupt), signal_at(moment, Mock(side_effect=KeyboardInterrupt)):
+                records.append(consumer.__next__())
+        assert [record.offset for record in (*records, *consumer)] == list(range(100))
 
 
 def test_contradictions_are_refused_with_the_fix(cluster: FakeCluster) -> None:

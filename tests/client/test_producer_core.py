@@ -10,8 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from quorumlog.core.producer.batch import PendingBatch
-from quorumlog.core.producer.core import FAILED_BATCH_BYTES, WINDOW_BYTES_MIN, ProducerCore, ProducerSettings
+from quorumlog.core.producer.core import BUSY_LEADER_BATCHES, FAILED_BATCH_BYTES, ProducerCore, ProducerSettings
 from quorumlog.core.producer.encoding import encode
+from quorumlog.core.producer.flow import GROWN_BATCH_BYTES_MAX, WINDOW_BYTES_MIN
 from quorumlog.core.producer.partition_sender import Attempt
 from quorumlog.errors import ConnectionFailed, DeliveryFailed, Fenced, NoLeader, TimedOut, UnknownTopic, from_wire
 from quorumlog.futures import SendFuture
@@ -262,7 +263,7 @@ def sent(core: ProducerCore, now: float, address: str = "a") -> list[Attempt]:
 
 def test_partitions_take_turns_on_a_link_that_has_room_for_one_batch() -> None:
     core = with_batches(3, 2, ProducerSettings())
-    core.narrow("a")
+    core.flow.narrow("a")
     turns = []
     for now in range(1, 7):
         (attempt,) = sent(core, now)
@@ -274,18 +275,44 @@ def test_partitions_take_turns_on_a_link_that_has_room_for_one_batch() -> None:
 
 def test_quick_answers_double_what_is_in_flight_until_the_link_is_like_any_other() -> None:
     core = with_batches(30, 1, ProducerSettings(buffer_memory=31 * WINDOW_BYTES_MIN))
-    core.narrow("a")
+    core.flow.narrow("a")
     counts = []
     while attempts := sent(core, 1.0):
         counts.append(len(attempts))
         for attempt in attempts:
             core.appended(attempt, 0)
-            core.widen("a", attempt.batch.size_bytes)
+            core.flow.widen("a", attempt.batch.size_bytes)
     assert counts == [1, 2, 4, 8, 15]
-    assert not core._windows
+    assert not core.flow._windows
 
 
 def test_a_slow_link_to_one_node_holds_back_nothing_for_another() -> None:
     core = with_batches(3, 2, ProducerSettings())
-    core.narrow("a")
+    core.flow.narrow("a")
     assert len(sent(core, 1.0, "b")) == 6
+
+
+@pytest.mark.parametrize(
+    ("answered", "topic_limit", "expected"),
+    [(0, None, 65536), (65536, None, 4 * 65536), (1 << 20, None, GROWN_BATCH_BYTES_MAX), (1 << 20, 81920, 81920)],
+)
+def test_batches_grow_with_the_backlog_as_far_as_link_and_topic_allow(answered, topic_limit, expected):
+    core = make()
+    core.limit_topic("t", topic_limit)
+    core.flow.widen("a", answered)
+    for _ in range(1000):
+        core.append("t", bytes(16), 0, bytes(16384 - 16), None, (), 0, now=0.0)
+    sizes = [batch.size_bytes for batch in core.unsettled_batches()]
+    assert (sizes[0], max(sizes)) == (65536, expected)
+    core.flow.narrow("a")
+    assert core.flow.batch_limit(65536, core.buffered_bytes) == 65536
+
+
+def test_at_a_busy_leader_a_partition_waits_only_for_its_own_answer():
+    core = with_batches(BUSY_LEADER_BATCHES + 5, 1, ProducerSettings())
+    first, *_ = sent(core, 0.0)
+    for partition in (0, 1, 99):
+        core.append("t", bytes(16), partition, b"v", None, (), 0, now=0.0)
+    assert [attempt.sender.partition for attempt in sent(core, 1.0)] == [99]
+    core.appended(first, 0)
+    assert [attempt.sender.partition for attempt in sent(core, 1.0)] == [0]

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import pytest
 
-from quorumlog.core.producer import core as producer_core
+from quorumlog.core.producer import flow
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
 from quorumlog.core.producer.encoding import encode
 from quorumlog.core.producer.partition_sender import Attempt, PartitionSender
@@ -83,12 +83,12 @@ class Harness:
 
         def lose(attempt: Attempt) -> None:
             if self.slow_links:
-                self.core.narrow(address)
+                self.core.flow.narrow(address)
             self.core.lost(attempt, cause, self.now)
 
         def hear(attempt: Attempt, error: pb.Error | None, offset: int, duplicate: bool) -> None:
             if self.slow_links and self.rng.random() < 0.2:
-                self.core.widen(address, attempt.batch.size_bytes)
+                self.core.flow.widen(address, attempt.batch.size_bytes)
             self.answer(attempt, error, offset, duplicate)
 
         def carry(attempt: Attempt, batch: pb.RecordBatch, number: int) -> None:
@@ -225,7 +225,7 @@ def test_nothing_acknowledged_is_lost_or_doubled(block: int) -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_a_narrow_window_holds_no_record_back_for_good(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     print(f"seed {seed}")
-    monkeypatch.setattr(producer_core, "WINDOW_BYTES_MIN", 1)  # one batch, as small as they are here
+    monkeypatch.setattr(flow, "WINDOW_BYTES_MIN", 1)  # one batch, as small as they are here
     harness = Harness(seed, delivery_timeout=900.0, loss=0.3, slow_links=True)
     harness.run()
     check(harness)

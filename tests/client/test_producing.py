@@ -529,7 +529,7 @@ def test_a_signal_handler_in_the_middle_of_a_send_is_refused_what_would_wait_for
 
 
 def test_records_are_looked_for_after_a_signal_handler_has_raised_while_the_loop_was_told_of_others() -> None:
-    core = Mock(spec=ProducerCore, unsettled=False)
+    core = Mock(spec=ProducerCore, unsettled=False, busy_partitions=0)
     core.expire.return_value, core.poll.return_value, core.next_wakeup.return_value = False, [], None
 
     async def make() -> Dispatcher:

@@ -3,11 +3,10 @@
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator, Sequence
-from itertools import repeat
-from operator import attrgetter
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from quorumlog.core.consumer.opened import OpenedBatch
 from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import with_plain_headers
@@ -209,14 +208,14 @@ class Cursor:
 class Chunk:
     """Batches of one partition on their way to the user, opened one by one."""
 
-    __slots__ = ("_generation", "_reading", "_records", "batches", "cursor")
+    __slots__ = ("_generation", "_opened", "_reading", "batches", "cursor")
 
     def __init__(self, cursor: Cursor) -> None:
         self.cursor = cursor
         self.batches: deque[pb.RecordBatch] = deque()
         self._generation = cursor.generation
         self._reading = cursor.reading
-        self._records: list[Record] = []
+        self._opened: OpenedBatch | None = None
 
     @property
     def valid(self) -> bool:
@@ -233,7 +232,7 @@ class Chunk:
         cursor, reading = self.cursor, self._reading
         generation = self._generation
         while self._fill():
-            for record in self._records:
+            for record in self._pending(None):
                 if cursor.generation != generation:
                     return
                 reading.handed = record
@@ -244,8 +243,8 @@ class Chunk:
         """Hand out the next records, at most a batch of them; an empty list at the end; `mark_done` when they are."""
         if not self._fill():
             return []
-        records = self._records if max_records is None else self._records[:max_records]
-        self._reading.handed = records[-1]
+        if records := list(self._pending(max_records)):
+            self._reading.handed = records[-1]
         return records
 
     def next_values(self) -> list[Any]:
@@ -280,32 +279,31 @@ class Chunk:
         if reading is self.cursor.reading and (handed := reading.handed) is not None:
             if reading.done is not None and reading.done.offset >= handed.offset:
                 return
-            self._records = []
             self._give_up()
             self.take_back()
 
     def _unhanded(self) -> bool:
-        """Keep of the opened batch what was not handed out, and return whether that is anything."""
-        records = self._records
-        if records and self.valid:
-            start = bisect_left(records, self._reading.next_offset(), key=attrgetter("offset"))
-            self._records = records[start:]
-            return bool(self._records)
-        self._records = []
-        return False
+        """Whether the opened batch has records that were not handed out."""
+        opened = self._opened
+        return opened is not None and self.valid and opened.offsets[-1] >= self._reading.next_offset()
+
+    def _pending(self, max_records: int | None) -> Iterable[Record]:
+        """Return those records."""
+        opened = self._opened
+        return () if opened is None else opened.records(self._reading.next_offset(), max_records)
 
     def _fill(self) -> bool:
         return self._unhanded() or self._open_next()
 
-    def _keep(self, records: list[Record]) -> None:
-        self._records = records
+    def _keep(self, opened: OpenedBatch) -> None:
+        self._opened = opened
 
     def _open_next(self) -> bool:
         while self.valid and self.batches:
             batch = self.batches[0]
             columns, offsets, first, last = self._open(batch)
             if first < last:
-                self._keep(_records(self.cursor.tp, batch, columns, offsets, first, last))
+                self._keep(OpenedBatch(self.cursor.tp, batch.leader_epoch, columns, offsets[:last]))
             # Not before its records are kept: a signal handler may raise in the middle, or memory run out, and whoever
             # reads on then would pass over the batch.
             del self.batches[0]
@@ -354,27 +352,6 @@ class Chunk:
             reading.handed = mark
 
     def _give_up(self) -> None:
+        self._opened = None
         self.batches.clear()
         self.cursor.unreadable = True
-
-
-def _records(
-    tp: TopicPartition, batch: pb.RecordBatch, columns: RecordColumns, offsets: Sequence[int], first: int, last: int
-) -> list[Record]:
-    values, keys, timestamps_ms, headers = columns
-    if first > 0 or last < len(values):
-        values, keys = values[first:last], keys[first:last]
-        timestamps_ms, headers = timestamps_ms[first:last], headers[first:last]
-    rows = zip(
-        repeat(tp.topic),
-        repeat(tp.partition),
-        offsets[first:last],
-        [stamp / 1000 for stamp in timestamps_ms],
-        keys,
-        values,
-        headers,
-        repeat(batch.leader_epoch),
-        strict=False,
-    )
-    # Record(*row) would run a Python frame per record; this runs none.
-    return list(map(tuple.__new__, repeat(Record), rows))

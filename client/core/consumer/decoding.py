@@ -1,12 +1,15 @@
 """Applies a consumer's `value_codec` and `key_codec`, in the thread that reads."""
 
 import logging
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Coroutine
+from operator import attrgetter
 from typing import Any, Literal, TypeAlias
 
 from quorumlog.codecs import Codec, CodecLike, codec_for
 from quorumlog.core.consumer.cursor import Chunk, Cursor
+from quorumlog.core.consumer.opened import OpenedBatch
 from quorumlog.core.consumer.positions import one_of
 from quorumlog.errors import DecodeFailed, InvalidRequest
 from quorumlog.proto.text import printable
@@ -34,7 +37,7 @@ class Deserializer:
     def decode(self, raw: Record) -> Record[Any, Any]:
         """Return the decoded record. Raises DecodeFailed."""
         key, value = _decode("key", self._key, raw.key, raw), _decode("value", self._value, raw.value, raw)
-        return raw._replace(key=key, value=value)
+        return Record(raw.topic, raw.partition, raw.offset, raw.timestamp, key, value, raw.headers, raw.leader_epoch)
 
     def reject(self, error: DecodeFailed) -> None:
         """Return if the record is to be skipped; raise otherwise."""
@@ -68,12 +71,13 @@ def _decode(name: str, codec: Codec[Any] | None, data: bytes | None, raw: Record
 class _DecodingChunk(Chunk):
     """Delivers the records before a bad one first, so that the failure comes at its place in the partition."""
 
-    __slots__ = ("_deserializer", "_raw")
+    __slots__ = ("_deserializer", "_raw", "_records")
 
     def __init__(self, cursor: Cursor, deserializer: Deserializer) -> None:
         super().__init__(cursor)
         self._deserializer = deserializer
         self._raw: deque[Record] = deque()
+        self._records: list[Record] = []
 
     @property
     def unfinished(self) -> bool:
@@ -86,10 +90,19 @@ class _DecodingChunk(Chunk):
         self._reading.handed = self._records[-1]
         return values
 
-    def _keep(self, records: list[Record]) -> None:
-        self._raw = deque(records)
+    def _keep(self, opened: OpenedBatch) -> None:
+        self._raw = deque(opened.records(self._reading.next_offset()))
+
+    def _unhanded(self) -> bool:
+        start = bisect_left(self._records, self._reading.next_offset(), key=attrgetter("offset"))
+        self._records = self._records[start:] if self.valid else []
+        return bool(self._records)
+
+    def _pending(self, max_records: int | None) -> list[Record]:
+        return self._records[:max_records]
 
     def _give_up(self) -> None:
+        self._records = []
         self._raw.clear()
         super()._give_up()
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, DelayedBatch, Headers, PendingBatch, headers_size_bytes
+from quorumlog.core.producer.flow import FlowControl
 from quorumlog.core.producer.partition_sender import MAX_IN_FLIGHT, Attempt, PartitionSender
 from quorumlog.core.producer.send_plan import too_large
 from quorumlog.core.producer.serializer import Serializer
@@ -32,8 +33,8 @@ from quorumlog.util.locks import interrupted, new_lock
 
 # A request of many batches stays below what nodes and proxies accept without being told; one batch always fits.
 REQUEST_BYTES = 2 << 20
-# What is in flight at first over a link that has been too slow; one batch always fits.
-WINDOW_BYTES_MIN = 32 << 10
+# With more batches in flight to a leader, a partition that has one of them fills its next batch until the answer.
+BUSY_LEADER_BATCHES = 32
 # Failed batches are kept for the error up to this size; beyond it only the records of a partition are counted.
 FAILED_BYTES = 16 << 20
 # What one takes beside its values: the error, its cause, and where these were raised.
@@ -71,6 +72,11 @@ class ProducerCore:
         self.settings = settings
         self.lock = new_lock()
         self.buffered_bytes = 0
+        self.flow = FlowControl(settings.buffer_memory)
+        self.batch_limit = settings.batch_size
+        """The size to which open batches may grow now."""
+        self.needs_poll = False
+        """Whether `append` has opened or filled a batch since the last `poll`."""
         self._transactional = settings.transactional_id is not None
         self.closed = self._transactional
         """It takes no records. That is also so between transactions."""
@@ -91,8 +97,6 @@ class ProducerCore:
         self._senders: dict[tuple[bytes, int], PartitionSender] = {}
         self._busy: dict[PartitionSender, None] = {}
         self._requests: dict[str, int] = {}
-        self._windows: dict[str, int] = {}
-        """By address, the bytes in flight at which nothing more is sent; only where a link has been too slow."""
         self._size_limits: dict[str, int] = {}
         self._settled: list[PendingBatch] = []
         self._flushes: list[list[FailedBatch]] = []
@@ -136,7 +140,8 @@ class ProducerCore:
 
     def bulk_batch_size(self, topic: str) -> int:
         """Return the size in bytes to which the columns of a bulk are cut."""
-        return min(self.settings.bulk_batch_size, self._size_limits.get(topic, self.settings.bulk_batch_size))
+        size = self.flow.batch_limit(self.settings.bulk_batch_size, self.buffered_bytes)
+        return min(size, self._size_limits.get(topic, size))
 
     def append(
         self,
@@ -180,6 +185,8 @@ class ProducerCore:
             index = batch.add(value, key, headers, timestamp_ms, size)
             if batch is not sender.open:
                 self._begin(sender, batch)
+            elif batch.size_bytes >= settings.batch_size > batch.size_bytes - size:
+                self.needs_poll = True
             self.buffered_bytes += size
             return SendFuture(batch, index)
 
@@ -213,6 +220,14 @@ class ProducerCore:
             self.buffered_bytes += size_bytes
             return batch, index, len(values)
 
+    def open_batch(self, topic_id: bytes, partition: int) -> tuple[PartitionSender, PendingBatch, float] | None:
+        """Return a partition's sender, its open batch, and the size up to which `append` would only add to that."""
+        sender, settings = self._senders.get((topic_id, partition)), self.settings
+        if sender is None or (batch := sender.open) is None or batch.trigger is not None:
+            return None
+        size_max = settings.batch_size - 1 if batch.size_bytes < settings.batch_size else self.batch_limit
+        return sender, batch, min(size_max, sender.batch_size_max, settings.record_size_max)
+
     def _sender(self, topic: str, topic_id: bytes, partition: int) -> PartitionSender:
         if self.failure is not None:
             raise transaction_failure(self.failure)
@@ -242,7 +257,8 @@ class ProducerCore:
         if (
             batch is None
             or batch.trigger != trigger
-            or batch.size_bytes + size_bytes > min(sender.batch_size_max, self.settings.batch_size)
+            or (total := batch.size_bytes + size_bytes) > self.batch_limit
+            or total > sender.batch_size_max
             or now - batch.created > self._batch_age_max
         ):
             batch = PendingBatch(sender.topic, sender.partition, now, deadline)
@@ -253,6 +269,8 @@ class ProducerCore:
     def _begin(self, sender: PartitionSender, batch: PendingBatch) -> None:
         """Let a batch be the open one, now that it has records: a signal handler that raises leaves none without."""
         batch.loop = self.loop
+        self.needs_poll = True
+        self.batch_limit = self.flow.batch_limit(self.settings.batch_size, self.buffered_bytes)
         sender.seal()
         sender.open = batch
         self._busy[sender] = None
@@ -267,6 +285,7 @@ class ProducerCore:
             leader_of: where the leader of a sender's partition is; None while that is not known.
         """
         with self.lock:
+            self.needs_poll = False
             by_leader: dict[str, list[PartitionSender]] = {}
             for sender in self._busy:
                 address = leader_of(sender)
@@ -282,7 +301,8 @@ class ProducerCore:
         idle = bool(self._flushes) or self._requests.get(address, 0) == 0
         attempts: list[Attempt] = []
         size = 0
-        room = self._windows.get(address, math.inf)
+        busy = not idle and sum([len(sender.in_flight) for sender in senders]) > BUSY_LEADER_BATCHES
+        room = self.flow.window(address)
         if room < math.inf:
             room -= sum(attempt.batch.size_bytes for sender in senders for attempt in sender.in_flight.values())
             senders.sort(key=lambda sender: sender.last_sent_at)  # there may be no room for all: they take turns
@@ -293,7 +313,8 @@ class ProducerCore:
                 if room <= 0:
                     break
                 enough = int(min(settings.batch_size, sender.batch_size_max))
-                attempt = sender.next_attempt(now, linger=settings.linger, batch_size=enough, idle=idle)
+                linger = math.inf if busy and sender.in_flight else settings.linger
+                attempt = sender.next_attempt(now, linger=linger, batch_size=enough, idle=idle)
                 if attempt is None:
                     continue
                 if attempts and size + attempt.batch.size_bytes > REQUEST_BYTES:
@@ -303,7 +324,8 @@ class ProducerCore:
                 attempts.append(attempt)
                 size += attempt.batch.size_bytes
                 room -= attempt.batch.size_bytes
-                remaining.append(sender)
+                if sender.queue or sender.retry or sender.open is not None:
+                    remaining.append(sender)
             senders = remaining
         if attempts:
             self._requests[address] = self._requests.get(address, 0) + 1
@@ -322,8 +344,9 @@ class ProducerCore:
                     if sender.open.created + self.settings.linger > now:
                         times.append(sender.open.created + self.settings.linger)
                     times.append(sender.open.deadline)
-                times.extend(attempt.batch.deadline for attempt in sender.in_flight.values())
-                times.extend(batch.deadline for batch in sender.retry)
+                times += [attempt.batch.deadline for attempt in sender.in_flight.values()]
+                if sender.retry:
+                    times += [batch.deadline for batch in sender.retry]
                 if sender.queue:
                     times.append(sender.queue[0].deadline)
             return min(times, default=None)
@@ -338,20 +361,6 @@ class ProducerCore:
                 self._requests[address] = left
             else:
                 del self._requests[address]
-
-    def narrow(self, address: str) -> None:
-        """What was sent to `address` was lost after a long wait. Over a slow link the same would be late each time, so
-        little is sent from now on, and more as `widen` says: the slow start of TCP (RFC 5681, 3.1)."""
-        with self.lock:
-            self._windows[address] = WINDOW_BYTES_MIN
-
-    def widen(self, address: str, size_bytes: int) -> None:
-        """So much was answered quickly by `address`."""
-        with self.lock:
-            if address in self._windows:
-                self._windows[address] += size_bytes
-                if self._windows[address] > self.settings.buffer_memory:
-                    del self._windows[address]
 
     def appended(self, attempt: Attempt, base_offset: int, *, append_time_ms: int = 0, duplicate: bool = False) -> None:
         """The attempt was acknowledged; see `PartitionSender.appended`."""
@@ -385,7 +394,8 @@ class ProducerCore:
         with self._settling():
             for sender in list(self._busy):
                 sender.expire(now)
-                self._collect(sender)
+                if sender.settled:
+                    self._collect(sender)
             return bool(self._settled)
 
     def slept(self, seconds: float) -> None:
@@ -455,6 +465,11 @@ class ProducerCore:
     def unsettled(self) -> bool:
         """Whether any record waits for its outcome."""
         return bool(self._busy)
+
+    @property
+    def busy_partitions(self) -> int:
+        """How many partitions have such records."""
+        return len(self._busy)
 
     @property
     def has_failures(self) -> bool:

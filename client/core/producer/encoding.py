@@ -9,9 +9,15 @@ from quorumlog.proto.compression import INFLATED_RATIO_MAX, deflate
 COMPRESS_BYTES_MIN = 1024
 
 
-def encode(batch: PendingBatch, producer_id: int, compression: int, transactional: bool = False) -> pb.RecordBatch:
+def encode(
+    batch: PendingBatch,
+    producer_id: int,
+    compression: int,
+    transactional: bool = False,
+    into: pb.RecordBatch | None = None,
+) -> pb.RecordBatch:
     """Return the batch ready to send, under its present epoch and sequence; the records are encoded at its first
-    attempt only."""
+    attempt only. `into` is as for `seal`."""
     timestamps_ms = batch.timestamps_ms
     if batch.payload is None:
         payload = encode_columns(batch.values, batch.keys, batch.headers, timestamps_ms)
@@ -26,7 +32,7 @@ def encode(batch: PendingBatch, producer_id: int, compression: int, transactiona
         producer_epoch=batch.epoch,
         base_sequence=batch.base_sequence,
     )
-    return seal(header, batch.payload)
+    return seal(header, batch.payload, into)
 
 
 def compress(payload: bytes, compression: int) -> tuple[int, bytes]:

@@ -301,6 +301,8 @@ class PartitionSender:
             self._back_to_retry(half)
 
     def _behind_unsettled(self, batch: PendingBatch) -> bool:
+        if not self.in_flight and not self.retry:
+            return False
         return any(order < batch.order for order in self.in_flight) or any(b.order < batch.order for b in self.retry)
 
     def _behind_gap(self, attempt: Attempt, error: QuorumlogError) -> None:

@@ -1,6 +1,7 @@
 """What users hand to a producer, checked and cut to size."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import add
 from typing import Any, NamedTuple, TypeAlias
 
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers
@@ -114,8 +115,8 @@ def plan_chunks(
     if keys is not None and len(keys) != len(values):
         raise InvalidRequest(f"{len(keys)} keys for {len(values)} values", hint="give one key per value")
     sizes = _sizes(values, keys)
-    if sizes and max(sizes) > record_bytes_max:
-        raise too_large(topic, max(sizes), record_bytes_max)
+    if sizes and (largest := RECORD_OVERHEAD_BYTES + max(sizes)) > record_bytes_max:
+        raise too_large(topic, largest, record_bytes_max)
     return _chunks(values, keys, partition, partitioner, sizes, chunk_bytes)
 
 
@@ -144,14 +145,15 @@ def _chunks(
 
 
 def _sizes(values: Column, keys: Column | None) -> list[int]:
-    """Return the size of every record in bytes."""
-    if keys is None and None not in values:
-        lengths = map(len, values)  # type: ignore[arg-type] # no None among them
-        return [RECORD_OVERHEAD_BYTES + length for length in lengths]
-    keys = keys if keys is not None else [None] * len(values)
-    return [
-        RECORD_OVERHEAD_BYTES + len(value or b"") + len(key or b"") for value, key in zip(values, keys, strict=True)
-    ]
+    """Return the bytes of key and value for each record."""
+    return _lengths(values) if keys is None else list(map(add, _lengths(values), _lengths(keys)))
+
+
+def _lengths(column: Column) -> list[int]:
+    try:
+        return list(map(len, column))  # type: ignore[arg-type] # None is rare
+    except TypeError:
+        return [len(one or b"") for one in column]
 
 
 def _cut(sizes: list[int], chunk_bytes: int) -> Iterator[tuple[int, int, int]]:
@@ -160,10 +162,10 @@ def _cut(sizes: list[int], chunk_bytes: int) -> Iterator[tuple[int, int, int]]:
     start = 0
     while start < count:
         # Records of one call tend to be alike: guess by the first, and correct.
-        stop = min(count, start + max(1, chunk_bytes // sizes[start]))
-        size = sum(sizes[start:stop])
+        stop = min(count, start + max(1, chunk_bytes // (RECORD_OVERHEAD_BYTES + sizes[start])))
+        size = sum(sizes[start:stop]) + RECORD_OVERHEAD_BYTES * (stop - start)
         while size > chunk_bytes and stop - start > 1:
-            stop = start + (stop - start + 1) // 2
-            size = sum(sizes[start:stop])
+            stop = start + max((stop - start) // 2, (stop - start) * chunk_bytes // size * 15 // 16)
+            size = sum(sizes[start:stop]) + RECORD_OVERHEAD_BYTES * (stop - start)
         yield start, stop, size
         start = stop

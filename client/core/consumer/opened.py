@@ -1,0 +1,42 @@
+"""The records of a batch that was opened."""
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import repeat
+from operator import index
+from typing import NamedTuple
+
+from quorumlog.proto.batch import RecordColumns
+from quorumlog.records import Record, TopicPartition
+
+
+class OpenedBatch(NamedTuple):
+    """Columns, and the offsets of their records up to the consumer's stop."""
+
+    tp: TopicPartition
+    leader_epoch: int
+    columns: RecordColumns
+    offsets: Sequence[int]
+
+    def records(self, offset: int, max_records: int | None = None) -> Iterator[Record]:
+        """Iterate from `offset` on. Records are created one by one: a list of them would start the cycle collector."""
+        first = bisect_left(self.offsets, offset)
+        part = slice(first, None if max_records is None else first + index(max_records))
+        whole = first == 0 and max_records is None
+        values, keys, stamps, headers = self.columns
+        if not whole:
+            values, keys, stamps, headers = values[part], keys[part], stamps[part], headers[part]
+        same_time = stamps and stamps[0] == stamps[-1] and stamps.count(stamps[0]) == len(stamps)
+        rows = zip(
+            repeat(self.tp.topic),
+            repeat(self.tp.partition),
+            self.offsets[part],
+            repeat(stamps[0] / 1000) if same_time else [stamp / 1000 for stamp in stamps],
+            keys,
+            values,
+            headers,
+            repeat(self.leader_epoch),
+            strict=False,
+        )
+        # Record(*row) would run a Python frame per record; this runs none.
+        return map(tuple.__new__, repeat(Record), rows)

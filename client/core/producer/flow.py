@@ -1,0 +1,45 @@
+"""How large a producer's batches may grow, and how much it sends over a slow link."""
+
+import math
+
+# What is in flight at first over a link that has been too slow; one batch always fits.
+WINDOW_BYTES_MIN = 32 << 10
+# A batch may hold one `batch_size` for each step of the backlog.
+BACKLOG_STEP_BYTES = 1 << 20
+GROWN_BATCH_BYTES_MAX = 512 << 10
+
+
+class FlowControl:
+    """Adapts to the backlog and to how quickly leaders answer."""
+
+    def __init__(self, buffer_memory: int) -> None:
+        self._buffer_memory = buffer_memory
+        self._windows: dict[str, int] = {}
+        self._largest_answered = 0
+
+    def window(self, address: str) -> float:
+        """Return the bytes in flight at which nothing more is sent; infinite unless the link has been too slow."""
+        return self._windows.get(address, math.inf)
+
+    def batch_limit(self, batch_size: int, backlog_bytes: int) -> int:
+        """Return the size to which a batch may grow.
+
+        Nodes pay mostly per batch, so records that must wait anyway go into larger ones. A batch cannot be split once
+        it was sent, so it grows only as far as the link has shown that it would arrive in time.
+        """
+        wanted = batch_size * (backlog_bytes // BACKLOG_STEP_BYTES)
+        return max(batch_size, min(wanted, 4 * self._largest_answered, GROWN_BATCH_BYTES_MAX))
+
+    def narrow(self, address: str) -> None:
+        """A request was lost after a long wait. Begin a slow start, as TCP does (RFC 5681, 3.1)."""
+        self._windows[address] = WINDOW_BYTES_MIN
+        self._largest_answered = 0
+
+    def widen(self, address: str, size_bytes: int) -> None:
+        """A batch of this size was answered within a quarter of the request timeout."""
+        if address in self._windows:
+            self._windows[address] += size_bytes
+            if self._windows[address] > self._buffer_memory:
+                del self._windows[address]
+        elif size_bytes > self._largest_answered:
+            self._largest_answered = size_bytes

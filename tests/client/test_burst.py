@@ -1,0 +1,105 @@
+"""The fast path of `send` does what the full path does. The wall clock stands still, so that it is always tried."""
+
+import asyncio
+import contextlib
+import random
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
+
+import pytest
+
+import quorumlog
+from quorumlog.aio.burst import Burst
+from quorumlog.aio.routes import Route
+from quorumlog.core.producer.core import ProducerCore, ProducerSettings
+from quorumlog.core.producer.partitioner import StickyPartitioner
+from quorumlog.proto.murmur2 import partition_for_key
+from quorumlog.util.process import PROCESS
+from tests.client.signals import signal_at
+
+
+@pytest.fixture(autouse=True)
+def clock_ms(monkeypatch):
+    now = [1_800_000_000_000]
+    monkeypatch.setattr("quorumlog.aio.producer.wall_ms", lambda: now[0])
+    monkeypatch.setattr("quorumlog.aio.burst.wall_seconds", lambda: (now[0] + 0.5) / 1000)
+    return now
+
+
+@pytest.fixture
+def core():
+    core = ProducerCore(ProducerSettings(buffer_memory=2000), 1, 0, random.Random(1))
+    core.append("t", bytes(16), 0, b"v", b"k", (), 1, now=0.0)
+    return core
+
+
+@pytest.fixture
+def burst(core, clock_ms):
+    burst = Burst(core, Route(bytes(16), StickyPartitioner(1, random.Random(1)), False), None, clock_ms[0])
+    burst.include(0)
+    assert burst.append(b"v", b"k", None) is not None
+    return burst
+
+
+def test_mixed_records_of_several_threads_are_where_their_futures_say(cluster):
+    cluster.create("t", 3)
+
+    def send(seed):
+        rng, sent = random.Random(seed), []
+        for number in range(1000):
+            key, partition = rng.choice([None, b"a", b"b"]), rng.choice([None, None, 2])
+            value, headers = rng.choice([None, *[b"%d" % number] * 9]), rng.choice([(("h", b"1"),), *[()] * 9])
+            future = producer.send("t", value, key=key, partition=partition, headers=headers)
+            sent.append((future, partition or (key and partition_for_key(key, 3)), (key, value, headers)))
+        return sent
+
+    with quorumlog.connect(cluster.bootstrap) as client:
+        with client.producer(batch_size=2000) as producer, ThreadPoolExecutor(3) as threads:
+            sent = [one for part in threads.map(send, range(3)) for one in part]
+        stored = {(r.partition, r.offset): (r.key, r.value, r.headers) for r in client.consumer("t", stop="latest")}
+    for future, partition, record in sent:
+        assert partition in (None, future.result().partition)
+        assert stored.pop(future.result()[1:3]) == record
+    assert not stored
+
+
+def test_timestamps_follow_the_clock_and_mistakes_are_raised(cluster, clock_ms):
+    cluster.create("t", 2)
+
+    async def main():
+        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+            sent = []
+            async with client.producer() as producer:
+                for step in (0, 0, 0, 1, 0, -1, 0):
+                    clock_ms[0] += step
+                    sent.append((await producer.send("t", "text", partition=1), clock_ms[0] / 1000))
+                for value, partition in ((5, 1), (b"v", True)):
+                    with pytest.raises(quorumlog.InvalidRequest):
+                        await producer.send("t", value, partition=partition)
+                with pytest.raises(quorumlog.RecordTooLarge):
+                    await producer.send("t", bytes(2 << 20), partition=1)
+            with pytest.raises(quorumlog.Closed):
+                await producer.send("t", b"v", partition=1)
+            assert all(future.result().timestamp == expected for future, expected in sent)
+
+    asyncio.run(main())
+
+
+def test_a_signal_handler_that_raises_leaves_whole_records(core, burst):
+    for moment in range(20):
+        with contextlib.suppress(KeyboardInterrupt), signal_at(moment, Mock(side_effect=KeyboardInterrupt)):
+            burst.append(b"v", b"k", None)
+        (batch,) = core.unsettled_batches()
+        assert batch.count == len(batch.keys) == len(batch.timestamps_ms)
+        assert core.buffered_bytes == batch.size_bytes == 18 * batch.count
+
+
+def test_it_declines_in_a_signal_handler_after_a_fork_and_without_room(core, burst, monkeypatch):
+    with core.lock:
+        assert burst.append(b"v", b"k", None) is None
+    with monkeypatch.context() as forked:
+        forked.setattr(PROCESS, "generation", 99)
+        assert burst.append(b"v", b"k", None) is None
+    assert burst.append(bytes(2000), b"k", None) is None
+    core.end_transaction()
+    assert burst.append(b"v", b"k", None) is None
