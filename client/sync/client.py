@@ -93,8 +93,10 @@ class Client:
     ) -> Producer[SentV, SentK]:
         """Return a producer; for the options see `quorumlog.aio.Client.producer`."""
 
-        def create(client: AsyncClient) -> AsyncProducer[SentV, SentK]:
-            return client.producer(
+        session = self._session
+
+        def create() -> AsyncProducer[SentV, SentK]:
+            return session.client.producer(
                 linger=linger,
                 batch_size=batch_size,
                 compression=compression,
@@ -107,7 +109,7 @@ class Client:
                 transaction_timeout=transaction_timeout,
             )
 
-        return Producer(self._session, create)
+        return Producer(session, create(), after_fork=create)
 
     def consumer(
         self,

@@ -13,7 +13,8 @@ from quorumlog.aio.table_read import TableRead
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.errors import leaving
 from quorumlog.records import K, Record, TopicPartition, Typed, V
-from quorumlog.sync.session import Session
+from quorumlog.sync.portal import Portal
+from quorumlog.sync.session import Session, portal_of
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.frames import LoopIterator, in_signal_handler
 from quorumlog.util.process import PROCESS, check_process
@@ -29,9 +30,9 @@ class Consumer(Typed[V, K]):
     that is being handled.
     """
 
-    def __init__(self, session: Session, consumer: AsyncConsumer[V, K]) -> None:
-        self._session = session  # keeps the connection open
-        self._portal = session.portal
+    def __init__(self, portal: Portal | Session, consumer: AsyncConsumer[V, K]) -> None:
+        self._session = portal  # keeps the connection open
+        self._portal = portal_of(portal)
         self._consumer = consumer
         self._polled = False
 

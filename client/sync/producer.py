@@ -5,7 +5,6 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.conditional import Append
 from quorumlog.aio.producer import Producer as AsyncProducer
@@ -16,8 +15,9 @@ from quorumlog.errors import Closed, ForkedProcess, leaving
 from quorumlog.futures import BulkFuture, SendFuture
 from quorumlog.records import SentK, SentV, Typed
 from quorumlog.sync.consumer import Consumer
+from quorumlog.sync.portal import Portal
 from quorumlog.sync.scheduling import HalfMessage
-from quorumlog.sync.session import Session
+from quorumlog.sync.session import Session, portal_of
 from quorumlog.sync.transactions import Transaction
 from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Duration, Timeout, When, limit
@@ -32,18 +32,30 @@ class Producer(Typed[SentV, SentK]):
     Unless it is transactional, it keeps working in a forked child, with a new producer id and an empty buffer.
     """
 
-    def __init__(self, session: Session, create: Callable[[AsyncClient], AsyncProducer[SentV, SentK]]) -> None:
-        self._session = session
-        self._create = create
-        self._latest = create(session.client)
+    def __init__(
+        self,
+        portal: Portal | Session,
+        producer: AsyncProducer[SentV, SentK],
+        *,
+        after_fork: Callable[[], AsyncProducer[SentV, SentK]] | None = None,
+    ) -> None:
+        self._session = portal
+        self._after_fork = after_fork
+        self._latest = producer
         self._by_process = {PROCESS.generation: self._latest}
         self._serializer = self._latest._serializer
+
+    @property
+    def _portal(self) -> Portal:
+        return portal_of(self._session)
 
     @property
     def _producer(self) -> AsyncProducer[SentV, SentK]:
         """The asyncio producer of this process."""
         producer = self._by_process.get(PROCESS.generation)
         if producer is None:
+            if self._after_fork is None:
+                return self._latest  # which raises ForkedProcess
             if self._latest.closed:
                 raise Closed("the producer is closed", hint="open another one: client.producer()")
             if self._latest._transactions is not None:
@@ -51,7 +63,7 @@ class Producer(Typed[SentV, SentK]):
                     "a transactional producer cannot be used after a fork",
                     hint="create one in each process, with its own transactional_id",
                 )
-            producer = self._by_process.setdefault(PROCESS.generation, self._create(self._session.client))
+            producer = self._by_process.setdefault(PROCESS.generation, self._after_fork())
             self._latest = producer
         return producer
 
@@ -86,7 +98,7 @@ class Producer(Typed[SentV, SentK]):
             value, key = self._serializer.record(value, key)
         if expected_offset is not None:
             append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)
-            return SendFuture(self._session.call(self._producer._append(append, timeout), timeout), 0)
+            return SendFuture(self._portal.call(self._producer._append(append, timeout), timeout), 0)
         if not pairs and timestamp is None and timing is None:
             burst = self._latest._bursts.get(topic)
             if burst is not None and (future := burst.append(value, key, partition)) is not None:
@@ -132,7 +144,7 @@ class Producer(Typed[SentV, SentK]):
             partition=partition,
             timeout=timeout,
         )
-        return HalfMessage(self._session, self._session.call(preparing._work, timeout))
+        return HalfMessage(self._session, self._portal.call(preparing._work, timeout))
 
     def send_many(
         self,
@@ -151,7 +163,7 @@ class Producer(Typed[SentV, SentK]):
         if expected_offset is not None:
             append = Append(topic, partition, expected_offset, *columns, timestamp)
             return BulkFuture(
-                [(self._session.call(self._producer._append(append, timeout), timeout), 0, len(append.values))]
+                [(self._portal.call(self._producer._append(append, timeout), timeout), 0, len(append.values))]
             )
         producer = self._producer
         chunks = self._retry(partial(producer.try_plan, topic, *columns, partition), topic, deadline)
@@ -166,15 +178,15 @@ class Producer(Typed[SentV, SentK]):
             seen = producer.progress(topic)
             if (result := attempt()) is not None:
                 return result
-            self._session.call(producer.ready(topic, deadline, seen), deadline.left())
+            self._portal.call(producer.ready(topic, deadline, seen), deadline.left())
 
     def flush(self, *, timeout: Timeout = None) -> None:
         """Wait until every record sent so far is acknowledged or has failed; see `quorumlog.aio.Producer.flush`."""
-        self._session.call(self._producer.flush(timeout=timeout), timeout)
+        self._portal.call(self._producer.flush(timeout=timeout), timeout)
 
     def close(self, *, timeout: Timeout = None) -> None:
         """Flush and close; see `quorumlog.aio.Producer.close`."""
-        self._session.call(self._producer.close(timeout=timeout), timeout)
+        self._portal.call(self._producer.close(timeout=timeout), timeout)
 
     def __enter__(self) -> Self:
         return self
@@ -183,4 +195,4 @@ class Producer(Typed[SentV, SentK]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         with leaving("producer", error):
-            self._session.call(self._producer.__aexit__(kind, error, trace))
+            self._portal.call(self._producer.__aexit__(kind, error, trace))

@@ -7,7 +7,8 @@ from quorumlog.aio import timers
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.records import Schedule
-from quorumlog.sync.session import Session
+from quorumlog.sync.portal import Portal
+from quorumlog.sync.session import Session, portal_of
 from quorumlog.util.durations import Timeout
 
 
@@ -46,10 +47,10 @@ class Schedules:
 class HalfMessage:
     """A stored message that nobody sees until it is committed; see `quorumlog.aio.HalfMessage`."""
 
-    def __init__(self, session: Session, half: timers.HalfMessage) -> None:
+    def __init__(self, session: Session | Portal, half: timers.HalfMessage) -> None:
         self.id = half.id
         self._session = session  # keeps the connection open
-        self._portal = session.portal
+        self._portal = portal_of(session)
         self._half = half
 
     def commit(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:

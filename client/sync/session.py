@@ -3,11 +3,11 @@
 import asyncio
 import contextlib
 import logging
+import sys
 import weakref
 from collections.abc import Coroutine
 from typing import Any, NoReturn, TypeVar
 
-from quorumlog.aio import lifetime
 from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.errors import Closed, QuorumlogError, client_closed
 from quorumlog.sync.portal import Portal
@@ -57,17 +57,18 @@ class _Backend:
             _log.error("a client was dropped without close(): %s", error)
         self.portal.stop(then=lambda: _OPEN.discard(self))
 
-    async def _close_at_exit(self) -> None:
+    async def _close_at_exit(self, seconds: float) -> None:
         if self._releasing is not None and self.client._lifetime.closing:
-            await asyncio.wait([self._releasing], timeout=lifetime.EXIT_SECONDS)
+            await asyncio.wait([self._releasing], timeout=seconds)
         else:
             self.client._lifetime.failed.clear()
-            await self.client.close(timeout=lifetime.EXIT_SECONDS)
+            await self.client.close(timeout=seconds)
 
     def close_at_exit(self) -> None:
+        seconds = sys.modules["quorumlog.sync"].EXIT_SECONDS  # programs assign it there
         try:
             with contextlib.suppress(Closed):
-                self.portal.call(self._close_at_exit(), lifetime.EXIT_SECONDS)
+                self.portal.call(self._close_at_exit(seconds), seconds)
         except QuorumlogError as error:
             self.client._lifetime.closing = True
             _log.error("the program ended without closing its client: %s", error)
@@ -136,6 +137,11 @@ class Session:
         if backend is not new:
             new.release()
         return backend
+
+
+def portal_of(owner: Session | Portal) -> Portal:
+    """Return the portal for this process."""
+    return owner.portal if isinstance(owner, Session) else owner
 
 
 _OPEN: set[_Backend] = set()

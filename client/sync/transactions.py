@@ -8,19 +8,20 @@ from typing import Self
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.transaction import Transaction as AsyncTransaction
 from quorumlog.descriptions import TransactionDescription
-from quorumlog.sync.session import Session
+from quorumlog.sync.portal import Portal
+from quorumlog.sync.session import Session, portal_of
 from quorumlog.util.durations import Timeout
 
 
 class Transaction:
     """Records and consumed offsets that take effect together; see `quorumlog.aio.Transaction`."""
 
-    def __init__(self, session: Session, create: Callable[[], AsyncTransaction]) -> None:
+    def __init__(self, session: Session | Portal, create: Callable[[], AsyncTransaction]) -> None:
         async def in_loop() -> AsyncTransaction:
             return create()
 
         self._session = session  # keeps the connection open
-        self._portal = session.portal
+        self._portal = portal_of(session)
         self._transaction = self._portal.call(in_loop())
 
     def begin(self) -> None:

@@ -13,6 +13,8 @@ from functools import cache, lru_cache
 from types import CodeType, FrameType, TracebackType
 from typing import Any, Self, TypeVar
 
+from quorumlog.util.bytecode import instruction_at, may_swallow_exception, reachable_after_exception
+
 _L = TypeVar("_L", bound="_LoopEnd")
 
 # These pass an exception on without adding to its traceback, as at the end of a `finally` block.
@@ -20,6 +22,7 @@ _RERAISES = ("RERAISE", "RAISE_VARARGS", "END_ASYNC_FOR", "CLEANUP_THROW")
 # These drop a variable or a caught exception. An iterator that goes with it has outlived its loop.
 _DROPS = ("POP_EXCEPT", "STORE_", "DELETE_")
 _BEFORE_LOOP = ("CACHE", "PRECALL", "CALL", "GET_ITER", "GET_AITER", "EXTENDED_ARG")
+_GENERATORS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
 class Loops:
@@ -32,6 +35,7 @@ class Loops:
         self._looped = False
         """Whether the last iterator went to a loop or a wrapper. Otherwise it is advanced with `next()`."""
         self._last: Callable[[], _LoopEnd | None] = lambda: None
+        self._last_read = _LastRead()
 
     def start(
         self,
@@ -46,8 +50,9 @@ class Loops:
         last = self._last()
         nested = last is not None and last.encloses(frame)
         if not nested:
-            if self.open and self._looped:
+            if self.open and self._looped and not self._last_read.rules_out_exception(frame):
                 redeliver()
+            self._last_read.place = None
             self._count += 1
             self.open, self._looped = True, False
         number = self._count
@@ -65,10 +70,69 @@ class Loops:
 
         if iterating:
             on_iter(frame)
+        may_be_kept = frame.f_code.co_flags & _GENERATORS or not _starts_loop(frame.f_code, frame.f_lasti)
+        if may_be_kept and not nested and (self._looped or not iterating):
+            step = self._last_read.watch(step)
         iterator = kind(step, on_iter, on_end, frame)
         if not nested:
             self._last = weakref.ref(iterator)
         return iterator
+
+
+class _LastRead:
+    """Where a kept wrapper, as in `w = enumerate(consumer)`, last asked for a record.
+
+    Nothing is released when a loop over it ends. But if the same call of the same function has reached code that no
+    exception from that loop can lead to, there was no exception.
+    """
+
+    def __init__(self) -> None:
+        self.place: tuple[object, CodeType, int, tuple[tuple[CodeType, int], ...]] | None = None
+        """The frame's tag, code and offset, and the code and offset of each generator in between."""
+
+    def watch(self, step: Callable[[], Any]) -> Callable[[], Any]:
+        """Return a `step` that notes its caller."""
+
+        def watched() -> Any:
+            try:
+                frame = sys._getframe(1)
+            except ValueError:  # called by an extension's own thread
+                self.place = None
+                return step()
+            generators: tuple[tuple[CodeType, int], ...] = ()
+            while (code := frame.f_code).co_flags & _GENERATORS and (caller := frame.f_back) is not None:
+                generators += ((code, frame.f_lasti),)
+                frame = caller
+            if (tag := frame.f_trace) is None:
+                tag = frame.f_trace = _FrameTag()
+            self.place = tag, code, frame.f_lasti, generators
+            return step()
+
+        return watched
+
+    def rules_out_exception(self, frame: FrameType) -> bool:
+        """Whether `frame` cannot be running if an exception ended the loop that read last."""
+        if self.place is None:
+            return False
+        tag, code, offset, generators = self.place
+        stack = list(_stack(frame))
+        if not isinstance(tag, _FrameTag) or not any(one.f_trace is tag for one in stack):
+            return False
+        return not any(may_swallow_exception(*place) for place in generators) and not any(
+            one.f_code is reader and one.f_lasti in reachable_after_exception(reader, at)
+            for reader, at in ((code, offset), *generators)
+            for one in stack
+        )
+
+
+class _FrameTag:
+    """Identifies one call of a function, as a trace function that does nothing. It does not turn tracing on.
+
+    A frame has no weak references, its id is reused, and holding it would keep its variables alive.
+    """
+
+    def __call__(self, *_: object) -> None:
+        return None
 
 
 class _LoopEnd:
@@ -116,9 +180,9 @@ class _LoopEnd:
     def encloses(self, frame: FrameType) -> bool:
         """Whether `frame` runs in the body of the `for` statement that created this iterator."""
         (frame_id, at), code = self._start, self._codes[0]
-        names = (opcode.opname[one] for one in code.co_code[at::2])
-        is_for = next((name for name in names if not name.startswith(_BEFORE_LOOP)), "") in ("FOR_ITER", "GET_ANEXT")
-        return is_for and any(id(one) == frame_id and one.f_code is code and one.f_lasti > at for one in _stack(frame))
+        return _starts_loop(code, at) and any(
+            id(one) == frame_id and one.f_code is code and one.f_lasti > at for one in _stack(frame)
+        )
 
     def __del__(self, finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if finalizing() or self._reference() is None:  # the cycle collector clears weak references first
@@ -171,6 +235,12 @@ class AsyncLoopIterator(_LoopEnd):
         """Do nothing. Callers may treat this as a generator."""
 
 
+def _starts_loop(code: CodeType, offset: int) -> bool:
+    """Whether what is created at `offset` goes straight into a `for` statement."""
+    names = (opcode.opname[one] for one in code.co_code[offset::2])
+    return next((name for name in names if not name.startswith(_BEFORE_LOOP)), "") in ("FOR_ITER", "GET_ANEXT")
+
+
 def _stack(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
@@ -191,7 +261,7 @@ def _iter_calls(code: CodeType) -> set[int]:
 
 
 def _instruction(frame: FrameType) -> str:
-    return opcode.opname[frame.f_code.co_code[frame.f_lasti]]
+    return instruction_at(frame.f_code, frame.f_lasti)
 
 
 def _is_closing_generator(frame: FrameType) -> bool:

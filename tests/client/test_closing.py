@@ -409,8 +409,8 @@ def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: Fake
     cluster.create("orders", 1)
     cluster.hold_acks = asyncio.Event()
     ended = run(f"""
-        import quorumlog, quorumlog.aio.lifetime
-        quorumlog.aio.lifetime.EXIT_SECONDS = 0.1
+        import quorumlog, quorumlog.sync
+        quorumlog.sync.EXIT_SECONDS = 0.1
         client = quorumlog.connect({cluster.bootstrap!r})
         client.producer().send("orders", b"v")
     """)
@@ -420,8 +420,8 @@ def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: Fake
 def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
     ended = run(f"""
-        import threading, quorumlog, quorumlog.aio.lifetime
-        quorumlog.aio.lifetime.EXIT_SECONDS = 0.1
+        import threading, quorumlog, quorumlog.sync
+        quorumlog.sync.EXIT_SECONDS = 0.1
         held = threading.Event()
         client = quorumlog.connect({cluster.bootstrap!r})
         producer = client.producer()
