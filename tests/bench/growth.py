@@ -96,7 +96,7 @@ def main() -> None:
     if not CALL_BYTES <= small <= large / 2 or options.seconds <= 0:
         parser.error("--stored needs at least 1MB and then at least twice as much; --seconds must be more than 0")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    payloads = {"partitions": options.seconds * 2e8, "stored": small + large}
+    payloads = {"stored": small + large, "partitions": options.seconds * 2e8}
     parts = [options.only] if options.only else list(payloads)
     # Compactions need room, and a node rejects writes before its disk is full.
     machine.require_space(options.data, max(payloads[part] for part in parts) * REPLICAS * 1.3 + 1e9)

@@ -43,7 +43,7 @@ def chart(results: Results) -> str:
 
 
 def _panel(results: Results, row: Row) -> Iterator[str]:
-    unit = "per second, higher is better" if row.higher_is_better else "ms, lower is better"
+    unit = "records/s, higher is better" if row.higher_is_better else "ms, lower is better"
     yield f'<text y="12"><tspan class="title">{row.label}</tspan><tspan class="note" dx="10">{unit}</tspan></text>'
     found = values(results, row)
     for index, (name, system) in enumerate(SYSTEMS.items()):

@@ -53,5 +53,5 @@ SYSTEMS = {
     ),
     "kafka": System("Kafka, no fsync", clusters.Kafka, "kafka", ("kafka",), ("queue",)),
     "rabbitmq": System("RabbitMQ", clusters.RabbitMQ, "amqp", ("rabbitmq",), BULK),
-    "nats": System("NATS", clusters.Nats, "jetstream", ("nats", "nats-py"), BULK),
+    "nats": System("NATS, fsync", clusters.Nats, "jetstream", ("nats", "nats-py"), BULK),
 }
