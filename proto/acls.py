@@ -14,7 +14,7 @@ OPERATIONS: Final = (
 )
 """In the order of Kafka's codes. Nothing needs cluster-action or idempotent-write, but Kafka's tools grant them."""
 
-ROLES: Final = {
+ROLES: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "reader": {"topic": ("read",), "group": ("read",), "exchange": ("read",), "cluster": ("describe",)},
     "writer": {"topic": ("write", "create"), "transactional-id": ("write",), "exchange": ("write", "create")},
     "admin": dict.fromkeys(RESOURCE_TYPES, ("all",)),

@@ -145,8 +145,8 @@ class LocalCluster:
         with grpc.insecure_channel(self._dev.nodes[node].address, options) as channel:
             try:
                 return AdminStub(channel).Status(pb.StatusRequest(), timeout=_STATUS_SECONDS)
-            except grpc.RpcError:
-                return pb.StatusResponse()
+            except grpc.RpcError as error:  # only a member asks for a login
+                return pb.StatusResponse(state="member" if error.code() is grpc.StatusCode.UNAUTHENTICATED else "")
 
 
 def _only_topic(topics: set[str]) -> str:

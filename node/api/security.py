@@ -29,7 +29,7 @@ class SecurityApi:
     def who_am_i(self, context: RequestContext, request: pb.WhoAmIRequest, reply: Reply[pb.WhoAmIResponse]) -> None:
         """The caller's name, and whether permissions are on."""
         self.api.require_level(context, "who_am_i", FeatureLevel.BASE, "")
-        reply(pb.WhoAmIResponse(principal=context.principal, enabled=self.api.access.enabled))
+        reply(pb.WhoAmIResponse(principal=context.principal or "", enabled=self.api.access.enabled))
 
     def describe(
         self, context: RequestContext, request: pb.DescribeSecurityRequest, reply: Reply[pb.DescribeSecurityResponse]

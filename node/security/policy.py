@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
 
+from quorumlog.node.tls.names import NODE_SUBJECT
 from quorumlog.proto.acls import WILDCARD, Acl
 
 DECISIONS_MAX: Final = 32_768
@@ -34,9 +35,11 @@ class Policy:
 
     def _decide(self, principal: str, operation: str, resource_type: str, name: str) -> bool:
         patterns = {(name, False), (WILDCARD, False), *((name[:length], True) for length in self._prefix_lengths)}
-        keys = [(who, resource_type, *pattern) for who in (principal, WILDCARD) for pattern in patterns]
+        # A node's certificate is no login: a removed node keeps it.
+        principals = (principal, WILDCARD) if principal and not principal.startswith(NODE_SUBJECT) else (principal,)
+        keys = [(who, resource_type, *pattern) for who in principals for pattern in patterns]
         if operation == "create" and resource_type == "topic":  # as in Kafka, it can be granted on the cluster
-            keys += [(who, "cluster", WILDCARD, False) for who in (principal, WILDCARD)]
+            keys += [(who, "cluster", WILDCARD, False) for who in principals]
         matching = [acl for key in keys for acl in self._index.get(key, ())]
         if any(acl.deny and acl.operation in (operation, "all") for acl in matching):
             return False

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorumlog.node.errors import CertificateUnusable
-from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, node_name
+from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, NODE_SUBJECT, node_name
 from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, read_pem
 
 AUTHORITY_KEY_NAME: Final = "ca.key"
@@ -88,7 +88,7 @@ class Authority:
         """Fill a node's folder again, and return when its certificate ends. `hosts`: where clients find it."""
         names = x509.SubjectAlternativeName([x509.DNSName(node_name(node_id)), x509.DNSName(ANY_NODE_NAME), *hosts])
         usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-        return self._issue(folder, f"quorumlog node {node_id}", lifetime, names, usages)
+        return self._issue(folder, f"{NODE_SUBJECT}{node_id}", lifetime, names, usages)
 
     def issue_to_client(self, folder: Path, name: str, lifetime: timedelta) -> datetime:
         """Fill a client's folder again, and return when its certificate ends."""

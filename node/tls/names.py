@@ -15,6 +15,9 @@ DOMAIN: Final = "quorumlog.internal"
 ANY_NODE_NAME: Final = f"node.{DOMAIN}"
 """All nodes have it besides their own, for whoever dials an address to ask which node is there."""
 
+NODE_SUBJECT: Final = "quorumlog node "
+"""How the common name of a node begins."""
+
 _NODE_NAME: Final = re.compile(rf"node-([1-9][0-9]{{0,9}})\.{re.escape(DOMAIN)}")
 
 

@@ -47,7 +47,7 @@ class Connection:
         self.client_software = ""
         self.requests_read = 0
         self.refusals = Refusals()
-        self.sasl = Sasl(link.principal)
+        self.sasl: Sasl = Sasl(link.principal)
         self.metadata_delayed_at = float("-inf")
         self._slice_end = 0.0
         self._request_bytes_max = budgets_of(node.config).request_bytes

@@ -1,0 +1,83 @@
+"""A cluster with permissions on, and logins to it over each protocol."""
+
+import hashlib
+from base64 import b64encode
+
+import grpc
+import pika
+
+import quorumlog
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import Acl, acl_to_wire
+from quorumlog.proto.scram import HASHES, from_salted_password
+from tests.kafka.cluster import WAIT, KafkaCluster, fresh
+from tests.kafka.wire import Wire
+
+PASSWORD = "pässword: 4,=2"
+CREDENTIALS = [
+    from_salted_password(mechanism, hashlib.pbkdf2_hmac(name, PASSWORD.encode(), b"salt", 4096), b"salt", 4096)
+    for mechanism, name in HASHES.items()
+]
+METHODS = {method.name: method for service in pb.DESCRIPTOR.services_by_name.values() for method in service.methods}
+
+
+def acl_of(user, text):
+    """From "read topic orders", "all group team*" or "!read topic secrets"."""
+    operation, kind, name = [*text.split(), "*"][:3]
+    prefixed = name != "*" and name.endswith("*")
+    return Acl(user, operation.lstrip("!"), kind, name[:-1] if prefixed else name, prefixed, operation[0] == "!")
+
+
+class Site(KafkaCluster):
+    """`native` and the Kafka clients are logged in as the administrator."""
+
+    def _connect(self):
+        with quorumlog.connect(self.dev.bootstrap) as anonymous:
+            anonymous.users.create("admin", PASSWORD)
+            super()._connect()
+            self.native.close()
+            anonymous.acls.enable("admin")
+        self.native = self.client("admin")
+        self.channel = grpc.insecure_channel(self.dev.nodes[1].address)
+
+    def __exit__(self, *_):
+        self.channel.close()
+        super().__exit__()
+
+    def settings(self, **more):
+        login = {"sasl_mechanism": "SCRAM-SHA-512", "sasl_username": "admin", "sasl_password": PASSWORD}
+        return super().settings(security_protocol="SASL_PLAINTEXT", **login | more)
+
+    def user(self, *grants):
+        name = fresh("user")
+        acls = [acl_to_wire(acl_of(name, grant)) for grant in grants]
+        self.rpc("AlterSecurity", "admin", create_users=[{"name": name, "credentials": CREDENTIALS}], add_acls=acls)
+        return name
+
+    def client(self, user, password=PASSWORD):
+        return quorumlog.connect(self.bootstrap, user=user, password=password)
+
+    def invoke(self, name, user, request, password=PASSWORD):
+        """As a client in any language would: generated messages and one header."""
+        method = METHODS[name]
+        call = (self.channel.stream_stream if method.client_streaming else self.channel.unary_unary)(
+            f"/{method.containing_service.full_name}/{name}",
+            lambda fields: getattr(pb, method.input_type.name)(**fields).SerializeToString(),
+            getattr(pb, method.output_type.name).FromString,
+        )
+        header = ("authorization", "Basic " + b64encode(f"{user}:{password}".encode()).decode())
+        return call(request, metadata=[header] if user else [], timeout=WAIT)
+
+    def rpc(self, method, user, /, **fields):
+        return self.invoke(method, user, fields)
+
+    def kafka_login(self, user):
+        wire = Wire(self.addresses[1])
+        wire.call("SaslHandshake", 1, mechanism="PLAIN")
+        assert not wire.call("SaslAuthenticate", 2, auth_bytes=f"\0{user}\0{PASSWORD}".encode())["error_code"]
+        return wire
+
+    def amqp(self, user, password=PASSWORD, vhost="/"):
+        port = int(self.dev.amqp_addresses[0].split(":")[1])
+        login = pika.PlainCredentials(user, password)
+        return pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port, vhost, login))

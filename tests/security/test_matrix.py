@@ -1,0 +1,323 @@
+"""Every operation of every protocol: anonymous, with a wrong password, without permission, and with just enough.
+
+A case lists the permissions that it needs. Each is also denied alone, to a user who has everything else.
+"""
+
+import ast
+import threading
+
+import grpc
+import pytest
+from google.protobuf.json_format import MessageToDict
+from pika.exceptions import ChannelClosedByBroker, ProbableAuthenticationError
+
+from quorumlog.node.api.rules import RULES
+from quorumlog.node.listeners.amqp.codec import Method
+from quorumlog.proto.acls import RESOURCE_TYPES
+from tests.kafka.batches import batch_of, fetch_fields, produce_fields
+from tests.kafka.cluster import until
+from tests.kafka.wire import BY_NAME, Wire, request
+from tests.security.site import METHODS, PASSWORD
+from tests.tidy.test_code import SOURCES, calls
+
+ADMIN, VIEW = "alter cluster", "describe cluster"
+T, Q, G, X = {"topic": "t"}, {"queue": "q"}, {"group": "g"}, {"transactional_id": "x"}
+BATCHES = {"batches": [T | {"rows": {"records": [{"value": b"v"}]}}]}
+PUBLIC = {"Hello", "WhoAmI", "ApiVersions", "SaslHandshake", "SaslAuthenticate"}
+# These filter instead of refusing: what only a permitted caller sees.
+LISTED = {"ListGroups": "g", "ListQueues": "on-t", "ListTransactions": "open", "DescribeAmqp": "e", "Checks": "t"}
+
+GRPC = {
+    "Hello": ({"protocol_version": 1},),
+    "WhoAmI": ({},),
+    "Metadata": ({"topics": ["t"]}, "describe topic t"),
+    "Produce": (BATCHES, "write topic t"),
+    "ProduceOnce": (BATCHES, "write topic t"),
+    "Fetch": ({"partitions": [T]}, "read topic t"),
+    "Subscribe": ({"open": {"partitions": [T], "credit_bytes": 1}}, "read topic t"),
+    "ListOffsets": ({"partitions": [T | {"latest": True}]}, "describe topic t"),
+    "InitProducer": ({},),
+    "FindCoordinator": (G, "describe group g"),
+    "GroupSession": ({"join": {"group": "joined", "topics": ["t"]}}, "read group joined", "read topic t"),
+    "CommitOffsets": (G | {"offsets": [{"partition": T}]}, "read group g", "read topic t"),
+    "FetchOffsets": (G | {"partitions": [T]}, "describe group g", "describe topic t"),
+    "ListGroups": ({}, "describe group g"),
+    "DescribeGroup": (G, "describe group g"),
+    "DeleteGroup": ({"group": "old"}, "delete group old"),
+    "CreateTopic": ({"name": "new"}, "create topic new"),
+    "AlterTopic": ({"name": "t", "reset": ["retention.ms"]}, "alter-configs topic t"),
+    "DeleteTopic": ({"name": "new"}, "delete topic new"),
+    "AddPartitions": ({"name": "t", "total": 1}, "alter topic t"),
+    "DeleteRecords": (T, "delete topic t"),
+    "DescribeTopic": ({"name": "t"}, "describe-configs topic t"),
+    **dict.fromkeys(["Status", "DescribeSecurity", "DescribeQuotas"], ({}, VIEW)),
+    **dict.fromkeys(["InitCluster", "UpgradeCluster", "TransferLeadership", "Recover", "AddNode"], ({}, ADMIN)),
+    **dict.fromkeys(["RemoveNode", "DrainNode", "Reassign", "AlterSecurity", "AlterQuotas"], ({}, ADMIN)),
+    "ChangeVirtualHost": ({"name": "v"}, ADMIN),
+    "CreateQueue": ({"name": "n"} | T, "create topic n", "create topic n.dead", "read topic t", "alter topic t"),
+    "AlterQueue": (
+        {"name": "on-t", "policy": {"dead_letters": "q"}, "fields": ["dead_letters"]},
+        *("alter-configs topic on-t", "read topic on-t", "alter-configs topic t", "read topic t", "write topic q"),
+    ),
+    "DeleteQueue": ({"name": "n"}, "delete topic n"),
+    "ListQueues": ({}, "describe topic on-t"),
+    "DescribeAmqp": ({}, "describe exchange e"),
+    "Work": ({"open": {"source": {"queue": "on-t"}, "worker_id": 1}}, "read topic on-t", "read topic t"),
+    **dict.fromkeys(
+        ["Receive", "Settle", "PeekQueue"], ({"source": {"queue": "on-t"}}, "read topic on-t", "read topic t")
+    ),
+    "DescribeQueue": (Q, "describe topic q"),
+    "PurgeQueue": (Q, "read topic q"),
+    "RedriveQueue": (Q | {"to": "t"}, "read topic q", "read topic q.dead", "write topic t"),
+    "Resolve": (T | {"delete_schedule": "s"}, "write topic t"),
+    "ListSchedules": (T, "describe topic t"),
+    "Checks": ({"checker": "c"}, "write topic t"),
+    "Inbox": ({"inbox_id": bytes(16)},),
+    "Reply": ({},),
+    "InitTransactions": (X, "write transactional-id x"),
+    "AddToTransaction": (
+        X | {"partitions": [T], "groups": ["g"]},
+        *("write transactional-id x", "write topic t", "read group g"),
+    ),
+    "EndTransaction": (X, "write transactional-id x"),
+    "ListTransactions": ({}, "describe transactional-id open"),
+}
+
+GID, TOPICS = {"group_id": "g"}, {"topics": [{"name": "t", "partitions": [{}]}]}
+CONFIGS = {"resources": [{"resource_type": 2, "resource_name": "t"}]}
+ACL = {"resource_type": 2, "resource_name": "t", "resource_pattern_type": 3, "operation": 3, "permission_type": 3}
+KAFKA = {
+    "ApiVersions": ({},),
+    "SaslHandshake": ({"mechanism": "PLAIN"},),
+    "SaslAuthenticate": ({},),
+    "DescribeCluster": ({},),
+    "Metadata": ({"topics": [{"name": "auto"}]}, "describe topic auto", "create topic auto"),
+    "Produce": (produce_fields("t", batch_of()), "write topic t"),
+    "Fetch": (fetch_fields("t"), "read topic t"),
+    "ListOffsets": (TOPICS, "describe topic t"),
+    "OffsetForLeaderEpoch": ({"topics": [T | {"partitions": [{}]}]}, "describe topic t"),
+    "InitProducerId": (X | {"transaction_timeout_ms": 1000}, "write transactional-id x"),
+    "AddPartitionsToTxn": (
+        {"v3_and_below_transactional_id": "x", "v3_and_below_topics": [{"name": "t", "partitions": [0]}]},
+        *("write transactional-id x", "write topic t"),
+    ),
+    "AddOffsetsToTxn": (X | GID, "write transactional-id x", "read group g"),
+    "EndTxn": (X, "write transactional-id x"),
+    "DescribeConfigs": (CONFIGS, "describe-configs topic t"),
+    **dict.fromkeys(["AlterConfigs", "IncrementalAlterConfigs"], (CONFIGS, "alter-configs topic t")),
+    "CreateTopics": ({"topics": [{"name": "k", "num_partitions": 1, "replication_factor": 1}]}, "create topic k"),
+    "DeleteTopics": ({"topics": [{"name": "k"}]}, "delete topic k"),
+    "DeleteRecords": (TOPICS, "delete topic t"),
+    "CreatePartitions": ({"topics": [{"name": "t", "count": 2}], "validate_only": True}, "alter topic t"),
+    **dict.fromkeys(["DescribeAcls", "DescribeUserScramCredentials", "DescribeClientQuotas"], ({}, VIEW)),
+    "CreateAcls": ({"creations": [ACL | {"principal": "User:u", "host": "*"}]}, ADMIN),
+    "DeleteAcls": ({"filters": [{}]}, ADMIN),
+    "AlterUserScramCredentials": ({"deletions": [{"name": "u", "mechanism": 1}]}, ADMIN),
+    "AlterClientQuotas": ({"entries": [{"entity": [{"entity_type": "user", "entity_name": "u"}]}]}, ADMIN),
+    "FindCoordinator": ({"key_type": 1, "coordinator_keys": ["x"]}, "describe transactional-id x"),
+    **dict.fromkeys(["JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup"], (GID, "read group g")),
+    "ConsumerGroupHeartbeat": (GID | {"subscribed_topic_names": ["t"]}, "read group g", "describe topic t"),
+    **dict.fromkeys(["OffsetCommit", "TxnOffsetCommit"], (GID | TOPICS, "read group g", "read topic t")),
+    "OffsetFetch": (
+        {"groups": [GID | {"topics": [{"name": "t", "partition_indexes": [0]}]}]},
+        *("describe group g", "describe topic t"),
+    ),
+    "OffsetDelete": ({"group_id": "old"} | TOPICS, "delete group old", "read topic t"),
+    "ListGroups": ({}, "describe group g"),
+    "DeleteGroups": ({"groups_names": ["old"]}, "delete group old"),
+    "DescribeGroups": ({"groups": ["g"]}, "describe group g"),
+    "ConsumerGroupDescribe": ({"group_ids": ["g"]}, "describe group g"),
+}
+KAFKA_CODES = {"topic": 29, "group": 30, "cluster": 31, "transactional-id": 53}
+
+
+def dead_letters(queue, exchange, key=None):
+    arguments = {"x-dead-letter-exchange": exchange} | ({"x-dead-letter-routing-key": key} if key else {})
+    fields = {"queue": queue, "exclusive": True, "arguments": arguments}
+    return "queue_declare", fields, f"create topic {queue}", f"read topic {queue}"
+
+
+def alternate(name, other):
+    fields = {"exchange": name, "arguments": {"alternate-exchange": other}}
+    return "exchange_declare", fields, f"create exchange {name}", f"read exchange {name}"
+
+
+def publish(exchange, key):
+    return "basic_publish", {"exchange": exchange, "routing_key": key, "body": b"v"}
+
+
+E = {"exchange": "e"}
+AMQP = [
+    ("exchange_declare", E, "describe exchange e"),
+    ("exchange_declare", E | {"passive": True}, "describe exchange e"),
+    ("exchange_declare", {"exchange": "e1"}, "create exchange e1"),
+    (*alternate("e2", "e"), "write exchange e"),
+    (*alternate("e3", ""), ADMIN),
+    ("exchange_delete", {"exchange": "e1"}, "delete exchange e1"),
+    ("exchange_bind", {"source": "e", "destination": "amq.topic"}, "read exchange e", "write exchange amq.topic"),
+    ("exchange_unbind", {"source": "e", "destination": "amq.topic"}, "read exchange e", "write exchange amq.topic"),
+    ("exchange_bind", {"source": "e", "destination": "ql.topics"}, "read exchange e", ADMIN),
+    ("queue_declare", Q | {"durable": True}, "describe topic q"),
+    ("queue_declare", Q | {"passive": True}, "describe topic q"),
+    ("queue_declare", {"queue": "q1"}, "create topic q1"),
+    ("queue_declare", {"queue": "", "exclusive": True}),
+    (*dead_letters("q2", "e"), "write exchange e"),
+    (*dead_letters("q3", "", "on-t"), "write topic on-t", "write topic t"),
+    (*dead_letters("q4", "ql.topics", "t"), "write topic t"),
+    (*dead_letters("q5", "ql.topics"), ADMIN),
+    ("queue_bind", E | {"queue": "on-t"}, "read exchange e", "write topic on-t", "write topic t"),
+    ("queue_unbind", E | Q, "read exchange e", "write topic q"),
+    ("queue_purge", Q, "read topic q"),
+    ("queue_delete", {"queue": "q1"}, "delete topic q1"),
+    (*publish("e", "k"), "write exchange e"),
+    (*publish("e", "t"), "write exchange e", "write topic t"),
+    (*publish("", "on-t"), "write topic on-t", "write topic t"),
+    (*publish("ql.topics", "t"), "write topic t"),
+    ("basic_get", {"queue": "on-t"}, "read topic on-t", "read topic t"),
+    ("basic_consume", Q | {"on_message_callback": print}, "read topic q"),
+]
+# These name no resource: they act on the connection or on its own deliveries, or only a server sends them.
+AMQP_OTHERS = ("connection", "channel", "confirm", "tx", "basic_qos", "basic_cancel", "basic_ack", "basic_nack")
+AMQP_OTHERS += ("basic_reject", "basic_recover", "basic_deliver", "basic_return", "basic_get_empty")
+
+
+@pytest.fixture(scope="module")
+def nobody(site):
+    """Creates the resources, and a user without permissions."""
+    site.native.topics.create("t", partitions=1)
+    site.native.queues.create("q")
+    site.native.queues.create("on-t", topic="t")
+    with site.native.producer(transactional_id="x") as producer, producer.transaction():
+        producer.send("t", b"v")
+    half = {"rows": {"records": [{}]}, "checker": "c", "check_after_ms": 1}
+    assert not site.rpc("ProduceOnce", "admin", batches=[T | {"delayed": half}]).results[0].error.code
+
+    def succeeded(method, **fields):
+        try:
+            return site.rpc(method, "admin", **fields)
+        except grpc.RpcError:  # until the coordinator is elected
+            return None
+
+    until(lambda: succeeded("CommitOffsets", **GRPC["CommitOffsets"][0]))
+    identity = until(lambda: succeeded("InitTransactions", transactional_id="open", timeout_ms=900_000)).producer
+    until(lambda: succeeded("AddToTransaction", transactional_id="open", producer=identity, groups=["other"]))
+    with site.amqp("admin") as connection:
+        channel = connection.channel()
+        channel.exchange_declare("e")
+        channel.exchange_bind("ql.topics", "e", "t")
+    return site.user()
+
+
+def refused_users(site, nobody, needs):
+    """Users that must be refused, each with the type of resource that it lacks."""
+    everything = [f"all {kind}" for kind in RESOURCE_TYPES]
+    yield from ((nobody, need.split()[1]) for need in needs[:1])
+    yield from ((site.user(*everything, f"!{need}"), need.split()[1]) for need in needs)
+
+
+def leaves(value, suffix="", key=""):
+    """The values in a response whose keys end so."""
+    if isinstance(value, dict):
+        return [leaf for name, one in value.items() for leaf in leaves(one, suffix, name)]
+    if isinstance(value, list | tuple):
+        return [leaf for one in value for leaf in leaves(one, suffix, key)]
+    return [value] if key.endswith(suffix) else []
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_grpc(site, nobody, name):
+    fields, *needs = GRPC[name]
+
+    def outcome(user, password=PASSWORD):
+        answered = threading.Event()
+
+        def requests():
+            yield fields
+            answered.wait()
+
+        try:
+            if METHODS[name].client_streaming:
+                response = next(site.invoke(name, user, requests(), password))
+            else:
+                response = site.invoke(name, user, fields, password)
+        except grpc.RpcError as error:
+            if error.code().name in ("UNKNOWN", "DEADLINE_EXCEEDED", "INTERNAL"):
+                raise
+            return {"UNAUTHENTICATED": "no login", "PERMISSION_DENIED": "denied"}.get(error.code().name, "served")
+        finally:
+            answered.set()
+        values = leaves(MessageToDict(response))
+        return "denied" if "NOT_AUTHORIZED" in values or (name in LISTED and LISTED[name] not in values) else "served"
+
+    assert outcome(None) == ("served" if name in PUBLIC else "no login")
+    for user, _ in refused_users(site, nobody, needs):
+        assert outcome(user) == "denied"
+    user = site.user(*needs)
+    assert outcome(user) == "served"
+    assert outcome(user, "wrong") == "no login"
+
+
+@pytest.mark.parametrize("name", BY_NAME)
+def test_kafka(site, nobody, name):
+    (fields, *needs), version = KAFKA[name], min(12, BY_NAME[name].versions[1])
+
+    def refusals(user):
+        with site.kafka_login(user) as wire:
+            response = wire.call(name, version, **fields)
+        if name in LISTED and LISTED[name] not in leaves(response):
+            return {KAFKA_CODES["group"]}
+        return set(leaves(response, "error_code")) & set(KAFKA_CODES.values())
+
+    with Wire(site.addresses[1]) as wire:
+        wire.send(name, version, **fields)
+        assert wire.is_closed() == (name not in PUBLIC)
+    for user, kind in refused_users(site, nobody, needs):
+        assert refusals(user) == {KAFKA_CODES[kind]}
+    user = site.user(*needs)
+    assert not refusals(user)
+    with Wire(site.addresses[1]) as wire:
+        wire.call("SaslHandshake", 1, mechanism="PLAIN")
+        login = request("SaslAuthenticate", 2, auth_bytes=f"\0{user}\0wrong".encode())
+        wire.socket.sendall(login + request(name, version, **fields))
+        assert b"wrong user name or password" in wire.file.read(int.from_bytes(wire.file.read(4)))
+        assert wire.is_closed()
+
+
+@pytest.mark.parametrize("case", AMQP, ids=lambda case: case[0])
+def test_amqp(site, nobody, case):
+    method, fields, *needs = case
+
+    def run(user, password=PASSWORD):
+        with site.amqp(user, password) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            getattr(channel, method)(**fields)
+
+    for user, _ in refused_users(site, nobody, needs):
+        with pytest.raises(ChannelClosedByBroker, match=r"403.*permission"):
+            run(user)
+    run(user := site.user(*needs))
+    with pytest.raises(ProbableAuthenticationError, match="403"):
+        run(user, "wrong")
+
+
+def test_amqp_has_no_anonymous_client_and_no_method_without_a_case(site):
+    with pytest.raises(ProbableAuthenticationError, match="403"):
+        site.amqp("guest", "guest")
+    names = {method.name.lower() for method in Method}
+    wanted = {name for name in names if not name.endswith("_ok") and not name.startswith(AMQP_OTHERS)}
+    assert wanted == {case[0] for case in AMQP}
+
+
+def test_every_operation_in_the_source_has_a_rule():
+    checks = ("serving", "admit", "authorize", "require_level", "when_current", "allows", "check", "check_queue")
+    checks += ("check_topics", "topic_errors", "filtered", "_run", "_access.queue", "_access.exchange")
+    used = {
+        next((one.value for one in call.args if isinstance(one, ast.Constant) and isinstance(one.value, str)), "hello")
+        for source in SOURCES
+        if source.name.startswith(("node/api/", "node/listeners/"))
+        for _, called, call in calls(source)
+        if called.endswith(checks) and not any(ast.unparse(one) == "operation" for one in call.args)
+    }
+    assert len(used) > 50
+    assert used <= RULES.keys()
