@@ -3,7 +3,7 @@
 Every error has a `code`, a `hint` and an `outcome`, and can be pickled. Use `retriable` to decide whether to retry.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
@@ -433,6 +433,13 @@ def transaction_failure(error: QuorumlogError) -> QuorumlogError:
     )
     aborted.__cause__ = error
     return aborted
+
+
+def raise_if_refused(errors: Iterable[QuorumlogError]) -> None:
+    """Raise the first error that is about the login or its permissions, and so says nothing of a node's health."""
+    for error in errors:
+        if isinstance(error, AuthenticationFailed | NotAuthorized):
+            raise error
 
 
 def client_closed(outcome: Outcome = Outcome.NONE) -> Closed:

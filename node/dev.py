@@ -279,12 +279,15 @@ class DevCluster:
         """
         # Imported here, when the nodes are on their way: gRPC takes as long to load as they take to start.
         from quorumlog.node.metadata.features import FeatureLevel
-        from quorumlog.node.net.probe import found_cluster, serves, statuses
+        from quorumlog.node.net.probe import NEEDS_LOGIN, found_cluster, serves, statuses
         from quorumlog.proto import client_pb2
 
         deadline = self._clock.now() + READY_SECONDS
         configs = [load_config(node.config, {}) for node in self._nodes]
         kafka = {one.node_id: one.kafka_advertised for one in configs if one.kafka_address}
+        amqp = {
+            one.node_id: one.amqp_address.replace("localhost:", "127.0.0.1:") for one in configs if one.amqp_address
+        }
         founded = False
         addresses = [node.client_address for node in self._nodes]
         founders = [client_pb2.FoundingNode(node_id=node.node_id, address=node.peer_address) for node in self._nodes]
@@ -298,6 +301,12 @@ class DevCluster:
                     )
             founded = founded or await found_cluster(addresses[0], founders)
             told = await statuses(addresses) if founded else []
+            if len(told) == len(addresses) and any(one is NEEDS_LOGIN for one in told):  # they tell no more
+                self._addresses["kafka"] = [
+                    one.kafka_advertised or one.kafka_address for one in configs if one.kafka_address
+                ]
+                self._addresses["amqp"] = list(amqp.values())
+                return {node.node_id for node in self._nodes}
             serving = {one.node_id: one for one in told if serves(one)}
             # By the word of those that serve: a node that was removed may never hear of it.
             members = {node.node_id for one in serving.values() for node in one.nodes}
@@ -308,8 +317,7 @@ class DevCluster:
                     if upgraded:
                         self._addresses["kafka"] = [address for node_id, address in sorted(known) if node_id in kafka]
                     if all(one.feature_level >= FeatureLevel.AMQP for one in serving.values()):
-                        amqp = [one.amqp_address for one in configs if one.amqp_address and one.node_id in members]
-                        self._addresses["amqp"] = [address.replace("localhost:", "127.0.0.1:") for address in amqp]
+                        self._addresses["amqp"] = [address for node_id, address in amqp.items() if node_id in members]
                     return members
             if self._clock.now() >= deadline:
                 problems = (found for one in told for found in one.findings if found.severity == client_pb2.PROBLEM)

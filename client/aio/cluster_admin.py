@@ -21,7 +21,15 @@ from quorumlog.descriptions import (
     Recovery,
     ReplicaDescription,
 )
-from quorumlog.errors import Fatal, InvalidRequest, NotLeader, NotYetAvailable, Outcome, QuorumlogError
+from quorumlog.errors import (
+    Fatal,
+    InvalidRequest,
+    NotLeader,
+    NotYetAvailable,
+    Outcome,
+    QuorumlogError,
+    raise_if_refused,
+)
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import TopicPartition
 from quorumlog.util.durations import Timeout, limit
@@ -75,6 +83,8 @@ class ClusterAdmin:
                 named = (node for one in told.values() if one.cluster_id == answer.cluster_id for node in one.nodes)
                 members = {node.node_id: node for node in named} | members
 
+        if not told:
+            raise_if_refused(failures.values())
         nodes = tuple(
             node_status(node, told[node.address]) if node.address in told else unreachable(node, failures[node.address])
             for _, node in sorted(members.items())

@@ -98,20 +98,20 @@ class ClientApi:
     ) -> None:
         """Run `action` once the metadata has caught up. Nothing is raised: `fail` gets all rejections, also its own."""
 
-        def run(step: Reply[Broker]) -> None:
+        def run(checked: str, step: Reply[Broker]) -> None:
             try:
-                with self.serving(context, operation) as broker:
+                with self.serving(context, checked) as broker:
                     step(broker)
             except RequestRejected as rejected:
                 fail(rejected.error)
 
         def on_caught_up(up_to_date: bool) -> None:
             if up_to_date:
-                run(action)
+                run(operation, action)
             else:
                 fail(make_error(pb.NO_LEADER, "the leader of __cluster did not answer"))
 
-        run(lambda broker: broker.cluster.catch_up(on_caught_up))
+        run("metadata", lambda broker: broker.cluster.catch_up(on_caught_up))
 
     def hello(self, context: RequestContext, request: pb.HelloRequest) -> pb.HelloResponse:
         """Check the client's protocol version and cluster id."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
+from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.counts import all_counts
 from quorumlog.node.broker.core.metadata_group import Outcome
 from quorumlog.node.broker.core.rate_limiter import RETRY_SECONDS_MAX, Ticket, UserLimiter
@@ -52,22 +54,24 @@ class QuotasApi:
     ) -> None:
         """Make all the changes or none."""
 
-        def on_caught_up(up_to_date: bool) -> None:
+        def submit(broker: Broker) -> None:
             catalogue = broker.catalogue
-            error = catalogue.require(FeatureLevel.SECURITY, "setting a quota or limit") if up_to_date else _no_leader()
+            error = catalogue.require(FeatureLevel.SECURITY, "setting a quota or limit")
             if (error := error or catalogue.quotas.check(request.settings)) or request.validate_only:
                 reply(pb.AlterQuotasResponse(error=error))
             else:
-                broker.cluster.submit(ClusterCommand(alter_quotas=request.settings), TIMEOUT_SECONDS, on_outcome)
+                command = ClusterCommand(alter_quotas=request.settings)
+                broker.cluster.submit(command, TIMEOUT_SECONDS, partial(on_outcome, broker))
 
-        def on_outcome(outcome: Outcome) -> None:
+        def on_outcome(broker: Broker, outcome: Outcome) -> None:
             if isinstance(outcome, pb.Error):
                 reply(pb.AlterQuotasResponse(error=outcome))
             else:
                 broker.cluster.catch_up(lambda _: reply(pb.AlterQuotasResponse()))
 
-        with self._api.serving(context, "alter_quotas") as broker:
-            broker.cluster.catch_up(on_caught_up)
+        self._api.when_current(
+            context, "alter_quotas", submit, lambda error: reply(pb.AlterQuotasResponse(error=error))
+        )
 
 
 def _no_leader() -> pb.Error:

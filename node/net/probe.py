@@ -13,6 +13,8 @@ from quorumlog.proto import client_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub
 
 CALL_SECONDS: Final = 5.0
+NEEDS_LOGIN: Final = client_pb2.StatusResponse()
+"""Stands for the status of a member with permissions on."""
 
 
 async def found_cluster(address: str, nodes: Sequence[client_pb2.FoundingNode]) -> bool:
@@ -21,7 +23,7 @@ async def found_cluster(address: str, nodes: Sequence[client_pb2.FoundingNode]) 
         async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
             await AdminStub(channel).InitCluster(client_pb2.InitClusterRequest(nodes=nodes), timeout=CALL_SECONDS)
     except grpc.aio.AioRpcError as error:
-        return error.code() is grpc.StatusCode.ALREADY_EXISTS
+        return error.code() in (grpc.StatusCode.ALREADY_EXISTS, grpc.StatusCode.UNAUTHENTICATED)
     return True
 
 
@@ -34,8 +36,8 @@ async def _status(address: str) -> client_pb2.StatusResponse | None:
     try:
         async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
             return await AdminStub(channel).Status(client_pb2.StatusRequest(), timeout=CALL_SECONDS)
-    except grpc.aio.AioRpcError:
-        return None
+    except grpc.aio.AioRpcError as error:
+        return NEEDS_LOGIN if error.code() is grpc.StatusCode.UNAUTHENTICATED else None
 
 
 def serves(status: client_pb2.StatusResponse) -> bool:

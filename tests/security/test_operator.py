@@ -1,12 +1,18 @@
 """An operator's way through docs/security.md, on three nodes with TLS."""
 
 import json
+import random
 import shutil
+import subprocess
+import sys
 
 import pytest
 
 import quorumlog
 from quorumlog.cli.main import main
+from quorumlog.testing.cluster import DevCluster
+from tests.docs.markdown import ROOT
+from tests.docs.test_examples import examples_in, run_page
 from tests.integration.cluster import LocalCluster
 from tests.kafka.cluster import until
 
@@ -26,6 +32,7 @@ def cluster(tmp_path, monkeypatch):
     monkeypatch.setenv("QUORUMLOG_CLIENT_TLS", "pki/client-app")
     made.start()
     try:
+        until(lambda: all("is uninitialized" in node.output() for node in made.nodes))
         yield made
         assert not made.bugs()
         assert not any("secret of" in node.output() for node in made.nodes)
@@ -41,7 +48,7 @@ def test_from_the_first_administrator_to_recovery(cluster, capsys):
         assert "secret of" not in output
         return output
 
-    run("cluster init --nodes " + ",".join(f"{node.node_id}={node.peer_address}" for node in cluster.nodes), "admin")
+    run("cluster init " + " ".join(f"--node {node.node_id}={node.peer_address}" for node in cluster.nodes), "admin")
     run("topic create orders")
     run("topic create other")
     for _ in range(2):
@@ -81,3 +88,23 @@ def test_from_the_first_administrator_to_recovery(cluster, capsys):
     lines = [line for node in cluster.nodes for line in (node.folder / "audit.log").read_text().splitlines()]
     events = {json.loads(line)["event"] for line in lines}
     assert events >= {"allowed", "denied", "login_failed", "recovery_login", "security_changed"}
+
+
+def test_the_manual_works_and_dev_starts_again(tmp_path):
+    """The page is not marked for tests/docs, whose shared cluster must stay open."""
+    text = (ROOT / "docs/security.md").read_text().replace("```sh", "```sh test").replace("```python", "```python test")
+    *shell, python = (example.code for example in examples_in(text))
+    (page := tmp_path / "page.md").write_text(f"```sh test\n{''.join(shell)}```\n```python test\n{python}```\n")
+    with DevCluster(1, random.Random()) as dev:
+        run_page(page, {7070: dev.bootstrap, 9092: dev.kafka_bootstrap, 5672: dev.amqp_addresses[0]}, tmp_path)
+        dev.keep_folder = True
+    command = [sys.executable, "-m", "quorumlog", "dev", "--nodes", "1", "--data", str(dev.data)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as again:
+        try:
+            assert any(line.startswith("ready") for line in again.stdout)
+            with pytest.raises(quorumlog.AuthenticationFailed):
+                quorumlog.connect(dev.bootstrap)
+        finally:
+            again.terminate()
+            again.communicate()
+            shutil.rmtree(dev.folder)

@@ -15,7 +15,7 @@ from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.doctor.causes import Diagnosis, by_cause
 from quorumlog.cli.doctor.consumers import Coordinated, ask_coordinator
 from quorumlog.core.status import feature_level
-from quorumlog.errors import ConnectionFailed, QuorumlogError, TimedOut
+from quorumlog.errors import ConnectionFailed, QuorumlogError, TimedOut, raise_if_refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.clock import monotonic
 from quorumlog.waiting import starts
@@ -63,6 +63,8 @@ async def examine_with(cluster: Cluster, addresses: Iterable[str], *, groups: bo
         # Also those that have answered under another name: clients are sent to the one that they advertise.
         named = dict.fromkeys(node.address for answer in found.answers.values() for node in answer.nodes)
         wave = [address for address in named if address not in found.answers and address not in found.failures]
+    if not found.answers:
+        raise_if_refused(found.failures.values())
     # Each node once, at the address where it was met first.
     once = {(answer.node_id, answer.session_id): address for address, answer in reversed(found.answers.items())}
     found.answers = {address: answer for address, answer in found.answers.items() if address in once.values()}
