@@ -43,7 +43,7 @@ class Process(asyncio.BaseEventLoop):
         self.stopped = False
         """As by SIGSTOP: nothing of it runs."""
         self.blocked = False
-        """The loop is in a call that does not return. Other threads run, and gRPC's answer pings."""
+        """The loop is in a call that does not return. Other threads run."""
         self.turn_seconds = 0.0
         """How long other work keeps the loop in each turn. What a turn calls soon then has to wait for the next."""
         self._due: deque[asyncio.Handle] = deque()

@@ -19,6 +19,7 @@ from grpc import ChannelConnectivity, StatusCode, aio
 
 from quorumlog.chaos.outages.network import Connection, End, Network
 from quorumlog.chaos.outages.process import this_process
+from quorumlog.node.net.options import CHANNEL_OPTIONS, PING_SECONDS
 
 BACKOFF_FACTOR: Final = 1.6
 LOOK_AGAIN_SECONDS: Final = 0.5
@@ -41,9 +42,16 @@ class Rpc:
         """See grpc.aio."""
         return Channel(self, address, dict(options))
 
-    def server(self, **limits: object) -> Server:
-        """See grpc.aio."""
+    def server(self, limits: object, interceptors: object) -> Server:
+        """See GrpcServer."""
         return Server(self)
+
+    async def open_call(self, address: str, method: str, tls: None, ping_timeout_seconds: float) -> PeerCall:
+        """See node/net/http2/client.py. A failure to connect shows at the first read."""
+        options = dict(CHANNEL_OPTIONS)
+        options["grpc.keepalive_time_ms"] = round(PING_SECONDS * 1000)
+        options["grpc.http2.ping_timeout_ms"] = round(ping_timeout_seconds * 1000)
+        return PeerCall(Channel(self, address, options), method)
 
     async def open_connection(self, host: str, port: int | str, ssl: object = None) -> tuple[None, SimpleNamespace]:
         """See asyncio; for a client that only wants to know how far it comes. Nobody speaks TLS here."""
@@ -62,7 +70,7 @@ class Rpc:
 
 
 async def _completion() -> None:
-    """A read or a write ends in the second turn after it began at the earliest, though it waits for nothing: a thread
+    """In grpc.aio a read or a write ends in the second turn after it began at the earliest: a thread
     of gRPC tells the loop, and that wakes the task. Where turns take no time this is left out."""
     if this_process().turn_seconds:
         await asyncio.sleep(0)
@@ -87,11 +95,14 @@ class _Inbox:
         self._news.set()
 
     async def take(self) -> bytes | None:
-        await _completion()
         while not self._messages and not self.ended:
             self._news.clear()
             await self._news.wait()
         return self._messages.popleft() if self._messages else None
+
+    async def take_each(self, on_message: Callable[[bytes], bool]) -> None:
+        while (message := await self.take()) is not None and on_message(message):
+            pass
 
 
 # ---------------------------------------------------------------------------------------------------- who dials
@@ -139,6 +150,10 @@ class Channel:
 
     async def close(self) -> None:
         """See grpc.aio.Channel."""
+        self.close_now()
+
+    def close_now(self) -> None:
+        """Cancel the calls and close the connection."""
         for call in list(self._calls):
             call.cancel()
         if self._keeper is not None:
@@ -191,7 +206,7 @@ class Channel:
 
         def answered() -> bool:
             server = self._rpc.server_at(self._address)
-            if server is not None and (server.process.stopped or not server.started):
+            if server is not None and (server.process.stopped or server.process.blocked or not server.started):
                 return False  # the kernel accepts, and that is all
             return hosts not in network.swallowed
 
@@ -253,6 +268,7 @@ class Call:
     async def read(self) -> Any:
         """See grpc.aio. Whoever is cancelled here takes the call along."""
         try:
+            await _completion()
             message = await self.inbox.take()
         except asyncio.CancelledError:
             self.cancel()
@@ -284,6 +300,33 @@ class Call:
             self._error = error
             self.inbox.end()
             self.on_ended()
+
+
+class PeerCall:
+    """See ClientCall."""
+
+    writable = True
+
+    def __init__(self, channel: Channel, method: str) -> None:
+        self._call = channel.stream_stream(method, b"".join, bytes)()
+        self.close = channel.close_now
+        self.receive_each = self._call.inbox.take_each
+
+    def send(self, *parts: bytes) -> None:
+        """See ClientCall."""
+        if not self._call.inbox.ended:
+            self._call.send(parts)
+
+    async def drain(self) -> None:
+        """See ClientCall."""
+
+    async def receive(self) -> bytes | None:
+        """See ClientCall."""
+        try:
+            message = await self._call.read()
+        except aio.AioRpcError as error:
+            raise ConnectionError(error.details()) from None
+        return message if isinstance(message, bytes) else None
 
 
 def _error(code: StatusCode, details: str, trailers: Trailers = ()) -> aio.AioRpcError:
@@ -398,7 +441,8 @@ class _Context:
     """See grpc.aio.ServicerContext."""
 
     def __init__(self, handler: Any, inbox: _Inbox, send: Callable[[bytes], None]) -> None:
-        self._handler, self._inbox, self._send = handler, inbox, send
+        self._handler, self._inbox, self.send = handler, inbox, send
+        self.receive_each = inbox.take_each
 
     def peer(self) -> str:
         """The caller's address."""
@@ -411,8 +455,7 @@ class _Context:
         return self._handler.request_deserializer(await self._inbox.take())
 
     async def write(self, response: object) -> None:
-        self._send(self._handler.response_serializer(response))
-        await _completion()
+        self.send(self._handler.response_serializer(response))
 
     async def abort(self, code: StatusCode, details: str, trailing_metadata: Trailers = ()) -> NoReturn:
         raise _Aborted(code, details, trailing_metadata)

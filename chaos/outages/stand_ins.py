@@ -45,7 +45,8 @@ def standing_in(site: Site) -> Iterator[None]:
     stand_ins = {
         "asyncio.open_connection": rpc.open_connection,
         "grpc.aio.insecure_channel": rpc.insecure_channel,
-        "grpc.aio.server": rpc.server,
+        "quorumlog.node.listeners.grpc.servers.GrpcServer": rpc.server,
+        "quorumlog.node.net.transport.open_call": rpc.open_call,
         "quorumlog.aio.client.random": seeded,
         "quorumlog.aio.lifetime.Lifetime.start": _no_exit_hooks,
         "quorumlog.cli.doctor.examine.random": seeded,

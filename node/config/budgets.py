@@ -28,9 +28,8 @@ class Budgets(NamedTuple):
     lane_bytes: int
     """Entries that wait for one peer. Raft bounds what is in flight per group, and a node leads hundreds: a peer that
     is frozen must not cost their sum."""
-    window_bytes: int | None
-    """What a stream may send before it is read. None leaves it to gRPC, which begins with megabytes and follows the
-    link: on a small node that comes in faster than it can be disconnected."""
+    window_bytes: int
+    """What a gRPC stream may send before it is read, beyond one message."""
     request_bytes: int
     inflated_bytes: int
     connections: int
@@ -46,7 +45,7 @@ def budgets_of(config: NodeConfig) -> Budgets:
         tails_bytes=min(memory_bytes // 16, 128 << 20),
         memtable_bytes=min(memory_bytes // 64, 16 << 20),
         lane_bytes=min(memory_bytes // 32, 64 << 20),
-        window_bytes=memory_bytes >> 13 if memory_bytes < USUAL_MEMORY_BYTES else None,
+        window_bytes=memory_bytes >> 13 if memory_bytes < USUAL_MEMORY_BYTES else 8 << 20,
         request_bytes=config.request_bytes_max or min(memory_bytes // 64, MESSAGE_SIZE_BYTES_MAX),
         inflated_bytes=config.batch_inflated_bytes_max or min(memory_bytes // 32, INFLATED_SIZE_BYTES_MAX),
         connections=config.connections_max or min(memory_bytes >> 19, 8192),

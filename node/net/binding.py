@@ -1,8 +1,19 @@
 """Opens listening sockets."""
 
+import asyncio
 import errno
 import os
 import socket
+from typing import Final
+
+BACKLOG: Final = 1024
+
+
+def remote_address(transport: asyncio.BaseTransport) -> str:
+    """The other end of a connection, as MemoryWatch writes it."""
+    host, port, *ipv6 = transport.get_extra_info("peername") or ("", 0)
+    host = host.removeprefix("::ffff:").partition("%")[0] + (f"%{ipv6[1]}" if ipv6 and ipv6[1] else "")
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def bind(host: str, port: int) -> list[socket.socket]:

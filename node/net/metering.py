@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
@@ -44,7 +43,6 @@ class Meter(grpc.aio.ServerInterceptor):
         self.size_bytes_max = size_bytes_max
         self.items_max = items_max
         self.throttle = throttle
-        logging.getLogger("grpc._cython.cygrpc").addFilter(_is_news)
 
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
@@ -68,7 +66,7 @@ class Meter(grpc.aio.ServerInterceptor):
         try:
             return await _MeteredCall(self, handler, context, reservation).serve()
         except (grpc.aio.BaseError, asyncio.CancelledError) as error:
-            # gRPC keeps it in a cycle, and with its frames the request, until the next collection of garbage.
+            # In a reference cycle it would keep its frames, and so the request, until the next garbage collection.
             clear_frames(error.__traceback__)
             raise
 
@@ -81,7 +79,6 @@ class _MeteredCall:
         self._handler = handler
         self._context = context
         self._reservation = reservation
-        self._first_write: asyncio.Event | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
@@ -112,9 +109,6 @@ class _MeteredCall:
         if data is grpc.aio.EOF:
             return data
         parse = self._handler.request_deserializer
-        if reservation.trusted:
-            reservation.account.on_read(len(data))  # its connection may outlast the stream
-            return parse(data)
         if len(data) > meter.size_bytes_max:
             message = f"a request of {len(data)} bytes; {meter.size_bytes_max} are allowed"
             await self._fail(_invalid(message, "this port is for nodes: connect to client_address"))
@@ -152,27 +146,11 @@ class _MeteredCall:
     async def write(self, response: object) -> None:
         data = self._handler.response_serializer(response)
         self._reservation.hold(COPIES * len(data))
-        if self._first_write is None:
-            self._first_write = asyncio.Event()
-        try:
-            await self._context.write(data)
-        finally:
-            self._first_write.set()
+        await self._context.write(data)
         self._reservation.release(COPIES * len(data))
-
-    async def abort(self, *status: Any, **metadata: Any) -> None:
-        # During the first write grpc.aio would send the headers again, fail, and never send the status.
-        if self._first_write is not None:
-            await self._first_write.wait()
-        await self._context.abort(*status, **metadata)
 
     async def _fail(self, error: client_pb2.Error) -> NoReturn:
         await fail(cast("Context", self), error)
-
-
-def _is_news(record: logging.LogRecord) -> bool:
-    """gRPC logs a traceback for each answer whose caller has gone meanwhile."""
-    return not str(record.msg).startswith("ExecuteBatchError")
 
 
 def _invalid(message: str, hint: str) -> client_pb2.Error:

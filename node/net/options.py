@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, NodeConfig
@@ -27,37 +27,36 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 
-PATIENT_PING_TIMEOUT_MS: Final = 120_000
+PING_SECONDS: Final = 10.0
+PING_TIMEOUT_SECONDS: Final = 5.0
+PATIENT_PING_TIMEOUT_SECONDS: Final = 120.0
 """For a connection on which a ping may wait behind all that sockets take: 4 MB and more, here at 0.3 Mbit/s."""
 
 
-def server_options(config: NodeConfig, message_bytes_max: int, connections_max: int) -> tuple[tuple[str, int], ...]:
-    """Of one port."""
-    keepalive_ms = round(config.keepalive_seconds * 1000)
-    window_bytes = budgets_of(config).window_bytes
-    fixed_window = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", window_bytes)) if window_bytes else ()
-    return (
-        *fixed_window,
-        # Two nodes on one port would share its connections in silence.
-        ("grpc.so_reuseport", 0),
-        ("grpc.max_receive_message_length", message_bytes_max),
-        ("grpc.max_send_message_length", MESSAGE_SIZE_BYTES_MAX),
-        # None but "identity": gRPC would inflate on all streams at once, before anybody is asked for room.
-        ("grpc.compression_enabled_algorithms_bitset", 1),
-        ("grpc.per_message_decompression", 0),
-        # Between these two, calls are refused at random.
-        ("grpc.max_metadata_size", config.metadata_bytes_max),
-        ("grpc.absolute_max_metadata_size", config.metadata_bytes_max),
-        ("grpc.max_allowed_incoming_connections", connections_max),
-        ("grpc.max_concurrent_streams", config.connection_streams_max),
-        # In seconds. The loop takes calls one by one, cancelled ones too: a flood would be in the way long after it.
-        ("grpc.server_max_unrequested_time_in_server", 5),
-        ("grpc.server_handshake_timeout_ms", round(config.handshake_timeout_seconds * 1000)),
-        ("grpc.max_connection_idle_ms", round(config.connection_idle_seconds * 1000)),
-        ("grpc.keepalive_time_ms", keepalive_ms),
-        ("grpc.keepalive_timeout_ms", keepalive_ms),
-        ("grpc.http2.ping_timeout_ms", keepalive_ms),
-        ("grpc.keepalive_permit_without_calls", 1),
-        # The name lacks the "recv" that gRPC's constant for it has.
-        ("grpc.http2.min_ping_interval_without_data_ms", round(config.ping_interval_seconds_min * 1000)),
+class ServerLimits(NamedTuple):
+    """Of one gRPC port."""
+
+    message_bytes_max: int
+    connections_max: int
+    streams_max: int
+    metadata_bytes_max: int
+    window_bytes: int
+    handshake_seconds: float
+    idle_seconds: float
+    keepalive_seconds: float
+    ping_seconds_min: float
+
+
+def server_limits(config: NodeConfig, message_bytes_max: int, connections_max: int) -> ServerLimits:
+    """Collect them from the settings."""
+    return ServerLimits(
+        message_bytes_max=message_bytes_max,
+        connections_max=connections_max,
+        streams_max=config.connection_streams_max,
+        metadata_bytes_max=config.metadata_bytes_max,
+        window_bytes=budgets_of(config).window_bytes,
+        handshake_seconds=config.handshake_timeout_seconds,
+        idle_seconds=config.connection_idle_seconds,
+        keepalive_seconds=config.keepalive_seconds,
+        ping_seconds_min=config.ping_interval_seconds_min,
     )

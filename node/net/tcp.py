@@ -15,7 +15,7 @@ from typing import Final, cast
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.config.settings import NodeConfig, split_address
 from quorumlog.node.errors import PortTaken
-from quorumlog.node.net.binding import bind
+from quorumlog.node.net.binding import BACKLOG, bind, remote_address
 from quorumlog.node.net.link import Link, StreamHandler
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.throttle import Throttle
@@ -24,7 +24,6 @@ from quorumlog.node.net.transport import Transport
 
 log = logging.getLogger(__name__)
 
-BACKLOG: Final = 1024
 FLUSH_SECONDS: Final = 0.5
 """How long a closing connection may take to send what is left."""
 WARNINGS_MAX: Final = 50
@@ -111,9 +110,8 @@ class _TcpLink(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         owner, config = self._owner, self._owner.config
         self._socket = cast("asyncio.Transport", transport)
-        host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-        self.host: str = host.removeprefix("::ffff:")
-        self._address = f"[{self.host}]:{port}" if ":" in self.host else f"{self.host}:{port}"  # as MemoryWatch has it
+        self._address = remote_address(transport)
+        self.host = self._address.rpartition(":")[0].strip("[]")
         self._output = owner.api.pool.open(self._address, base_bytes=1 << 10)
         self.account = self._output.account
         first_check = min(config.handshake_timeout_seconds, config.connection_idle_seconds)

@@ -1,4 +1,4 @@
-"""Server-side TLS in memory. asyncio's own would hide unfinished handshakes and unsent bytes from the node's limits."""
+"""TLS in memory. asyncio's own would hide unfinished handshakes and unsent bytes from the node's limits."""
 
 from __future__ import annotations
 
@@ -6,18 +6,21 @@ import os
 import ssl
 import tempfile
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
 from quorumlog.proto.tls import TlsFiles
 
 
 class TlsStream:
-    """One connection. After each call, send what `output` returns."""
+    """One connection. After each call, send what `output` returns. With `server_name` it is the client's end."""
 
-    def __init__(self, files: TlsFiles, certificates_required: bool) -> None:
+    def __init__(
+        self, files: TlsFiles, certificates_required: bool, *, http2: bool = False, server_name: str | None = None
+    ) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = _context(files, certificates_required).wrap_bio(self._incoming, self._outgoing, server_side=True)
+        context = _context(files, certificates_required, http2, is_server := server_name is None)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
         self.established = False
         self.ended = False
 
@@ -34,7 +37,7 @@ class TlsStream:
             self.ended = True
         return b"".join(chunks)
 
-    def output(self, plain: bytes = b"") -> bytes:
+    def output(self, plain: bytes | memoryview = b"") -> bytes:
         """Return pending handshake messages and alerts, followed by `plain` encrypted."""
         chunks, view, step = [self._outgoing.read()], memoryview(plain), 1 << 14
         for start in range(0, len(view), step):  # a MemoryBIO never shrinks
@@ -49,10 +52,26 @@ class TlsStream:
             return None
         return next((value for part in certificate["subject"] for key, value in part if key == "commonName"), "")
 
+    @cached_property
+    def grpc_properties(self) -> dict[str, list[bytes]]:
+        """The other side's certificate, as gRPC's `auth_context` has it."""
+        if (name := self.common_name()) is None:
+            return {}
+        certificate: Any = self._tls.getpeercert()
+        return {
+            "x509_pem_cert": [ssl.DER_cert_to_PEM_cert(self._tls.getpeercert(binary_form=True) or b"").encode()],
+            "x509_common_name": [name.encode()],
+            "peer_dns": [value.encode() for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"],
+        }
 
-@lru_cache(maxsize=4)
-def _context(files: TlsFiles, certificates_required: bool) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+
+@lru_cache(maxsize=8)
+def _context(files: TlsFiles, certificates_required: bool, http2: bool, is_server: bool) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.hostname_checks_common_name = False
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like gRPC, trust an intermediate CA without its root
+    if http2:
+        context.set_alpn_protocols(["h2"])
     context.options |= ssl.OP_NO_RENEGOTIATION
     if certificates_required:
         context.verify_mode = ssl.CERT_REQUIRED

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
+from itertools import groupby
+from operator import attrgetter
+from sys import intern
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -14,30 +18,80 @@ from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.batch import PACKED_HEADER_BYTES
 from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, NodeId, Term
 
+LARGE_ENTRY_BYTES: Final = 16 << 10
+"""From this average size, entries bypass protobuf's encoder, which copies them three times."""
 
-def frame_of(packets: Iterable[Packet], incarnation: bytes) -> peer_pb2.Frame:
-    """One frame for some packets, in their order."""
-    frame = peer_pb2.Frame(incarnation=incarnation, ping=True)
+_FIELDS: Final = {
+    field: intern(field.name) for field in peer_pb2.Frame.DESCRIPTOR.fields if field.name in Packet.__slots__
+}
+"""Frame and Packet use the same names."""
+_LISTS: Final = tuple(
+    name for field, name in _FIELDS.items() if field.is_repeated and name not in ("raft", "out_of_touch")
+)
+_lists_of: Final = attrgetter(*_LISTS)
+_MESSAGE_FIELDS: Final = {field: intern(field.name) for field in peer_pb2.RaftMessage.DESCRIPTOR.fields}
+_TYPES: Final = {kind.value: kind for kind in MessageType}
+
+
+def encode_frame(packets: Sequence[Packet], incarnation: bytes) -> list[bytes]:
+    """The serialized frame for some packets, in parts. Large entries are not copied."""
+    first = packets[0]
+    if not first.entries or first.size_bytes < first.entries * LARGE_ENTRY_BYTES:
+        return [frame_of(packets, incarnation).SerializeToString()]
+    parts = [_frame_without_raft(packets, incarnation).SerializeToString()]
     for packet in packets:
-        frame.sequence, frame.promised, frame.wall_ms = packet.sequence, packet.promised, packet.wall_ms
-        frame.disk_full, frame.stopping = packet.disk_full, packet.stopping
-        frame.awake_groups, frame.catalogue_version = packet.awake_groups, packet.catalogue_version
-        frame.unheard, frame.out_of_touch[:] = packet.unheard, packet.out_of_touch
-        frame.lag_ms = packet.lag_ms
         for group_id, message in packet.raft:
-            _add_message(frame, group_id, message)
-        frame.forwarded.extend(packet.forwarded)
-        frame.forwarded_results.extend(packet.forwarded_results)
-        frame.coordination.extend(packet.coordination)
-        frame.snapshot_chunks.extend(packet.snapshot_chunks)
-        frame.snapshot_answers.extend(packet.snapshot_answers)
-        frame.entries_requests.extend(packet.entries_requests)
-        frame.entries_answers.extend(packet.entries_answers)
-        if packet.produce_requests or packet.produce_results:
-            frame.produce_requests.extend(packet.produce_requests)
-            frame.produce_results.extend(packet.produce_results)
-        if packet.relay:
-            frame.relay.extend(packet.relay)
+            _fill(wire := peer_pb2.RaftMessage(), group_id, message)
+            inner = [wire.SerializeToString()]
+            for entry in message.entries:
+                inner += _field_header(wire.ENTRIES_FIELD_NUMBER, len(entry.data)), entry.data
+            parts += _field_header(peer_pb2.Frame.RAFT_FIELD_NUMBER, sum(map(len, inner))), *inner
+    runs = groupby(parts, key=lambda part: len(part) >= LARGE_ENTRY_BYTES)
+    return [part for large, run in runs for part in (run if large else [b"".join(run)])]
+
+
+def _field_header(number: int, size_bytes: int) -> bytes:
+    """Tag and length of a length-delimited field with a number below 16."""
+    header = [number << 3 | 2]
+    while size_bytes > 0x7F:
+        header.append(size_bytes & 0x7F | 0x80)
+        size_bytes >>= 7
+    return bytes([*header, size_bytes])
+
+
+def frame_of(packets: Sequence[Packet], incarnation: bytes) -> peer_pb2.Frame:
+    """One frame for some packets, in their order."""
+    frame = _frame_without_raft(packets, incarnation)
+    add = frame.raft.add
+    for packet in packets:
+        for group_id, message in packet.raft:
+            _fill(wire := add(), group_id, message)
+            if message.entries:
+                wire.entries.extend([entry.data for entry in message.entries])
+    return frame
+
+
+def _frame_without_raft(packets: Sequence[Packet], incarnation: bytes) -> peer_pb2.Frame:
+    # Touching a protobuf field costs far more than testing a Python value, and most are empty.
+    last = packets[-1]
+    frame = peer_pb2.Frame(
+        incarnation=incarnation,
+        ping=True,
+        sequence=last.sequence,
+        promised=last.promised,
+        wall_ms=last.wall_ms,
+        awake_groups=last.awake_groups,
+        catalogue_version=last.catalogue_version,
+        lag_ms=last.lag_ms,
+    )
+    if last.disk_full or last.stopping or last.unheard or last.out_of_touch:
+        frame.disk_full, frame.stopping = last.disk_full, last.stopping
+        frame.unheard, frame.out_of_touch[:] = last.unheard, last.out_of_touch
+    for packet in packets:
+        if any(lists := _lists_of(packet)):
+            for name, items in zip(_LISTS, lists, strict=True):
+                if items:
+                    getattr(frame, name).extend(items)
     return frame
 
 
@@ -46,77 +100,42 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
 
     Raises EntryCorrupt or ValueError: the frame must not be used.
     """
-    return Packet(
-        raft=[(wire.group_id, _from_wire(wire, NodeId(sender), NodeId(receiver))) for wire in frame.raft],
-        forwarded=list(frame.forwarded),
-        forwarded_results=list(frame.forwarded_results),
-        coordination=list(frame.coordination),
-        snapshot_chunks=list(frame.snapshot_chunks),
-        snapshot_answers=list(frame.snapshot_answers),
-        entries_requests=list(frame.entries_requests),
-        entries_answers=list(frame.entries_answers),
-        produce_requests=frame.produce_requests[:],
-        produce_results=frame.produce_results[:],
-        relay=frame.relay[:],
-        sequence=frame.sequence,
-        promised=frame.promised,
-        wall_ms=frame.wall_ms,
-        disk_full=frame.disk_full,
-        stopping=frame.stopping,
-        awake_groups=frame.awake_groups,
-        catalogue_version=frame.catalogue_version,
-        unheard=frame.unheard,
-        out_of_touch=frozenset(frame.out_of_touch),
-        lag_ms=frame.lag_ms,
-    )
+    packet = Packet()
+    for field, value in frame.ListFields():
+        name = _FIELDS.get(field)
+        if name == "raft":
+            packet.raft = [_from_wire(wire, sender, receiver) for wire in value[:]]
+        elif name == "out_of_touch":
+            packet.out_of_touch = frozenset(value)
+        elif name is not None:
+            setattr(packet, name, value[:] if name in _LISTS else value)
+    return packet
 
 
-def _add_message(frame: peer_pb2.Frame, group_id: int, message: Message) -> None:
-    # Made in its place: `append` would copy the entries twice more.
-    frame.raft.add(
-        group_id=group_id,
-        type=message.type,
-        term=message.term,
-        index=message.index,
-        log_term=message.log_term,
-        entries=[entry.data for entry in message.entries],
-        commit_index=message.commit_index,
-        reject=message.reject,
-        hint_index=message.hint_index,
-        hint_term=message.hint_term,
-        last_index=message.last_index,
-        stable_index=message.stable_index,
-        not_counting=not message.counting,
-        context=message.context,
-        force=message.force,
-        quiesce=message.quiesce,
-        nonce=message.nonce,
-    )
+def _fill(wire: peer_pb2.RaftMessage, group_id: int, message: Message) -> None:
+    """Everything but the entries."""
+    wire.group_id, wire.type, wire.term, wire.index = group_id, message.type, message.term, message.index
+    if message.log_term or message.commit_index:
+        wire.log_term, wire.commit_index = message.log_term, message.commit_index
+    if message.last_index or message.stable_index:
+        wire.last_index, wire.stable_index = message.last_index, message.stable_index
+    if message.reject or message.hint_index or message.hint_term:
+        wire.reject, wire.hint_index, wire.hint_term = message.reject, message.hint_index, message.hint_term
+    if message.context or message.force or message.quiesce:
+        wire.context, wire.force, wire.quiesce = message.context, message.force, message.quiesce
+    if message.nonce or not message.counting:
+        wire.nonce, wire.not_counting = message.nonce, not message.counting
 
 
-def _from_wire(wire: peer_pb2.RaftMessage, sender: NodeId, receiver: NodeId) -> Message:
-    return Message(
-        type=MessageType(wire.type),
-        sender=sender,
-        to=receiver,
-        term=Term(wire.term),
-        index=LogIndex(wire.index),
-        log_term=Term(wire.log_term),
-        entries=tuple([_entry(wire.group_id, index, data) for index, data in enumerate(wire.entries, wire.index + 1)])
-        if wire.entries
-        else (),
-        commit_index=LogIndex(wire.commit_index),
-        reject=wire.reject,
-        hint_index=LogIndex(wire.hint_index),
-        hint_term=Term(wire.hint_term),
-        last_index=LogIndex(wire.last_index),
-        stable_index=LogIndex(wire.stable_index),
-        counting=not wire.not_counting,
-        context=wire.context,
-        force=wire.force,
-        quiesce=wire.quiesce,
-        nonce=wire.nonce,
-    )
+def _from_wire(wire: peer_pb2.RaftMessage, sender: int, receiver: int) -> tuple[int, Message]:
+    fields: dict[str, Any] = {_MESSAGE_FIELDS[field]: value for field, value in wire.ListFields()}
+    group_id, kind, term = fields.pop("group_id", 0), fields.pop("type", 0), fields.pop("term", 0)
+    if "entries" in fields:
+        numbered = enumerate(fields["entries"][:], fields.get("index", 0) + 1)
+        fields["entries"] = tuple([_entry(group_id, index, data) for index, data in numbered])
+    if "not_counting" in fields:
+        fields["counting"] = not fields.pop("not_counting")
+    return group_id, Message(_TYPES.get(kind) or MessageType(kind), NodeId(sender), NodeId(receiver), term, **fields)
 
 
 def _entry(group_id: int, index: int, data: bytes) -> Entry:

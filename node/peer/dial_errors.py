@@ -13,6 +13,7 @@ class Failure(NamedTuple):
 
 
 _KNOWN: Final = (
+    ("hostname mismatch", Failure("the peer's certificate is not for that node", True)),
     (
         "certificate_verify_failed",
         Failure("its certificate has expired, or is not signed by a CA in this node's ca.crt", True),
@@ -20,6 +21,8 @@ _KNOWN: Final = (
     ("hostname verification", Failure("the peer's certificate is not for that node", True)),
     ("not in peer certificate", Failure("the peer's certificate is not for that node", True)),
     ("wrong_version_number", Failure("the peer does not speak TLS", True)),
+    ("record_layer_failure", Failure("the peer does not speak TLS", True)),
+    ("_alert_", Failure("it closed the connection; it may expect TLS, or reject this node's certificate")),
     ("refused", Failure("connection refused, so nothing listens there")),
     ("resolving", Failure("its name cannot be resolved")),
     ("socket closed", Failure("it closed the connection; it may expect TLS, or reject this node's certificate")),

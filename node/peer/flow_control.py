@@ -1,9 +1,8 @@
 """Flow control: limits the frames in flight to a peer.
 
-A node reads one frame in two turns of its loop, however small the frame is, and sockets have room for tens of thousands
-of them. To a busy node, one frame per turn of the sender would arrive later and later, by seconds, and votes and
-heartbeats with it. So the receiver says what it has read and how many frames may be unread, and what cannot be sent
-meanwhile goes in one frame.
+Sockets have room for tens of thousands of small frames. A node that reads them more slowly than they are sent would get
+votes and heartbeats later and later. So the receiver says what it has read and how many frames may be unread, and what
+cannot be sent meanwhile goes in one frame.
 """
 
 from __future__ import annotations
@@ -13,14 +12,9 @@ from typing import Final
 from quorumlog.proto import peer_pb2
 
 WINDOW_FRAMES_MIN: Final = 8
-WINDOW_FRAMES_MAX: Final = 32
-"""A receipt is written for half a window and costs as much as a frame, so a node that keeps up allows many."""
-
-GROWTH_FRAMES: Final = 2
-"""With each receipt. A busy node has a quick turn now and then, so the window opens slowly, and closes at once."""
-
-BEHIND_SECONDS: Final = 0.2
-"""How long it should take to read a whole window."""
+"""Before the first receipt. A busy node of release 0.1 also grants no more."""
+WINDOW_FRAMES_MAX: Final = 64
+"""So many small frames are read in one iteration of the loop. A receipt is written for half a window."""
 
 PAUSE_SECONDS: Final = 0.25
 """Between two frames, for each whole window that is unread: a peer that reads no faster than this must catch up too."""
@@ -68,11 +62,5 @@ class Receipts:
         if self._read_frames < self._window_frames // 2:
             return None
         frames, self._read_frames = self._read_frames, 0
+        self._window_frames = WINDOW_FRAMES_MAX
         return peer_pb2.Receipt(frames=frames, window_frames=self._window_frames)
-
-    def on_written(self, seconds: float) -> None:
-        """Writing it has taken so long. That waits for nothing but the loop, as does reading a frame that is there."""
-        frames = min(self._window_frames + GROWTH_FRAMES, WINDOW_FRAMES_MAX)
-        if frames * seconds > BEHIND_SECONDS:
-            frames = max(int(BEHIND_SECONDS / seconds), WINDOW_FRAMES_MIN)
-        self._window_frames = frames

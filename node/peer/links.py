@@ -7,18 +7,18 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 import grpc
 
 from quorumlog.node.broker.core.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
-from quorumlog.node.net.options import CHANNEL_OPTIONS, HELLO_SECONDS, PATIENT_PING_TIMEOUT_MS
+from quorumlog.node.net.http2.client import ClientCall
+from quorumlog.node.net.options import HELLO_SECONDS, PATIENT_PING_TIMEOUT_SECONDS, PING_TIMEOUT_SECONDS
 from quorumlog.node.net.transport import Transport
-from quorumlog.node.peer.codec import frame_of
+from quorumlog.node.peer.codec import encode_frame
 from quorumlog.node.peer.dial_errors import Failure, failure_of
 from quorumlog.node.peer.flow_control import Window
 from quorumlog.proto import internal_pb2, peer_pb2
-from quorumlog.proto.peer_pb2_grpc import PeerStub
 from quorumlog.proto.tls import TlsFiles
 
 log = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ RECONNECT_SECONDS_MAX: Final = 1.0
 ATTEMPTS_IN_VAIN_MIN: Final = 5
 """Before a peer is said to be out of reach: one that has just started is reached by the second at the latest."""
 
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[peer_pb2.Frame, peer_pb2.HelloAnswer]"
+STREAM_METHOD: Final = "/quorumlog.peer.v1.Peer/Stream"
 
 
 class _Lane:
@@ -44,16 +44,30 @@ class _Lane:
         self._queue: deque[Packet] = deque()
         self._queue_bytes = 0
         self._news = asyncio.Event()  # a packet, a receipt, or the end of the stream
+        self._now = asyncio.get_running_loop().time
+        self._window = Window()
+        self._call: ClientCall
         self.connected = False
 
     def send(self, packet: Packet) -> None:
-        """Queue a packet, or drop it because the lane is down or full."""
-        full = len(self._queue) >= QUEUE_PACKETS_MAX or self._queue_bytes >= self._link.queue_bytes_max
-        if full or not self.connected:
+        """Send a packet, queue it, or drop it because the lane is down or full."""
+        if not self.connected:
             return
-        self._queue.append(packet)
-        self._queue_bytes += packet.size_bytes
-        self._news.set()
+        if not self._queue and self._call.writable and not self._window.pause_seconds(self._now()):
+            self._send_frame([packet])
+        elif len(self._queue) < QUEUE_PACKETS_MAX and self._queue_bytes < self._link.queue_bytes_max:
+            self._queue.append(packet)
+            self._queue_bytes += packet.size_bytes
+            self._news.set()
+
+    def _send_frame(self, packets: list[Packet]) -> None:
+        self._window.on_sent(self._now())
+        self._link.messages += 1
+        try:
+            self._call.send(*encode_frame(packets, self._link.incarnation))
+        except ValueError:  # a number out of range must not end the node, in whose pump this runs
+            log.exception("stream %s to node %d broke", self._lane.value, self._link.node_id)
+            self._call.close()
 
     async def run(self) -> None:
         """Keep the stream open until cancelled."""
@@ -61,7 +75,7 @@ class _Lane:
         while True:
             try:
                 await self._run_once()
-            except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError) as error:
+            except (grpc.aio.AioRpcError, OSError) as error:
                 log.debug("stream %s to node %d broke: %s", self._lane.value, self._link.node_id, _reason(error))
                 if self._lane is Lane.CONTROL and not self.connected:
                     self._link.on_unreached(_reason(error))
@@ -80,51 +94,50 @@ class _Lane:
 
     async def _run_once(self) -> None:
         """Open the stream and, if it is welcome, feed it until it breaks."""
-        call = PeerStub(self._link.channel(self._lane)).Stream()
+        async with asyncio.timeout(HELLO_SECONDS):
+            call = self._call = await self._link.open_call(self._lane)
         try:
+            call.send(peer_pb2.Frame(hello=self._link.hello(self._lane)).SerializeToString())
             async with asyncio.timeout(HELLO_SECONDS):
-                await call.write(peer_pb2.Frame(hello=self._link.hello(self._lane)))
-                answer = await call.read()
-            if not isinstance(answer, peer_pb2.HelloAnswer):
-                return
+                if (first := await call.receive()) is None:
+                    return
+            answer = peer_pb2.HelloAnswer.FromString(first)
             if answer.HasField("refusal"):
                 await self._link.on_refused(answer.refusal)
                 return
             if not self._link.on_welcome(answer.welcome):
                 return
             self.connected = True
-            window = Window()
-            receipts = asyncio.create_task(self._read_receipts(call, window))
+            self._window = Window()
+            receipts = asyncio.create_task(call.receive_each(self._on_receipt))  # ends when the peer closes
             try:
-                await self._feed(call, window, receipts)
+                await self._drain_queue(receipts)
             finally:
                 receipts.cancel()
         finally:
-            call.cancel()
+            call.close()
 
-    async def _read_receipts(self, call: _Call, window: Window) -> None:
-        """Ends when the peer closes."""
-        while isinstance(answer := await call.read(), peer_pb2.HelloAnswer):
-            window.on_receipt(answer.receipt)
-            self._link.messages += 1
-            if self._queue:
-                self._news.set()
+    def _on_receipt(self, data: bytes) -> bool:
+        self._window.on_receipt(peer_pb2.HelloAnswer.FromString(data).receipt)
+        self._link.messages += 1
+        if self._queue:
+            self._news.set()
+        return True
 
-    async def _feed(self, call: _Call, window: Window, receipts: asyncio.Task[None]) -> None:
-        now = asyncio.get_running_loop().time
+    async def _drain_queue(self, receipts: asyncio.Task[None]) -> None:
+        """Send what had to wait, until the stream ends."""
         receipts.add_done_callback(lambda _: self._news.set())
         while not receipts.done():
             self._news.clear()
             if not self._queue:
                 await self._news.wait()
-            elif seconds := window.pause_seconds(now()):
+            elif seconds := self._window.pause_seconds(self._now()):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(seconds):
                         await self._news.wait()
             else:
-                window.on_sent(now())
-                self._link.messages += 1
-                await call.write(frame_of(self._take_packets(), self._link.incarnation))
+                await self._call.drain()
+                self._send_frame(self._take_packets())
 
     def _take_packets(self) -> list[Packet]:
         """For one frame: the first that waits, and the next ones as long as all are no more than one packet may be."""
@@ -149,7 +162,7 @@ class PeerLink:
         self.incarnation = owner.incarnation
         self.queue_bytes_max = owner.queue_bytes_max
         self._owner = owner
-        self._channels: dict[tuple[Lane, bool], tuple[tuple[str, TlsFiles | None], grpc.aio.Channel]] = {}
+        self._channel: tuple[tuple[str, TlsFiles | None], grpc.aio.Channel] | None = None
         self._bulk_broke_alone = False
         self._lanes = {lane: _Lane(self, lane) for lane in Lane}
         self._tasks: list[asyncio.Task[None]] = []
@@ -172,29 +185,30 @@ class PeerLink:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for _, channel in self._channels.values():
-            await channel.close()
+        if self._channel is not None:
+            await self._channel[1].close()
 
     def send(self, lane: Lane, packet: Packet) -> None:
         """Queue a packet, or drop it."""
         self._lanes[lane].send(packet)
 
-    def channel(self, lane: Lane = Lane.CONTROL) -> grpc.aio.Channel:
-        """A lane's channel to the peer's present address. Each has a connection of its own: on a shared one a heartbeat
+    async def open_call(self, lane: Lane) -> ClientCall:
+        """A lane's stream to the peer's present address. Each has a connection of its own: on a shared one a heartbeat
         would wait behind all entries that the socket has taken, which are seconds on a full link.
         """
-        address, transport = self.node.peer_address, self._owner.transport
         # A ping waits there too, so a frame that outlasts its timeout would be broken off each time. While the control
         # lane holds, it is the link that is slow, not the peer that is gone.
         patient = lane is Lane.BULK and self._bulk_broke_alone
-        kind = lane, patient
+        ping_timeout = PATIENT_PING_TIMEOUT_SECONDS if patient else PING_TIMEOUT_SECONDS
+        return await self._owner.transport.open_call(self.node.peer_address, self.node_id, STREAM_METHOD, ping_timeout)
+
+    def channel(self) -> grpc.aio.Channel:
+        """For single calls to the peer's present address."""
+        address, transport = self.node.peer_address, self._owner.transport
         made_of = address, transport.files  # a channel would connect again with the certificate that it was made with
-        if kind not in self._channels or self._channels[kind][0] != made_of:
-            options = dict(CHANNEL_OPTIONS)
-            if patient:
-                options["grpc.http2.ping_timeout_ms"] = PATIENT_PING_TIMEOUT_MS
-            self._channels[kind] = made_of, transport.dial(address, self.node_id, tuple(options.items()))
-        return self._channels[kind][1]
+        if self._channel is None or self._channel[0] != made_of:
+            self._channel = made_of, transport.dial(address, self.node_id)
+        return self._channel[1]
 
     def hello(self, lane: Lane) -> peer_pb2.Hello:
         """The first words of a stream."""
@@ -346,4 +360,6 @@ class PeerLinks:
 
 
 def _reason(error: BaseException) -> str:
-    return (error.details() or error.code().name) if isinstance(error, grpc.aio.AioRpcError) else repr(error)
+    if isinstance(error, grpc.aio.AioRpcError):
+        return error.details() or error.code().name
+    return f"{type(error).__name__}: {error}"

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Mapping
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -13,6 +12,7 @@ from google.protobuf.message import DecodeError
 from quorumlog.node.broker.core.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.net.access import certified_node
+from quorumlog.node.net.http2.stream import Stream as Http2Stream
 from quorumlog.node.net.metering import CURRENT_RESERVATION
 from quorumlog.node.peer.codec import packet_of
 from quorumlog.node.peer.flow_control import Receipts
@@ -90,40 +90,35 @@ class PeerService(PeerServicer):
         self._sessions[peer] = session_id
         self._incarnations[peer] = hello.incarnation
         self._host.on_connected(peer, session_id)
-        await context.write(peer_pb2.HelloAnswer(welcome=self._host.welcome()))
         try:
-            await self._receive(context, hello)
+            await context.write(peer_pb2.HelloAnswer(welcome=self._host.welcome()))
+            await self._receive(cast("Http2Stream", context), hello)
         finally:
             if self._sessions.get(peer) == session_id:
                 self._host.on_disconnected(peer)
 
-    async def _receive(
-        self,
-        context: grpc.aio.ServicerContext[peer_pb2.Frame, peer_pb2.HelloAnswer],
-        hello: peer_pb2.Hello,
-    ) -> None:
-        peer, session_id = hello.node_id, hello.session_id
-        receipts, now = Receipts(), asyncio.get_running_loop().time
-        while True:
-            frame: object = await context.read()
-            if not isinstance(frame, peer_pb2.Frame) or self._sessions.get(peer) != session_id:
-                return
-            if frame.incarnation != hello.incarnation:
-                log.warning("dropping the stream of node %d: a frame names another incarnation", peer)
-                return
+    async def _receive(self, stream: Http2Stream, hello: peer_pb2.Hello) -> None:
+        peer, session_id, incarnation = hello.node_id, hello.session_id, hello.incarnation
+        receipts, account = Receipts(), CURRENT_RESERVATION.get().account
+
+        def on_frame(data: bytes) -> bool:
+            account.on_read(len(data))  # its connection may outlast the stream
+            if self._sessions.get(peer) != session_id:
+                return False
             try:
+                frame = peer_pb2.Frame.FromString(data)
+                if frame.incarnation != incarnation:
+                    raise ValueError("a frame names another incarnation")
                 packet = packet_of(frame, peer, self._node_id)
-            except (EntryCorrupt, ValueError) as error:
+            except (DecodeError, EntryCorrupt, ValueError) as error:
                 log.warning("dropping the stream of node %d: %s", peer, error)
-                return
+                return False
             self._host.on_packet(peer, session_id, packet)
             if (receipt := receipts.on_read()) is not None:
-                began = now()
-                try:
-                    await context.write(peer_pb2.HelloAnswer(receipt=receipt))
-                except grpc.aio.InternalError:  # the peer has gone since it wrote that frame
-                    return
-                receipts.on_written(now() - began)
+                stream.send(peer_pb2.HelloAnswer(receipt=receipt).SerializeToString())
+            return True
+
+        await stream.receive_each(on_frame)
 
     async def Identify(  # noqa: N802 # the name in the contract
         self,

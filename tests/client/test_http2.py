@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import quorumlog
-from quorumlog.aio.http2 import hpack
 from quorumlog.aio.http2.channel import Channel
+from quorumlog.proto import hpack
 
 
 def test_headers_with_huffman_codes_and_table_references_are_decoded():

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterable
 from typing import cast
 
-from quorumlog.aio.http2 import hpack
+from quorumlog.proto import hpack
 
 KEEPALIVE_SECONDS = 10.0
 

@@ -26,10 +26,11 @@ from quorumlog.node.listeners.grpc.scheduling_service import SchedulingService
 from quorumlog.node.listeners.grpc.security_service import SecurityService
 from quorumlog.node.listeners.grpc.transactions_service import TransactionsService
 from quorumlog.node.net.access import Guard
+from quorumlog.node.net.http2.server import GrpcServer
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import Meter
 from quorumlog.node.net.open_files import PORTS, connections_that_fit
-from quorumlog.node.net.options import server_options
+from quorumlog.node.net.options import server_limits
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.service import PeerHost, PeerService
@@ -128,14 +129,14 @@ class Servers:
         # In plain text nobody can be told from anybody: the two ports are all that keeps clients and peers apart.
         guards = () if self._transport.files is None else (Guard(),)
         watches = () if observer is None else (CallWatch(observer),)
-        options = server_options(self._config, message_bytes_max, self.connections_max)
-        return grpc.aio.server(options=options, interceptors=(meter, *guards, *watches, PasswordLogin(self._api)))
+        limits = server_limits(self._config, message_bytes_max, self.connections_max)
+        return GrpcServer(limits, interceptors=(meter, *guards, *watches, PasswordLogin(self._api)))
 
     def _listen(self, server: grpc.aio.Server, address: str, setting: str, *, certificates_required: bool) -> str:
         host, _ = split_address(address, setting)
         try:
             port = self._transport.listen(server, address, certificates_required=certificates_required)
-        except RuntimeError as error:
+        except (OSError, UnicodeError) as error:
             raise PortTaken(
                 f"{setting} {address} cannot be listened on: it is taken by another process, or is not an address of "
                 "this machine; choose another port, or stop the process that has it"

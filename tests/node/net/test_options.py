@@ -13,7 +13,7 @@ from quorumlog.chaos.cluster import observer
 from quorumlog.node.net.options import CHANNEL_OPTIONS
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
-from tests.node.peer.test_links import SERVER_OPTIONS, relayed, serve
+from tests.node.peer.test_links import relayed, serve
 from tests.node.peer.test_service import Host
 
 PING = b"\0\0\x08\x06\0\0\0\0\0"
@@ -32,7 +32,7 @@ def hastened(options: Options) -> Options:
 @pytest.mark.parametrize("options", [CHANNEL_OPTIONS, channels._OPTIONS], ids=["of a node", "of a client"])
 def test_a_stream_on_which_nothing_is_said_is_pinged_and_stays_open(options: Options) -> None:
     async def scene() -> None:
-        server, port = await serve(Host(), hastened(SERVER_OPTIONS))
+        server, port = await serve(Host(), ping_seconds_min=0.5)
         pings = asyncio.Semaphore(0)
 
         def passes(chunk: bytes, size_bytes: int) -> bool:

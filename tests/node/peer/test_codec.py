@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from quorumlog.node.broker.core.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
-from quorumlog.node.peer.codec import frame_of, packet_of
+from quorumlog.node.peer.codec import LARGE_ENTRY_BYTES, encode_frame, frame_of, packet_of
 from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.batch import encode_columns, header_for, pack_stored
@@ -34,7 +34,7 @@ def entry(index: int, term: int, kind: EntryKind = EntryKind.COMMAND, payload: b
 @st.composite
 def messages(draw: st.DrawFn) -> Message:
     index = draw(st.integers(0, 1 << 40))
-    payloads = draw(st.lists(st.binary(max_size=20), max_size=3))
+    payloads = draw(st.lists(st.binary(max_size=20) | st.just(bytes(LARGE_ENTRY_BYTES)), max_size=3))
     return Message(
         type=draw(st.sampled_from(MessageType)),
         sender=NodeId(2),
@@ -53,6 +53,7 @@ def messages(draw: st.DrawFn) -> Message:
         context=draw(u63),
         force=draw(st.booleans()),
         quiesce=draw(st.booleans()),
+        nonce=draw(u63),
     )
 
 
@@ -78,6 +79,15 @@ def test_packets_of_one_frame_keep_their_order(first: Packet, second: Packet) ->
     together = packet_of(frame_of([first, second], INCARNATION), 2, 1)
     assert together.raft == first.raft + second.raft
     assert together.coordination == first.coordination + second.coordination
+
+
+@given(first=packets, second=packets)
+def test_large_entries_are_encoded_alike_but_not_copied(first: Packet, second: Packet) -> None:
+    first.entries, first.size_bytes = 1, LARGE_ENTRY_BYTES
+    parts = encode_frame([first, second], INCARNATION)
+    assert peer_pb2.Frame.FromString(b"".join(parts)) == frame_of([first, second], INCARNATION)
+    large = [one.data for _, message in first.raft for one in message.entries if len(one.data) > LARGE_ENTRY_BYTES]
+    assert set(map(id, large)) <= set(map(id, parts))
 
 
 def test_the_sender_is_who_opened_the_stream_whatever_a_message_says() -> None:

@@ -7,8 +7,6 @@ from collections import deque
 from collections.abc import Callable
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from quorumlog.node.broker.core.liveness import SILENT_SECONDS
 from quorumlog.node.peer.flow_control import WINDOW_FRAMES_MAX, WINDOW_FRAMES_MIN, Receipts, Window
@@ -33,7 +31,6 @@ def frames_sent(*, way_ms: int, read_ms: Callable[[int], int]) -> list[tuple[int
             began_ms = max(now_ms + way_ms, frames[-1][1] if frames else 0)
             frames.append((now_ms, began_ms + read_ms(began_ms)))
             if (receipt := receipts.on_read()) is not None:
-                receipts.on_written(read_ms(began_ms) / 1000)
                 coming.append((frames[-1][1] + way_ms, receipt))
     return frames
 
@@ -43,10 +40,9 @@ def longest_pause_ms(moments_ms: list[int]) -> int:
 
 
 @pytest.mark.parametrize("read_ms", [25, 100, 250])
-def test_a_peer_that_becomes_busy_is_behind_by_the_widest_window_and_soon_by_the_narrowest(read_ms: int) -> None:
+def test_a_peer_that_becomes_busy_is_behind_by_about_one_window(read_ms: int) -> None:
     frames = frames_sent(way_ms=0, read_ms=lambda now_ms: 1 if now_ms < 2000 else read_ms)
     assert max(read - sent for sent, read in frames) <= (WINDOW_FRAMES_MAX + WINDOW_FRAMES_MIN) * read_ms
-    assert max(read - sent for sent, read in frames if sent > SETTLED_MS) <= (WINDOW_FRAMES_MIN + 1) * read_ms
 
 
 @pytest.mark.parametrize("way_ms", [0, 10, 40])
@@ -65,14 +61,12 @@ def test_a_peer_whose_receipts_take_seconds_goes_on_hearing_this_node() -> None:
     assert longest_pause_ms([read for _, read in frames]) < SILENT_SECONDS * 800
 
 
-@given(st.lists(st.floats(0.0, 0.05), min_size=1))
-def test_the_window_is_open_whenever_everything_was_read(writes_seconds: list[float]) -> None:
-    window, receipts, seconds = Window(), Receipts(), itertools.cycle(writes_seconds)
+def test_the_window_is_open_whenever_everything_was_read() -> None:
+    window, receipts = Window(), Receipts()
     for _ in range(400):
         assert not window.pause_seconds(0.0)
         window.on_sent(0.0)
         if (receipt := receipts.on_read()) is not None:
-            receipts.on_written(next(seconds))
             window.on_receipt(receipt)
 
 

@@ -7,8 +7,7 @@ import contextlib
 import dataclasses
 import math
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
-from pathlib import Path
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import grpc
@@ -16,22 +15,20 @@ import pytest
 
 from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.node.broker.core.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
-from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, NodeConfig
-from quorumlog.node.net.options import CHANNEL_OPTIONS, server_options
 from quorumlog.node.net.transport import Transport
+from quorumlog.node.peer.flow_control import WINDOW_FRAMES_MIN
 from quorumlog.node.peer.links import PeerLinks
 from quorumlog.node.peer.service import PeerService
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
-from tests.node.peer.test_service import FORMER, Host
+from tests.node.peer.test_service import FORMER, Host, grpc_server
 
-SERVER_OPTIONS = server_options(NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0"), MESSAGE_SIZE_BYTES_MAX, 100)
 LARGE = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(2 << 20))])
 
 
-async def serve(host: Host, options: Sequence[tuple[str, int]] = ()) -> tuple[grpc.aio.Server, int]:
+async def serve(host: Host, **limits) -> tuple[grpc.aio.Server, int]:
     """Node 1, and its port."""
-    server = grpc.aio.server(options=options)
+    server = grpc_server(**limits)
     add_PeerServicer_to_server(PeerService(host, 1), server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
@@ -137,7 +134,7 @@ def test_a_stream_that_breaks_while_it_is_written_is_opened_again_at_once(monkey
     monkeypatch.setattr("quorumlog.node.peer.links.RECONNECT_SECONDS_MAX", 1e9)  # a pause that grew would never end
 
     async def scene() -> None:
-        server, port = await serve(Host())
+        server, port = await serve(Host(), message_bytes_max=4 << 20)
         reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
         links = links_of_node_2(reached)
         links.set_peers([internal_pb2.NodeDescriptor(node_id=1, peer_address=f"127.0.0.1:{port}")])
@@ -176,14 +173,13 @@ class Busy(Host):
 
 
 def test_a_frame_crosses_a_link_on_which_a_ping_waits_too_long_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    quick = dict(CHANNEL_OPTIONS) | {"grpc.keepalive_time_ms": 1000, "grpc.http2.ping_timeout_ms": 400}
-    monkeypatch.setattr("quorumlog.node.peer.links.CHANNEL_OPTIONS", tuple(quick.items()))
+    monkeypatch.setattr("quorumlog.node.net.http2.client.PING_SECONDS", 1.0)
+    monkeypatch.setattr("quorumlog.node.peer.links.PING_TIMEOUT_SECONDS", 0.4)
     frame = Packet(snapshot_chunks=[peer_pb2.SnapshotChunk(data=bytes(12 << 20))])
 
     async def scene() -> None:
         host = Busy()
-        allowing = dict(SERVER_OPTIONS) | {"grpc.http2.min_ping_interval_without_data_ms": 100}
-        server, port = await serve(host, tuple(allowing.items()))
+        server, port = await serve(host, ping_seconds_min=0.1)
         reached: asyncio.Queue[int] = asyncio.Queue(maxsize=100)
         links = links_of_node_2(reached)
 
@@ -234,8 +230,6 @@ async def linked_to(host: Busy, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 @pytest.mark.parametrize("lane", Lane)
 def test_what_is_said_to_a_busy_peer_reaches_it_in_few_frames(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It reads one frame in two turns of its loop, however small: one that gets more falls behind without end."""
-
     async def scene() -> list[list[int]]:
         host = Busy()
         async with linked_to(host, monkeypatch) as links:
@@ -258,9 +252,11 @@ def test_packets_that_have_waited_make_no_frame_larger_than_a_packet_may_be(
         host = Busy()
         host.time.set()
         async with linked_to(host, monkeypatch) as links:
+            for _ in range(WINDOW_FRAMES_MIN):
+                links.send(1, Lane.BULK, Packet())
             for number in range(5):
                 links.send(1, Lane.BULK, dataclasses.replace(numbered(number), **half))
-            return await host.until(4)
+            return (await host.until(4))[WINDOW_FRAMES_MIN:]
 
     assert asyncio.run(scene()) == [[0, 1], [2, 3], [4]]
 

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import AsyncMock
+from pathlib import Path
 
 import grpc
 
+from quorumlog.node.api.context import MemoryPool
 from quorumlog.node.broker.core.outbox import Packet
-from quorumlog.node.peer.flow_control import WINDOW_FRAMES_MIN
+from quorumlog.node.clock import SystemClock
+from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, NodeConfig
+from quorumlog.node.net.http2.server import GrpcServer
+from quorumlog.node.net.metering import Meter
+from quorumlog.node.net.options import server_limits
+from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.peer.service import PeerService
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub, add_PeerServicer_to_server
@@ -46,23 +52,17 @@ class Host:
         return peer_pb2.FoundResponse(accepted=admitted is not None, message="")
 
 
-def test_a_peer_that_is_gone_before_its_receipt_is_written_has_only_disconnected() -> None:
-    host, frames = Host(), WINDOW_FRAMES_MIN // 2
-    hello = peer_pb2.Frame(hello=peer_pb2.Hello(node_id=2, incarnation=FORMER))
-    context = AsyncMock()  # a real stream cannot be made to end just between that read and that write
-    context.auth_context = dict
-    context.read.side_effect = [hello, *[peer_pb2.Frame(incarnation=FORMER)] * frames]
-    context.write.side_effect = [None, grpc.aio.InternalError()]
-    asyncio.run(PeerService(host, 1).Stream(AsyncMock(), context))
-    heard = [host.heard.get_nowait() for _ in range(host.heard.qsize())]
-    assert heard == ["connected 2", *["packet of 2"] * frames, "disconnected 2"]
+def grpc_server(**limits) -> GrpcServer:
+    usual = server_limits(NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0"), MESSAGE_SIZE_BYTES_MAX, 100)
+    meter = Meter(MemoryPool(1 << 30), Throttle(SystemClock()), size_bytes_max=MESSAGE_SIZE_BYTES_MAX, items_max=100)
+    return GrpcServer(usual._replace(**limits), [meter])
 
 
 def test_a_stream_ends_when_its_node_is_no_member_any_more_under_the_incarnation_it_came_with() -> None:
     async def scene() -> list[str]:
         host = Host()
         service = PeerService(host, 1)
-        server = grpc.aio.server()
+        server = grpc_server()
         add_PeerServicer_to_server(service, server)
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()

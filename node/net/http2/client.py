@@ -1,0 +1,106 @@
+"""Opens a streaming call on a connection of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from typing import Final
+from urllib.parse import unquote
+
+from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX
+from quorumlog.node.net.http2.connection import Connection
+from quorumlog.node.net.http2.stream import CallRefused, Stream
+from quorumlog.node.net.options import HELLO_SECONDS, PING_SECONDS
+from quorumlog.node.net.tls_stream import TlsStream
+from quorumlog.proto import hpack
+from quorumlog.proto import http2 as h2
+
+HEADER_BYTES_MAX: Final = 64 << 10
+
+
+class ClientCall(Stream):
+    """The caller's end of a call."""
+
+    def close(self) -> None:
+        """End the call and its connection."""
+        self.connection.close("the call was cancelled")
+
+    def on_input_ended(self) -> None:
+        """The server has sent its status, and reads no more."""
+        super().on_input_ended()
+        self.close()
+
+
+async def open_call(address: str, method: str, tls: TlsStream | None, ping_timeout_seconds: float) -> ClientCall:
+    """Connect and start the call. Raises OSError. The caller limits the time."""
+    connection = await _connect(address, lambda: _ClientConnection(tls))
+    try:
+        await connection.settled.wait()
+    except asyncio.CancelledError:
+        connection.close("connecting was cancelled")
+        raise
+    if connection.failure is not None:
+        raise ConnectionError(connection.failure)
+    connection.keep_alive(PING_SECONDS, ping_timeout_seconds)
+    call = connection.streams[1] = ClientCall(connection, 1)
+    headers = [
+        (b":method", b"POST"),
+        (b":scheme", b"http" if tls is None else b"https"),
+        (b":path", method.encode()),
+        (b":authority", address.encode()),
+        (b"te", b"trailers"),
+        (b"content-type", b"application/grpc"),
+    ]
+    connection.send_headers(call.number, hpack.encode(headers))
+    return call
+
+
+async def _connect(address: str, protocol: Callable[[], _ClientConnection]) -> _ClientConnection:
+    """Resolve the name each time, because a pod comes back at another address, and try each address."""
+    loop, (host, _, port) = asyncio.get_running_loop(), address.rpartition(":")
+    try:
+        found = await loop.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+    except (OSError, ValueError) as error:
+        raise ConnectionError(f"resolving {host} failed: {error}") from None
+    failure = OSError()
+    for *_unused, target in found:
+        try:
+            async with asyncio.timeout(HELLO_SECONDS / len(found)):
+                return (await loop.create_connection(protocol, str(target[0]), int(port)))[1]
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+class _ClientConnection(Connection):
+    def __init__(self, tls: TlsStream | None) -> None:
+        super().__init__(
+            tls,
+            window_bytes=h2.DEFAULT_WINDOW_BYTES,
+            message_bytes_max=MESSAGE_SIZE_BYTES_MAX,
+            header_bytes_max=HEADER_BYTES_MAX,
+        )
+        self.settled = asyncio.Event()
+        """Established or failed."""
+
+    def on_connected(self) -> None:
+        self._write(h2.PREFACE)
+        self.send_settings({h2.ENABLE_PUSH: 0})
+
+    def on_established(self) -> None:
+        self.settled.set()
+
+    def on_headers(self, number: int, headers: list[hpack.Header]) -> None:
+        fields = dict(headers)
+        if (status := fields.get(b"grpc-status", b"0")) != b"0":
+            self.close(unquote(fields.get(b"grpc-message") or b"gRPC status " + status))
+        elif (status := fields.get(b":status", b"200")) != b"200":
+            self.close(f"HTTP status {unquote(status)}")
+
+    def on_refused(self, stream: Stream, refusal: CallRefused) -> None:
+        self.close(refusal.args[1])
+
+    def close(self, reason: str, code: int | None = None) -> None:
+        super().close(reason)
+        self.settled.set()

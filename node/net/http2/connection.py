@@ -1,0 +1,408 @@
+"""What both ends of an HTTP/2 connection do: framing, flow control, keepalive and TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Final, cast
+
+from quorumlog.node.net.http2.stream import COPY_BYTES_MAX, CallRefused, Stream
+from quorumlog.node.net.tls_stream import TlsStream
+from quorumlog.proto import hpack
+from quorumlog.proto import http2 as h2
+
+CONNECTION_WINDOW_BYTES: Final = 1 << 30
+"""Only streams push back, so that one slow call does not block the others."""
+WORK_MAX: Final = 256
+"""After so much input other connections get their turn. A frame, a message, 8 KiB of data or 32 other bytes count 1."""
+UNREAD_FRAMES_MAX: Final = 4096
+"""Frames outside flow control that may be queued behind a full socket."""
+ALIVE_BYTES: Final = 4096
+"""So much input counts as the answer to a ping, which may be waiting behind it."""
+FLUSH_SECONDS: Final = 0.5
+
+_HEADER_BYTES: Final = h2.FRAME.size
+_FIXED_SIZES: Final = {h2.RST_STREAM: 4, h2.PING: 8, h2.WINDOW_UPDATE: 4}
+_NO_HEADER_TABLE: Final = b"\x20"
+
+
+class ProtocolError(Exception):
+    """The other side has violated HTTP/2."""
+
+
+class Connection(asyncio.Protocol, ABC):
+    """Carries streams until `failure` says why it is closed."""
+
+    def __init__(
+        self, tls: TlsStream | None, *, window_bytes: int, message_bytes_max: int, header_bytes_max: int
+    ) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.tls = tls
+        self.window_bytes = max(window_bytes, h2.DEFAULT_WINDOW_BYTES)
+        self.message_bytes_max = message_bytes_max
+        self.initial_send_window = h2.DEFAULT_WINDOW_BYTES
+        self.streams: dict[int, Stream] = {}
+        self.failure: str | None = None
+        self.established = False
+        self.has_sent = False
+        """Set whenever data or headers are sent."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._heard_bytes = 0
+        self._input = _Input(header_bytes_max)
+        self._send_window = h2.DEFAULT_WINDOW_BYTES
+        self._frame_bytes = h2.DEFAULT_FRAME_BYTES
+        self._blocked: dict[int, Stream] = {}
+        self._socket_full = False
+        self._unread_frames = 0
+        self._table_update = _NO_HEADER_TABLE
+
+    @abstractmethod
+    def on_connected(self) -> None:
+        """TCP and TLS are up: send the preface."""
+
+    @abstractmethod
+    def on_established(self) -> None:
+        """The other side's first settings have arrived."""
+
+    @abstractmethod
+    def on_headers(self, number: int, headers: list[hpack.Header]) -> None:
+        """A header block has arrived."""
+
+    @abstractmethod
+    def on_refused(self, stream: Stream, refusal: CallRefused) -> None:
+        """Close a stream whose input is not acceptable."""
+
+    def on_ping(self, payload: bytes) -> None:
+        """Answer a ping."""
+        self.send_frame(h2.PING, h2.ACK, 0, payload)
+
+    def schedule_resume(self) -> None:
+        """Have `resume` called in a later iteration of the loop."""
+        self.loop.call_soon(self.resume)
+
+    # -- lifetime
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See asyncio."""
+        self._transport = cast("asyncio.Transport", transport)
+        if self.tls is None:
+            self.on_connected()
+        else:
+            self._decrypt(self.tls, b"")
+
+    def eof_received(self) -> None:
+        """See asyncio."""
+        self.close("socket closed")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """See asyncio."""
+        self.close(f"socket closed: {exc}" if exc else "socket closed")
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def close(self, reason: str, code: int | None = None) -> None:
+        """Close all streams and the socket. A server sends `code` and the reason first."""
+        if self.failure is not None:
+            return
+        self.failure = reason
+        for stream in list(self.streams.values()):
+            self.close_stream(stream, reason)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self.loop.call_later(FLUSH_SECONDS, self._transport.abort)
+        self._transport.close()
+
+    def close_stream(self, stream: Stream, reason: str, code: int | None = None) -> None:
+        """Forget a stream, and reset it if there is a code."""
+        if self.streams.pop(stream.number, None) is not None:
+            self._blocked.pop(stream.number, None)
+            if code is not None:
+                self.send_frame(h2.RST_STREAM, 0, stream.number, code.to_bytes(4))
+            stream.on_closed(reason)
+
+    def keep_alive(self, interval_seconds: float, timeout_seconds: float) -> None:
+        """Ping from now on, and close the connection if no answer comes."""
+
+        def ping() -> None:
+            self._heard_bytes = 0
+            self._timer = self.loop.call_later(timeout_seconds / 4, check, 3)
+            self.send_frame(h2.PING, 0, 0, bytes(8))
+
+        def check(checks_left: int) -> None:  # in steps, so that a pause of this process is not taken for silence
+            if self._heard_bytes >= ALIVE_BYTES:
+                self._timer = self.loop.call_later(interval_seconds, ping)
+            elif checks_left:
+                self._timer = self.loop.call_later(timeout_seconds / 4, check, checks_left - 1)
+            else:
+                self.close("keepalive timeout")
+
+        self._timer = self.loop.call_later(interval_seconds, ping)
+
+    # -- output
+
+    def send_settings(self, settings: Mapping[int, int]) -> None:
+        """Announce the windows, and these settings."""
+        values = {h2.INITIAL_WINDOW_SIZE: self.window_bytes, h2.MAX_FRAME_SIZE: h2.FRAME_BYTES_MAX, **settings}
+        self.send_frame(h2.SETTINGS, 0, 0, b"".join(h2.SETTING.pack(*setting) for setting in values.items()))
+        self.send_window_update(0, CONNECTION_WINDOW_BYTES)
+
+    def send_window_update(self, number: int, increment: int) -> None:
+        """Allow the other side to send more."""
+        self.send_frame(h2.WINDOW_UPDATE, 0, number, increment.to_bytes(4))
+
+    def send_headers(self, number: int, block: bytes, flags: int = 0) -> None:
+        """Send an encoded header block."""
+        block, self._table_update = self._table_update + block, b""
+        kind, size, self.has_sent = h2.HEADERS, self._frame_bytes, True
+        while len(block) > size:
+            self.send_frame(kind, flags, number, block[:size])
+            kind, flags, block = h2.CONTINUATION, 0, block[size:]
+        self.send_frame(kind, flags | h2.END_HEADERS, number, block)
+
+    def send_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        """Send a frame that is not subject to flow control."""
+        self._unread_frames += self._socket_full
+        self._write(h2.FRAME.pack(len(payload) << 8 | kind, flags, number) + payload)
+        if self._unread_frames > UNREAD_FRAMES_MAX + 2 * len(self.streams):
+            self.close("the other side does not read")
+
+    def flush(self, stream: Stream) -> None:
+        """Send as much of a stream's output as the windows and the socket take."""
+        output = stream.output
+        while output and not self._socket_full:
+            size = min(len(output[0]), stream.send_window, self._send_window, self._frame_bytes)
+            if size <= 0:
+                break
+            data = output.popleft()
+            if size < len(data):
+                output.appendleft(memoryview(data)[size:])
+                data = memoryview(data)[:size]
+            stream.send_window -= size
+            self._send_window -= size
+            self.has_sent = True
+            header = h2.FRAME.pack(size << 8 | h2.DATA, 0, stream.number)
+            if size <= 2 * COPY_BYTES_MAX:
+                self._write(header + data)
+            else:
+                self._write(header)
+                self._write(data)
+        if output or self._socket_full:
+            stream.writable = False
+            self._blocked[stream.number] = stream
+        elif not stream.writable:
+            self._blocked.pop(stream.number, None)
+            stream.on_writable()
+
+    def _flush_blocked(self) -> None:
+        self._input.work += len(self._blocked) // 4
+        # Those that only waited for the socket go first, before it fills again. Then round robin.
+        for stream in sorted(self._blocked.values(), key=lambda stream: bool(stream.output)):
+            if self._socket_full or (stream.output and self._send_window <= 0):
+                break
+            if self._blocked.pop(stream.number, None) is not None:
+                self.flush(stream)
+
+    def _write(self, data: bytes | memoryview) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(data if self.tls is None else self.tls.output(data))
+
+    def pause_writing(self) -> None:
+        """See asyncio."""
+        self._socket_full = True
+
+    def resume_writing(self) -> None:
+        """See asyncio. It may be called from within a write."""
+        self._socket_full, self._unread_frames = False, 0
+        self.loop.call_soon(self._flush_blocked)
+
+    # -- input
+
+    def data_received(self, data: bytes) -> None:
+        """See asyncio."""
+        self._heard_bytes += len(data)
+        if self.tls is not None:
+            data = self._decrypt(self.tls, data)
+        self._consume(self._input.rest + data)
+
+    def resume(self) -> None:
+        """Go on with the input after other connections have had their turn."""
+        if not self._transport.is_closing():
+            self._input.work = 0
+            self._transport.resume_reading()
+            self._consume(self._input.rest)
+
+    def _decrypt(self, tls: TlsStream, data: bytes) -> bytes:
+        was_established = tls.established
+        try:
+            data = tls.decrypt(data)
+        except ssl.SSLError as error:
+            self._write(b"")  # the alert
+            self.close(f"TLS failed: {error}")
+            return b""
+        self._write(b"")
+        if tls.ended:
+            self.loop.call_soon(self.close, "socket closed")
+        elif tls.established and not was_established:
+            self.on_connected()
+        return data
+
+    def _consume(self, data: bytes) -> None:
+        state, at, end = self._input, 0, len(data)
+        try:
+            if state.preface:
+                at = min(end, len(state.preface))
+                if data[:at] != state.preface[:at]:
+                    raise ProtocolError("this port speaks gRPC over HTTP/2")
+                state.preface = state.preface[at:]
+            while at < end and self.failure is None:
+                if state.work > WORK_MAX:
+                    self._transport.pause_reading()
+                    self.schedule_resume()
+                    break
+                start = at
+                at = self._read_data(data, at) if state.data_bytes else self._read_frame(data, at)
+                if at == start:
+                    break
+                state.work += 1 + (at - start >> 13)
+        except ProtocolError as error:
+            self.close(f"invalid HTTP/2: {error}", h2.PROTOCOL_ERROR)
+        state.rest = data[at:] if self.failure is None else b""
+
+    def _read_frame(self, data: bytes, at: int) -> int:
+        """Consume a whole frame, or the header of a DATA frame, or nothing. Returns the new position."""
+        state, start = self._input, at + _HEADER_BYTES
+        if start > len(data):
+            return at
+        first, flags, number = h2.FRAME.unpack_from(data, at)
+        size, kind, number = first >> 8, first & 0xFF, number & h2.INT31_MAX
+        if (kind == h2.CONTINUATION) != (state.header_stream != 0) or not (self.established or kind == h2.SETTINGS):
+            raise ProtocolError(f"unexpected frame of type {kind}")
+        if kind != h2.DATA:
+            if size + len(state.header_block) > state.header_bytes_max or size != _FIXED_SIZES.get(kind, size):
+                raise ProtocolError(f"a frame of type {kind} has {size} bytes")
+            if start + size > len(data):
+                return at
+            state.work += size >> 5
+            self._on_frame(kind, flags, number, data[start : start + size])
+            return start + size
+        padded = flags & h2.PADDED != 0
+        if padded and start == len(data):
+            return at
+        state.padding_bytes = data[start] if padded else 0
+        if state.padding_bytes + padded > size or not number:
+            raise ProtocolError("invalid DATA frame")
+        state.data_bytes, state.data_stream, state.data_flags = size - padded, number, flags
+        state.unconfirmed_bytes += size
+        if state.unconfirmed_bytes > CONNECTION_WINDOW_BYTES // 2:
+            self.send_window_update(0, state.unconfirmed_bytes)
+            state.unconfirmed_bytes = 0
+        if (stream := self.streams.get(number)) is not None:
+            stream.receive_window -= size
+            if stream.receive_window < 0 or stream.input_ended:
+                raise ProtocolError("data beyond the window or the end of a stream")
+        return self._read_data(data, start + padded)
+
+    def _read_data(self, data: bytes, at: int) -> int:
+        """Consume part of a DATA frame, which need not have arrived whole."""
+        state = self._input
+        stream = self.streams.get(state.data_stream)
+        end = min(len(data), at + state.data_bytes)
+        if stream is not None and state.data_bytes > state.padding_bytes:
+            try:
+                end = stream.on_data(data, at, min(end, at + state.data_bytes - state.padding_bytes))
+            except CallRefused as refusal:
+                self.on_refused(stream, refusal)
+        state.data_bytes -= end - at
+        if stream is not None and not state.data_bytes:
+            if state.data_flags & h2.END_STREAM:
+                self._end_input(stream.number)
+            stream.grant_window()
+        return end
+
+    def _end_input(self, number: int) -> None:
+        if (stream := self.streams.get(number)) is not None:
+            try:
+                stream.on_input_ended()
+            except CallRefused as refusal:
+                self.on_refused(stream, refusal)
+
+    def _on_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        stream = self.streams.get(number)
+        if kind in (h2.HEADERS, h2.CONTINUATION):
+            if (headers := self._input.add_headers(kind, flags, number, payload)) is not None:
+                self.on_headers(number, headers)
+                if self._input.header_flags & h2.END_STREAM:
+                    self._end_input(number)
+        elif kind == h2.WINDOW_UPDATE and not number:
+            self._send_window += int.from_bytes(payload) & h2.INT31_MAX
+            self._flush_blocked()
+        elif kind == h2.WINDOW_UPDATE and stream is not None:
+            stream.send_window += int.from_bytes(payload) & h2.INT31_MAX
+            self.flush(stream)
+        elif kind == h2.RST_STREAM and stream is not None:
+            self.close_stream(stream, f"the stream was reset (HTTP/2 error {int.from_bytes(payload)})")
+        elif kind == h2.PING and flags & h2.ACK:
+            self._heard_bytes += ALIVE_BYTES
+        elif kind == h2.PING:
+            self.on_ping(payload)
+        elif kind == h2.SETTINGS and not flags & h2.ACK:
+            self._on_settings(payload)
+        elif kind == h2.PUSH_PROMISE:
+            raise ProtocolError("push is disabled")
+
+    def _on_settings(self, payload: bytes) -> None:
+        if len(payload) % h2.SETTING.size:
+            raise ProtocolError("truncated settings")
+        settings = dict(h2.SETTING.iter_unpack(payload))
+        window = settings.get(h2.INITIAL_WINDOW_SIZE, self.initial_send_window)
+        frame_bytes = settings.get(h2.MAX_FRAME_SIZE, self._frame_bytes)
+        if window > h2.INT31_MAX or not h2.DEFAULT_FRAME_BYTES <= frame_bytes <= h2.FRAME_BYTES_MAX:
+            raise ProtocolError("a setting is out of range")
+        for stream in self.streams.values():
+            stream.send_window += window - self.initial_send_window
+        self._input.work += len(self.streams) // 16
+        self.initial_send_window, self._frame_bytes = window, frame_bytes
+        self.send_frame(h2.SETTINGS, h2.ACK, 0, b"")
+        if not self.established:
+            self.established = True
+            self.on_established()
+        self._flush_blocked()
+
+
+class _Input:
+    """The parser's state between two reads."""
+
+    def __init__(self, header_bytes_max: int) -> None:
+        self.header_bytes_max = header_bytes_max
+        self.preface = b""
+        """What has to arrive before the first frame."""
+        self.rest = b""
+        self.work = 0
+        self.unconfirmed_bytes = 0
+        self.data_bytes = 0
+        """What is left of the current DATA frame, with its padding."""
+        self.data_stream = self.data_flags = self.padding_bytes = 0
+        self.header_stream = self.header_flags = 0
+        self.header_block = b""
+        self._decoder = hpack.Decoder()
+
+    def add_headers(self, kind: int, flags: int, number: int, payload: bytes) -> list[hpack.Header] | None:
+        """Take a HEADERS or CONTINUATION frame. Returns the headers once they are complete."""
+        if kind == h2.HEADERS:
+            padded = flags & h2.PADDED != 0
+            start, end = padded + (5 if flags & h2.PRIORITY else 0), len(payload) - int.from_bytes(payload[:padded])
+            if start > end:
+                raise ProtocolError("invalid padding")
+            self.header_stream, self.header_flags, payload = number, flags, payload[start:end]
+        if not number or number != self.header_stream:
+            raise ProtocolError("headers on the wrong stream")
+        self.header_block += payload
+        if not flags & h2.END_HEADERS:
+            return None
+        block, self.header_block, self.header_stream = self.header_block, b"", 0
+        try:
+            return self._decoder.decode(block)
+        except (ValueError, IndexError) as error:
+            raise ProtocolError(f"invalid header block: {error}") from None

@@ -1,0 +1,120 @@
+"""The server's end of a call: the part of `grpc.aio.ServicerContext` that the services use, for messages as bytes."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import string
+from collections.abc import Iterable
+from typing import Any, Final, NoReturn
+from urllib.parse import quote
+
+import grpc
+
+from quorumlog.node.net.http2.connection import Connection
+from quorumlog.node.net.http2.stream import Stream
+from quorumlog.proto import hpack
+from quorumlog.proto import http2 as h2
+
+Metadata = tuple[tuple[str, str | bytes], ...]
+
+_RESPONSE_HEADERS: Final = hpack.encode(
+    [(b":status", b"200"), (b"content-type", b"application/grpc"), (b"grpc-accept-encoding", b"identity")]
+)
+_UNESCAPED: Final = " " + string.punctuation.replace("%", "")
+
+
+class ServerCall(Stream):
+    """`task` serves it, and is cancelled if the call ends by anything but its own status."""
+
+    def __init__(self, connection: Connection, number: int, peer: str) -> None:
+        super().__init__(connection, number)
+        self.task: asyncio.Task[None] | None = None
+        self.deadline: asyncio.TimerHandle | None = None
+        self.metadata: Metadata = ()
+        self._peer = peer
+        self._unsent_headers = _RESPONSE_HEADERS
+        self._code: grpc.StatusCode | None = None
+
+    def peer(self) -> str:
+        """See grpc.aio."""
+        return self._peer
+
+    def invocation_metadata(self) -> Metadata:
+        """See grpc.aio."""
+        return self.metadata
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """The client's verified certificate, under gRPC's property names."""
+        return {} if self.connection.tls is None else self.connection.tls.grpc_properties
+
+    def code(self) -> grpc.StatusCode | None:
+        """The status that the service has chosen."""
+        return self._code
+
+    async def read(self) -> Any:
+        """See grpc.aio."""
+        try:
+            message = await self.receive()
+        except ConnectionError:
+            raise asyncio.CancelledError from None
+        return grpc.aio.EOF if message is None else message
+
+    def send(self, *parts: bytes) -> None:
+        """See Stream."""
+        if self._unsent_headers and self.failure is None:
+            self.connection.send_headers(self.number, self._unsent_headers)
+            self._unsent_headers = b""
+        Stream.send(self, *parts)
+
+    async def write(self, message: bytes) -> None:
+        """Send a message, and wait until the socket has taken it."""
+        if self.failure is not None:
+            raise asyncio.CancelledError
+        self.send(message)
+        if not self.writable:
+            await self.drain()
+
+    async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
+        """See grpc.aio."""
+        await self.finish(code, details, trailing_metadata)
+        raise grpc.aio.AbortError(details)
+
+    async def finish(self, code: grpc.StatusCode, details: str = "", metadata: Metadata = ()) -> None:
+        """Send the service's status after its messages."""
+        await self.drain()
+        self._code, self.task = code, None
+        self.end(code, details, metadata)
+
+    def end(self, code: grpc.StatusCode, details: str, metadata: Metadata = ()) -> None:
+        """Close the call now."""
+        if self.output:  # a status cannot follow half a message
+            self.connection.close_stream(self, "the call has ended", h2.CANCEL)
+        if self.failure is not None:
+            return
+        trailers = [(b"grpc-status", b"%d" % code.value[0])]
+        if details:
+            trailers.append((b"grpc-message", quote(details.strip(), _UNESCAPED, errors="replace").encode()))
+        for name, value in metadata:
+            encoded = value.encode() if isinstance(value, str) else base64.b64encode(value).rstrip(b"=")
+            trailers.append((name.encode(), encoded))
+        self.connection.send_headers(self.number, self._unsent_headers + hpack.encode(trailers), h2.END_STREAM)
+        self.connection.close_stream(self, "the call has ended", None if self.input_ended else h2.NO_ERROR)
+
+    def on_closed(self, reason: str) -> None:
+        """See Stream."""
+        super().on_closed(reason)
+        if self.deadline is not None:
+            self.deadline.cancel()
+        if self.task is not None:
+            self.connection.loop.call_soon(self.task.cancel)  # after it has seen what arrived before
+            self.task = None
+
+
+def metadata_of(headers: Iterable[hpack.Header]) -> Metadata:
+    """The metadata among the headers of a request. Raises ValueError."""
+    return tuple(
+        (name.decode("latin-1"), base64.b64decode(value + b"==") if name.endswith(b"-bin") else value.decode("latin-1"))
+        for name, value in headers
+        if not name.startswith((b":", b"grpc-")) and name not in (b"te", b"content-type")
+    )

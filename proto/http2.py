@@ -1,0 +1,24 @@
+"""The constants of HTTP/2 framing (RFC 9113)."""
+
+import struct
+
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+FRAME = struct.Struct(">IBI")  # length and type, flags, stream
+SETTING = struct.Struct(">HI")
+INT31_MAX = (1 << 31) - 1
+DEFAULT_WINDOW_BYTES = 65535
+DEFAULT_FRAME_BYTES = 16384
+FRAME_BYTES_MAX = (1 << 24) - 1
+
+# Frame types.
+DATA, HEADERS, _, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+
+# Flags.
+END_STREAM = ACK = 1
+END_HEADERS, PADDED, PRIORITY = 4, 8, 32
+
+# Settings.
+ENABLE_PUSH, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX_FRAME_SIZE = 2, 3, 4, 5
+
+# Error codes.
+NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, CANCEL, ENHANCE_YOUR_CALM = 0, 1, 7, 8, 11
