@@ -71,6 +71,8 @@ class Timers:
 
     def run(self, now: float) -> int:
         """Run what is due; deadlines set meanwhile wait for the next call. Returns how many ran."""
+        if not self._heap or self._heap[0][0] > now:
+            return 0
         due: list[Timer] = []
         while self._heap and self._heap[0][0] <= now:
             due.append(heapq.heappop(self._heap)[2])

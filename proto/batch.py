@@ -22,7 +22,7 @@ the batch, and the entry header has a check of its own for it.
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -53,6 +53,7 @@ __all__ = [
     "BatchHeader",
     "BatchInvalid",
     "BatchLimits",
+    "MakeBatch",
     "RecordColumns",
     "RecordHeaders",
     "check_batch",
@@ -82,6 +83,9 @@ FLAGS_FROM_CLIENTS: Final = TRANSACTIONAL | APPEND_TIME
 
 SEQUENCES: Final = 2**31
 """Sequence numbers run from 0 to SEQUENCES - 1, and wrap."""
+
+MakeBatch = Callable[..., pb.RecordBatch]
+"""The class, or `add` of a repeated field, which saves a copy of the payload."""
 
 _VERSION: Final = 1
 _PACKED_HEADER: Final = struct.Struct(">BBHBIIqqqII")
@@ -220,11 +224,17 @@ def unpack_stored(stored: bytes | memoryview) -> tuple[BatchHeader, bytes]:
 
 
 def to_wire(
-    stored: bytes | memoryview, *, base_offset: int, leader_epoch: int, append_time_ms: int, crc: int
+    stored: bytes | memoryview,
+    *,
+    base_offset: int,
+    leader_epoch: int,
+    append_time_ms: int,
+    crc: int,
+    make: MakeBatch = pb.RecordBatch,
 ) -> pb.RecordBatch:
     """Return the batch as it is fetched: what was stored, what the leader stamped, and the CRC the client had set."""
     header, payload = unpack_stored(stored)
-    batch = pb.RecordBatch(base_offset=base_offset, leader_epoch=leader_epoch, append_time_ms=append_time_ms)
+    batch = make(base_offset=base_offset, leader_epoch=leader_epoch, append_time_ms=append_time_ms)
     return _fill(batch, header, payload, crc)
 
 

@@ -22,9 +22,11 @@ def count_items(descriptor: Any, data: bytes, count_max: int) -> int:
     messages = [(descriptor, 0, len(data))]
     while messages:
         descriptor, at, end = messages.pop()
+        if end > len(data):
+            raise ValueError("a field is truncated")
         lists, packed, inner = _shape(descriptor)
         while at < end and items <= count_max and fields < fields_max:
-            tag, at = _varint(data, at)
+            tag, at = (data[at], at + 1) if data[at] < 0x80 else _varint(data, at)
             number, kind = tag >> 3, tag & 7
             fields += 1
             items += number in lists

@@ -99,6 +99,8 @@ class Role(Enum):
     CANDIDATE = "candidate"
     LEADER = "leader"
 
+    __hash__ = object.__hash__  # Enum's is a Python call, for each message
+
 
 class MessageType(IntEnum):
     """Messages between the replicas of one group."""

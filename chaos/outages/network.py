@@ -81,8 +81,7 @@ class Connection:
     @property
     def answers_pings(self) -> bool:
         """Whether the one that was dialled does."""
-        process = self.listener.process
-        return self._hosts not in self._network.swallowed and not (process.stopped or process.blocked)
+        return self._hosts not in self._network.swallowed and not self.listener.process.stopped
 
     def send(self, sender: End, message: Callable[[], None]) -> None:
         """Send from one end to the other."""

@@ -43,7 +43,7 @@ class Process(asyncio.BaseEventLoop):
         self.stopped = False
         """As by SIGSTOP: nothing of it runs."""
         self.blocked = False
-        """The loop is in a call that does not return. Other threads run."""
+        """The loop is in a call that does not return. Pings are still answered, as by a proxy or a 0.1 node."""
         self.turn_seconds = 0.0
         """How long other work keeps the loop in each turn. What a turn calls soon then has to wait for the next."""
         self._due: deque[asyncio.Handle] = deque()
@@ -147,7 +147,7 @@ class Blocks(Exception):
 
 
 class Thread:
-    """Stands in for a ThreadPoolExecutor: one piece of work after the other, each as slow as the disk."""
+    """Stands in for an executor or Workers: one piece of work after the other, each as slow as the disk."""
 
     def __init__(self, process: Process, name: str) -> None:
         self._process = process
@@ -162,7 +162,16 @@ class Thread:
             self._later(self._perform)
         return future
 
-    def shutdown(self, *, wait: bool = True, cancel_futures: bool = False) -> None:
+    def run(self, work: Callable[[], object], finished: Callable[[Any, BaseException | None], None]) -> None:
+        """See Workers."""
+
+        def tell(future: Future[Any]) -> None:
+            error = future.exception()
+            self._process.call_soon(finished, future.result() if error is None else None, error)
+
+        self.submit(work).add_done_callback(tell)
+
+    def shutdown(self, *, wait: bool = True) -> None:
         """Wait for the work, which only another thread can. None is cancelled: it ends with the process."""
         if wait and self._work:
             raise Blocks

@@ -206,7 +206,7 @@ class Channel:
 
         def answered() -> bool:
             server = self._rpc.server_at(self._address)
-            if server is not None and (server.process.stopped or server.process.blocked or not server.started):
+            if server is not None and (server.process.stopped or not server.started):
                 return False  # the kernel accepts, and that is all
             return hosts not in network.swallowed
 

@@ -26,8 +26,9 @@ class Allowance:
     def renew(self) -> int:
         """Another pump begins. Returns the id of the group that is to read first; 0 where none waits."""
         self.size_bytes = self.size_bytes_max
-        group_id = next(iter(self.waiting), 0)
-        self.waiting.pop(group_id, None)
+        if not self.waiting:
+            return 0
+        del self.waiting[group_id := next(iter(self.waiting))]
         return group_id
 
 

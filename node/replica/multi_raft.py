@@ -143,11 +143,11 @@ class MultiRaft:
             return False
         self._pumping = True
         try:
-            if not self.stalled and (reader := self.replicas.get(self.allowance.renew())) is not None:
+            if self._refused is None and (reader := self.replicas.get(self.allowance.renew())) is not None:
                 reader.raft.on_entries_loaded()
                 self._dirty = {reader.group_id: reader} | self._dirty
             for _ in range(ROUNDS_PER_PUMP_MAX):
-                if not self._turn():
+                if not (self._dirty or self.next_batch.changes or self._refused is not None) or not self._turn():
                     break
             self._start_sync()
             return bool(self._dirty or self.allowance.waiting) and not self.stalled
@@ -155,14 +155,9 @@ class MultiRaft:
             self._pumping = False
 
     def _turn(self) -> bool:
-        """One turn; False when there was nothing to do or nothing can be done now."""
-        if self._refused is not None:
-            turn = self._refused
-        elif self._dirty or not self.next_batch.is_empty():
-            turn = self._collect()
-        else:
-            return False
-        if not self.next_batch.is_empty():
+        """One turn; False when the database has pushed it back."""
+        turn = self._collect() if self._refused is None else self._refused
+        if self.next_batch.changes:
             try:
                 self._storage.write(self.next_batch)
             except StorageBusy:

@@ -45,7 +45,7 @@ TIME_STEP_MS_MAX = PURGE_PERIOD_MS
 """What one entry can add to the partition's time, however much later than the one before it says that it is."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which takes four times as long to create
 class ProducedBatch:
     """One remembered batch. `index` is 0 once nobody needs to know which entry it was."""
 
@@ -93,6 +93,9 @@ class Judgement(NamedTuple):
     expected_sequence: int = 0
 
 
+_APPEND = Judgement(Verdict.APPEND)
+
+
 def judge(producer: Producer | None, epoch: int, base_sequence: int, count: int) -> Judgement:
     """Say what to do with a batch of `count` records from a producer of which `producer` is known."""
     if producer is None:
@@ -106,7 +109,7 @@ def judge(producer: Producer | None, epoch: int, base_sequence: int, count: int)
             return Judgement(Verdict.DUPLICATE if batch.count == count else Verdict.OVERLAP, batch)
     expected = producer.next_sequence
     if base_sequence == expected:
-        return Judgement(Verdict.APPEND)
+        return _APPEND
     behind = (expected - base_sequence) % SEQUENCE_MODULUS
     if behind >= SEQUENCE_MODULUS // 2:
         return Judgement(Verdict.OUT_OF_ORDER, expected_sequence=expected)

@@ -81,7 +81,7 @@ class Lost:
 LOST: Final = Lost()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Committed:
     """Result of an entry: where it stands and what applying it gave."""
 
@@ -136,6 +136,7 @@ class Replica:
         self._next_context = 1
         self._leads_term = Term(0)
         self._hint_stored = 0
+        self._hint_key = meta_key(self.group_id, MetaRow.COMMIT_HINT)
         self._unkept_snapshot: internal_pb2.GroupSnapshot | None = None
         self._incoming: internal_pb2.GroupSnapshot | None = None
         self._installed = False
@@ -144,7 +145,7 @@ class Replica:
         self.applied = self._restore()
         """The index that the machine's state is of. To the core a snapshot is applied as soon as it is stepped; the
         machine has it a turn later, or many where the database pushes back."""
-        hint = storage.get(Family.META, meta_key(self.group_id, MetaRow.COMMIT_HINT))
+        hint = storage.get(Family.META, self._hint_key)
         commit_index = min(max(int.from_bytes(hint or b"", "big"), self.applied), log.last_index())
         self.withheld = False
         """Does not lead, because entries of its log are damaged, or the group was recovered from another replica."""
@@ -469,8 +470,8 @@ class Replica:
             self._unkept_snapshot = None
         if self.snapshots.due and self.stopped is None:
             self.take_snapshot(batch)
-        backlog = self.raft.applied < self.raft.commit_index
-        if self.stopped is not None or not (self.raft.has_ready() or backlog or self._installed):
+        raft = self.raft
+        if self.stopped is not None or not (raft.has_ready() or raft.applied < raft.commit_index or self._installed):
             return None
         self._notice_role()
         self._core_log.allowance = allowance
@@ -503,7 +504,7 @@ class Replica:
         """Remember how far is committed; unsynced and never relied on, it only shortens the wait after a restart."""
         if committed > self._hint_stored:
             self._hint_stored = committed
-            batch.put(Family.META, meta_key(self.group_id, MetaRow.COMMIT_HINT), self._hint_stored.to_bytes(8, "big"))
+            batch.put(Family.META, self._hint_key, self._hint_stored.to_bytes(8, "big"))
 
     def written(self, ready: Ready, next_batch: WriteBatch) -> bool:
         """Apply what is committed and answer who waits. Returns whether more is left to apply.
@@ -628,6 +629,8 @@ class Replica:
         """Whether an operator has let the group go on from another replica, and nothing of that is in the log here: no
         number of elections leads from its last entry to `term`.
         """
+        if term < RECOVERED_TERMS // 2:
+            return False
         last_term = self.log.term(self.log.last_index())
         assert last_term is not None, "a log knows the term it ends with"
         return term - last_term >= RECOVERED_TERMS // 2

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import TypeVar
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import OlderCopy
+from quorumlog.node.runtime.workers import Workers
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.node.storage.datadir.watermark import WatermarkPacer
 from quorumlog.node.storage.kv.interface import Family, Storage
@@ -58,6 +58,8 @@ class Driver:
         self._failed = False
         self._alarm: asyncio.TimerHandle | None = None
         self._alarm_due = 0.0
+        self._held_jobs: list[Callable[[], None]] | None = None
+        """Until the end of a run: a thread that is woken earlier only waits for the GIL, and must be woken again."""
         self._watermark_awaited = False
         self._deleted: dict[Family, list[tuple[bytes, bytes]]] = {}
         self._reclaiming = False
@@ -65,10 +67,10 @@ class Driver:
         self.cold_reader = _ColdReader(self)
         self.pacer = WatermarkPacer(opened.watermark.mark.sequence)
         # One thread each: syncs of one file never overlap, and a vote need not wait for the database.
-        self._sync_thread = ThreadPoolExecutor(1, "sync")
-        self._votes_thread = ThreadPoolExecutor(1, "votes")
-        self._read_threads = ThreadPoolExecutor(2, "read")
-        self._slow_thread = ThreadPoolExecutor(1, "reclaim")
+        self._sync_thread = Workers(1, "sync")
+        self._votes_thread = Workers(1, "votes")
+        self._read_threads = Workers(2, "read")
+        self._slow_thread = Workers(1, "reclaim")
 
     def carry(self, broker: Broker) -> None:
         """Begin to run `broker`."""
@@ -86,6 +88,7 @@ class Driver:
         broker = self._broker
         if broker is None or self._failed:
             return
+        jobs = self._held_jobs = []
         try:
             self.timers.run(self.clock.now())
             if broker.pump():
@@ -93,8 +96,13 @@ class Driver:
         except BaseException as error:  # noqa: BLE001 # see `fail`; a panic of the database is no Exception
             self.fail(error)
             return
-        self._publish_watermark()
+        finally:
+            self._held_jobs = None
+        if not self._watermark_awaited:
+            self._publish_watermark()
         self._arm()
+        for job in jobs:
+            job()
 
     def _arm(self) -> None:
         """One alarm, for the next deadline."""
@@ -139,11 +147,8 @@ class Driver:
             f"TOPIC PARTITION --from {self._opened.identity.node_id}{source}"
         )
 
-        def on_marked(future: Future[None]) -> None:
-            self._loop.call_soon_threadsafe(self._on_failure, future.exception() or error)
-
         mark = partial(self._opened.mark_as_older_copy, votes_forgotten=refusal.votes_forgotten)
-        self._votes_thread.submit(mark).add_done_callback(on_marked)
+        self._votes_thread.run(mark, lambda _, failure: self._on_failure(failure or error))
 
     # ------------------------------------------------------------------------------------------------------- threads
 
@@ -196,7 +201,7 @@ class Driver:
         sequence = self.pacer.take(self.clock.now())
         if sequence is None:
             due = self.pacer.due_at()
-            if due is not None and not self._watermark_awaited:
+            if due is not None:
                 self._watermark_awaited = True
                 self.timers.at(due, self._stop_awaiting_watermark)
             return
@@ -207,21 +212,20 @@ class Driver:
     def _stop_awaiting_watermark(self) -> None:
         self._watermark_awaited = False
 
-    def _in_thread(self, thread: ThreadPoolExecutor, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        def on_finished(future: Future[T]) -> None:
-            self._loop.call_soon_threadsafe(on_loop, future)
-
-        def on_loop(future: Future[T]) -> None:
-            error = future.exception()
+    def _in_thread(self, thread: Workers, work: Callable[[], T], done: Callable[[T], None]) -> None:
+        def on_loop(result: T, error: BaseException | None) -> None:
             if error is not None:
                 self.fail(error)
             elif not self._failed:
                 try:
-                    done(future.result())
+                    done(result)
                 except BaseException as failure:  # noqa: BLE001 # as in `_run`
                     self.fail(failure)
 
-        thread.submit(work).add_done_callback(on_finished)
+        if self._held_jobs is None:
+            thread.run(work, on_loop)
+        else:
+            self._held_jobs.append(partial(thread.run, work, on_loop))
 
     async def stop(self, timeout_seconds: float) -> None:
         """Run nothing any more, and wait for the threads; after a failure not even that: a disk may never answer.
@@ -234,7 +238,7 @@ class Driver:
         brief = (self._sync_thread, self._votes_thread, self._read_threads)
         if failed:
             for thread in (*brief, self._slow_thread):
-                thread.shutdown(wait=False, cancel_futures=True)
+                thread.shutdown(wait=False)
             return
         async with asyncio.timeout(timeout_seconds):
             for thread in brief:

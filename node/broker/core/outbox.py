@@ -18,6 +18,8 @@ class Lane(Enum):
     CONTROL = "control"
     BULK = "bulk"
 
+    __hash__ = object.__hash__  # Enum's is a Python call, for each packet
+
 
 @dataclass(slots=True)
 class Packet:
@@ -83,7 +85,7 @@ class Outbox:
         packet = self._bulk[message.to]
         packet.raft.append((group_id, message))
         packet.entries += len(message.entries)
-        self._filled(message.to, packet, sum(len(entry.data) for entry in message.entries))
+        self._filled(message.to, packet, sum([len(entry.data) for entry in message.entries]))
 
     def snapshot_chunk(self, peer: int, chunk: peer_pb2.SnapshotChunk) -> None:
         """Add a piece of a snapshot, on the bulk lane."""
@@ -125,8 +127,8 @@ class Outbox:
             control, self._control = self._control, defaultdict(Packet)
             for peer, packet in control.items():
                 self._send(peer, Lane.CONTROL, packet)
-        for peer in list(self._bulk):
-            self._flush_bulk(peer)
+        while self._bulk:
+            self._flush_bulk(next(iter(self._bulk)))
 
     def _flush_bulk(self, peer: int) -> None:
         self._send(peer, Lane.BULK, self._bulk.pop(peer))

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from quorumlog.node.broker.core.leader_lookup import LeaderLookup
 from quorumlog.node.broker.core.liveness import Liveness
 from quorumlog.node.coordination.view import CoordinationView
-from quorumlog.node.groups.freshness import CatchUp, once_certain
+from quorumlog.node.groups.freshness import CatchUp
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import Partition, Topic
 from quorumlog.node.replica.multi_raft import MultiRaft
@@ -58,11 +58,11 @@ class Router:
         A topic that was created a moment ago through another node is found, and one that is not there is certainly not.
         """
         topic = self._topic(topic_id, topic_name)
-        once_certain(
-            topic is not None and partition < len(topic.partitions),
-            self._catch_up,
-            lambda up_to_date: done(self.find(topic_id, topic_name, partition, up_to_date=up_to_date)),
-        )
+        if topic is not None and partition < len(topic.partitions):
+            state = topic.partitions[partition]
+            done(Found(topic, state, self._multi.replicas.get(state.group_id)))
+        else:
+            self._catch_up(lambda up_to_date: done(self.find(topic_id, topic_name, partition, up_to_date=up_to_date)))
 
     def no_topic(self, topic_id: bytes, topic_name: str, *, up_to_date: bool) -> client_pb2.Error:
         """UNKNOWN_TOPIC for a topic that is not in this node's catalogue, but NOT_YET_AVAILABLE while that may be

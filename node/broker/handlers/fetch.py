@@ -69,6 +69,8 @@ class FetchHandler:
 
     def on_progress(self, partitions: Sequence[tuple[bytes, int]]) -> None:
         """The high watermarks of these (topic id, partition) have moved."""
+        if not (self._reading or self._waiting):
+            return
         for poll in self._reading:
             poll.moved.update(partitions)
         polls: dict[_Poll, None] = {}

@@ -429,14 +429,16 @@ def _add(
         return further if further < _readable_end(answer, wanted) else None
     for entry in entries[:ITEMS_MAX]:
         try:
-            batch = entry_to_wire(entry)
+            # In place, unless it may be hidden: protobuf keeps a replaced payload in memory.
+            batch = entry_to_wire(entry, client_pb2.RecordBatch if aborted.bounds else answer.batches.add)
         except BatchInvalid as invalid:
             if not answer.batches:
                 answer.error.CopyFrom(make_error(invalid.code, invalid.message))
             break
         if aborted.bounds and not batch.flags & CONTROL and aborted.hides(batch, batch.base_offset):
             batch = placeholder_for(batch)
-        answer.batches.add().CopyFrom(batch)  # `append` would serialize and parse it
+        if aborted.bounds:
+            answer.batches.add().CopyFrom(batch)  # `append` would serialize and parse it
     return None
 
 

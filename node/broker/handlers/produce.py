@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from quorumlog.node.broker.core.counts import refuse_new_producer
@@ -89,7 +90,7 @@ class ProduceHandler:
             answer.validated = validated
             self._produce_batch(batch, answer)
             if not answer.given:
-                answer.timer = self._timers.at(self._clock.now() + timeout_seconds, answer.time_out)
+                answer.timer = self._timers.at(arrived_at + timeout_seconds, answer.time_out)
             if answer.may_have_headers:
                 with_headers.append(position)
         return with_headers
@@ -130,11 +131,11 @@ class ProduceHandler:
             return answer.fail(refusal)
         # Refused here, for all replicas alike, because a follower cannot refuse what is in the log: the trims that give
         # it space back come behind that.
-        if full := self._liveness.full_disks().intersection(replica.members):
+        if (full := self._liveness.full_disks()) and (full := full.intersection(replica.members)):
             return answer.fail(_storage_full(found, min(full)))
-        config = effective(found.topic.configs)
+        config, limits = _topic_settings(self._limits, *found.topic.configs.items())
         try:
-            batch, header, answer.may_have_headers = self._check(request, config, answer.validated)
+            batch, header, answer.may_have_headers = self._check(request, limits, answer.validated)
         except BatchInvalid as error:
             where = f"topic {found.topic.name!r}, partition {request.partition}: "
             return answer.fail(make_error(error.code, where + error.message, hint=error.hint or None))
@@ -187,7 +188,7 @@ class ProduceHandler:
         self.redirects.after_hand_over(found.replica, refuse)
 
     def _check(
-        self, request: client_pb2.PartitionBatch, config: TopicConfig, validated: bool
+        self, request: client_pb2.PartitionBatch, limits: BatchLimits, validated: bool
     ) -> tuple[client_pb2.RecordBatch, BatchHeader, bool]:
         """The batch, sound, and what `check_batch` tells of it. Raises BatchInvalid or CodecUnavailable."""
         data = records_of(request)
@@ -198,7 +199,6 @@ class ProduceHandler:
                 batch = data.batch
             case _:
                 raise BatchInvalid(client_pb2.BATCH_INVALID, "it holds neither a batch nor rows", "send one of them")
-        limits = self._limits._replace(size_bytes_max=config.max_message_bytes, keys_required=config.compact)
         if validated:
             check_size(header := header_of(batch), len(batch.payload), limits)
             return batch, header, True
@@ -296,6 +296,12 @@ class ProduceHandler:
             _log_start(found.replica),
             duplicate=True,
         )
+
+
+@lru_cache(maxsize=256)
+def _topic_settings(limits: BatchLimits, *configs: tuple[str, str]) -> tuple[TopicConfig, BatchLimits]:
+    config = effective(dict(configs))
+    return config, limits._replace(size_bytes_max=config.max_message_bytes, keys_required=config.compact)
 
 
 def _storage_full(found: Found, node_id: int) -> client_pb2.Error:

@@ -34,6 +34,8 @@ class Redirects:
 
     def check(self) -> None:
         """Answer what has been decided, or has waited long enough; called whenever anything may have changed."""
+        if not self._held:
+            return
         for replica, (until, refusals) in list(self._held.items()):
             if not _changes_hands(replica) or self._clock.now() >= until:
                 del self._held[replica]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
@@ -70,6 +71,8 @@ class Subscription:
         self._kafka_batches = open_.kafka_batches
         self._credit_bytes = open_.credit_bytes
         self._unwritten_bytes = 0
+        self._unwritten: deque[tuple[int, int]] = deque()
+        """Size and reserved bytes of each response. Measuring one again would serialize it."""
         self._positions: dict[Key, _Position] = {}
         self._due: dict[_Position, None] = {}
         """Those that may have more, in the order of their turns: the last read brought something, or something has
@@ -117,10 +120,13 @@ class Subscription:
         self._push()
 
     def on_written(self, response: client_pb2.FetchResponse) -> None:
-        """An answer has been written to the stream."""
+        """The oldest answer has been written to the stream."""
+        if response.HasField("error"):
+            return  # of the whole stream, and not counted
         waited = self._unwritten_bytes >= UNWRITTEN_SIZE_BYTES_MAX
-        self._unwritten_bytes -= response.ByteSize()
-        self._reservation.release(sum(map(parsed_bytes, response.partitions)))
+        size_bytes, held_bytes = self._unwritten.popleft()
+        self._unwritten_bytes -= size_bytes
+        self._reservation.release(held_bytes)
         if waited:
             self._push()
 
@@ -212,16 +218,17 @@ class Subscription:
             if not with_records:
                 self._due[position] = None
             return
-        self._credit_bytes -= result.ByteSize()
+        self._credit_bytes -= (size_bytes := result.ByteSize())
         self._share += turn_share(result)
         self._due[position] = None
-        self._answer(result)
+        self._answer(result, size_bytes)
 
-    def _answer(self, result: client_pb2.FetchedPartition) -> None:
+    def _answer(self, result: client_pb2.FetchedPartition, size_bytes: int) -> None:
         response = client_pb2.FetchResponse()
         response.partitions.add().CopyFrom(result)  # the constructor would serialize and parse it
-        self._unwritten_bytes += response.ByteSize()
-        self._reservation.hold(parsed_bytes(result))
+        self._unwritten_bytes += size_bytes
+        self._reservation.hold(held_bytes := size_bytes + parsed_bytes(result))
+        self._unwritten.append((size_bytes, held_bytes))
         self._send(response)
 
     def _on_error(self, position: _Position, result: client_pb2.FetchedPartition) -> None:
@@ -233,7 +240,7 @@ class Subscription:
         if result.error.code != client_pb2.NOT_YET_AVAILABLE or left_behind or too_long:
             position.failed = True
             self._due.pop(position, None)
-            self._answer(result)
+            self._answer(result, result.ByteSize())
         else:
             self._push_in(NOT_YET_RETRY_SECONDS)
 

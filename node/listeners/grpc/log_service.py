@@ -129,7 +129,7 @@ class LogService(ClientService, LogServicer):
         """A stream of records under byte credit."""
         outgoing = Outgoing()
         async with api_call(context) as caller:
-            stream = self.api.subscribe(caller, outgoing.put)
+            stream = self.api.subscribe(caller, partial(outgoing.put, reserved=True))
         both = stream, context, outgoing, partial(limiter_of, self.api, caller.principal)
         try:
             await read_and_write(_read_changes(*both), _write_pushed(*both))

@@ -115,11 +115,11 @@ class Outgoing:
         self._changed = asyncio.Event()
         self.closing = False
 
-    def put(self, item: Message) -> None:
-        """Add an answer."""
+    def put(self, item: Message, *, reserved: bool = False) -> None:
+        """Add an answer. `reserved`: its sender holds memory for it, so it need not be serialized to be measured."""
         if not self._queue:
             self._filled.set()
-        size_bytes = ITEM_BYTES + item.ByteSize()
+        size_bytes = ITEM_BYTES if reserved else ITEM_BYTES + item.ByteSize()
         self._reservation.hold(size_bytes)
         self._queue.append((item, size_bytes))
         self._changed.set()

@@ -71,7 +71,7 @@ class _Produce:
             self._fail(response, error)
             return
         request = pb.ProduceRequest(timeout_ms=max(0, call.request["timeout_ms"]))
-        request.batches.add(topic=topic, partition=key[1]).batch.CopyFrom(seal(header, payload))
+        seal(header, payload, into=request.batches.add(topic=topic, partition=key[1]).batch)
         self._pending += 1
         call.api.produce(call.context, request, partial(self._on_result, key, header, response), validated=True)
 

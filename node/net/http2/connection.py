@@ -286,7 +286,7 @@ class Connection(asyncio.Protocol, ABC):
                 return at
             state.work += size >> 5
             self._on_frame(kind, flags, number, data[start : start + size])
-            return start + size
+            return int(start + size)
         padded = flags & h2.PADDED != 0
         if padded and start == len(data):
             return at

@@ -120,7 +120,7 @@ class GrpcServer(grpc.aio.Server):
         finally:
             call.end(StatusCode.UNAVAILABLE, "the node has cancelled the call")
 
-    async def _registered_handler(self, details: _CallDetails) -> Any:
+    async def _registered_handler(self, details: object) -> Any:
         return next(filter(None, (service.service(details) for service in self._services)), None)
 
     def schedule_resume(self, connection: Connection) -> None:

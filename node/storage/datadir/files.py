@@ -186,10 +186,13 @@ class _OsFile:
 
     def write_at(self, offset: int, data: bytes) -> None:
         descriptor, rest = self._usable(), memoryview(data)
-        with _failing_as("writing", self._path):
+        try:
             while rest:
                 written = os.pwrite(descriptor, rest, offset)
                 offset, rest = offset + written, rest[written:]
+        except OSError:
+            with _failing_as("writing", self._path):  # entered only here, because this runs after each sync
+                raise
 
     def truncate(self, size_bytes: int) -> None:
         assert size_bytes <= self.size_bytes(), f"{self._path} is shorter than {size_bytes} bytes"

@@ -2,12 +2,12 @@
 
 from quorumlog.node.storage.log.entry import HEADER_BYTES, decode_header, why_unknown
 from quorumlog.proto import client_pb2
-from quorumlog.proto.batch import to_wire
+from quorumlog.proto.batch import MakeBatch, to_wire
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.raft.types import Entry, EntryKind
 
 
-def entry_to_wire(entry: Entry) -> client_pb2.RecordBatch:
+def entry_to_wire(entry: Entry, make: MakeBatch = client_pb2.RecordBatch) -> client_pb2.RecordBatch:
     """Return the batch that an entry with records holds. Raises BatchInvalid for one of a later release."""
     header = decode_header(entry.data)
     if header.kind is EntryKind.UNKNOWN:
@@ -18,4 +18,5 @@ def entry_to_wire(entry: Entry) -> client_pb2.RecordBatch:
         leader_epoch=header.term,
         append_time_ms=header.append_time_ms,
         crc=header.batch_crc,
+        make=make,
     )

@@ -42,7 +42,9 @@ PAYLOAD_BYTES_MAX: Final = (1 << 32) - 1
 _SUMMED: Final = Struct(">BBHQQQqIqII")
 _HEADER: Final = Struct(">BBHQQQqIqIII")
 _SUMMED_BYTES: Final = HEADER_BYTES - 4
-_KINDS: Final = {int(kind): kind for kind in EntryKind}
+_KINDS: Final = {(ENTRY_VERSION, int(kind), 0): kind for kind in EntryKind}
+"""By version, kind and reserved field."""
+_UNKNOWN: Final = EntryKind.UNKNOWN
 
 assert _SUMMED.size == _SUMMED_BYTES
 assert _HEADER.size == HEADER_BYTES
@@ -93,25 +95,12 @@ def decode_header(data: bytes) -> EntryHeader:
     """
     if len(data) < HEADER_BYTES:
         raise EntryCorrupt(f"stored entry has {len(data)} bytes, its header alone has {HEADER_BYTES}")
-    (
-        version,
-        kind_number,
-        reserved,
-        group_id,
-        index,
-        term,
-        base_offset,
-        count,
-        append_time_ms,
-        batch_crc,
-        payload_length,
-        header_crc,
-    ) = _HEADER.unpack_from(data)
-    if crc32c(data[:_SUMMED_BYTES]) != header_crc:
+    fields = _HEADER.unpack_from(data)
+    if crc32c(data[:_SUMMED_BYTES]) != fields[-1]:
+        group_id, index = fields[3:5]
         raise EntryCorrupt(f"header checksum of a stored entry does not match (it says {index} of group {group_id})")
-    known = version == ENTRY_VERSION and reserved == 0
-    kind = _KINDS.get(kind_number, EntryKind.UNKNOWN) if known else EntryKind.UNKNOWN
-    return EntryHeader(kind, group_id, index, term, base_offset, count, append_time_ms, batch_crc, payload_length)
+    # Every replica decodes each entry several times, and a NamedTuple's own constructor is a Python call.
+    return tuple.__new__(EntryHeader, (_KINDS.get(fields[:3], _UNKNOWN), *fields[3:-1]))
 
 
 def check_entry(data: bytes, group_id: int, index: int) -> EntryHeader:
