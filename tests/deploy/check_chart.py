@@ -19,7 +19,10 @@ from tests.deploy.tools import DEPLOY, run
 CHART = DEPLOY / "helm/quorumlog"
 POD_NAME = "statefulset.kubernetes.io/pod-name"
 VALUES = "--set=image.repository=example.org/quorumlog,tls.refreshSeconds=1", f"--namespace={NAMESPACE}"
+PASSWORDS = "--set=permissions.adminSecret=login,settings.tls_client_certificates=false,console=true"
+PERMISSIONS = "--set=permissions.enabled=true", PASSWORDS
 EVERYTHING = (
+    *PERMISSIONS,
     "--set=tls.issuerRef.name=ca,monitoring.podMonitor=true,storage.className=fast,podLabels.a=b,podAnnotations.c=d",
     "--set=env[0].name=OTEL_SERVICE_NAME,env[0].value=log",
     f"--set-file=monitoring.rules={DEPLOY}/prometheus/alerts.yaml,monitoring.dashboard={DEPLOY}/grafana/dashboard.json",
@@ -117,7 +120,9 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
         return run_pod(containers, job)
 
     def leave(replicas: int, code: int = 0) -> str:
-        return run_pod(containers, rendered(f"--set=replicas={replicas}")["Job", "quorumlog-leave"], code=code)
+        return run_pod(
+            containers, rendered(*PERMISSIONS, f"--set=replicas={replicas}")["Job", "quorumlog-leave"], code=code
+        )
 
     def admin(command: str) -> Any:
         words = f"quorumlog {command} --output json".split()
@@ -125,7 +130,8 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
         return json.loads(said[said.index("{") :])
 
     assert_all_is_valid_and_restricted()
-    notes = upgrade()
+    run("kubectl", "create", "secret", "generic", "login", "--from-literal=password=admin-password\n")
+    notes = upgrade(*PERMISSIONS)
     before = get("statefulset", "quorumlog")["spec"]
     nodes = [Node(containers, before, index, f"zone-{index + 1}") for index in range(3)]
     nodes[0].sidecar.until_said("secrets/quorumlog-1-tls: Not Found; make it from the node's folder")
@@ -144,7 +150,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     assert "initialized with 3 nodes" in join()
     admin("topic create orders -p 1 -r 3")
 
-    follow(upgrade("--set=replicas=4"))
+    follow(upgrade(*PERMISSIONS, "--set=replicas=4"))
     assert get("statefulset", "quorumlog")["spec"] == before | {"replicas": 4}, "scaling restarts no pod"
     fourth = Node(containers, before, 3)
     fourth.sidecar.until_said("has no label topology.kubernetes.io/zone, so this node has no rack")
@@ -155,6 +161,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     for node in (*nodes, fourth):
         node.until("readinessProbe")
         assert node.passes_startup_probe()
+    run_pod(containers, get("deployment", "quorumlog-admin"), "python", str(Path(__file__).with_name("logins.py")))
     admin("cluster reassign orders 0 --to 4,1,2")
 
     refusal = leave(2, code=1)
@@ -192,6 +199,7 @@ def test_helm_finds_no_fault_with_the_chart_and_names_wrong_values() -> None:
     for wrong, words in {
         "image.repository=": "set image.repository to where you have pushed",
         "settings.node_id=1": "settings.node_id is set by the chart",
+        "permissions.enabled=true,settings.tls_client_certificates=false": "set permissions.adminSecret",
         "replicaCount=5": "replicaCount",
     }.items():
         assert words in run("helm", "template", CHART, *VALUES, f"--set={wrong}", code=1)

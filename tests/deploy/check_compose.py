@@ -1,6 +1,7 @@
 """The services of the compose file, as compose itself reads them."""
 
 import json
+import os
 import tomllib
 from collections.abc import Iterator
 from contextlib import closing
@@ -24,7 +25,12 @@ NODES = "node-1", "node-2", "node-3"
 
 @pytest.fixture(scope="module")
 def services() -> Any:
-    told = run("docker-compose", "--profile=*", "config", "--format=json", cwd=DEPLOY / "compose")
+    return read_services()
+
+
+def read_services(**variables: str) -> Any:
+    command = "docker-compose", "--profile=*", "config", "--format=json"
+    told = run(*command, cwd=DEPLOY / "compose", env=os.environ | variables)
     return json.loads(told)["services"]
 
 
@@ -56,7 +62,9 @@ def series(prometheus: Host, expression: str) -> list[dict[str, str]]:
     return [one["metric"] for one in ask(prometheus, "query", query=expression)["result"] if one["value"][1] != "NaN"]
 
 
-@pytest.mark.checks("run: all services but collector and Grafana, without an engine", "compose/compose.yaml")
+@pytest.mark.checks(
+    "run: all services but collector and Grafana, without an engine", "compose/compose.yaml", "compose/permissions.yaml"
+)
 @pytest.mark.checks(
     "run: Prometheus finds every metric and label at real nodes",
     "prometheus/prometheus.yaml",
@@ -81,7 +89,7 @@ def test_the_services_form_a_cluster_of_which_prometheus_has_all_that_is_asked_f
     assert "initialized with 3 nodes" in up("init").result()
 
     up("certificates").result()  # as a second `docker compose up` does
-    up("cli", entrypoint=["python"], command=[str(Path(__file__).with_name("traffic.py"))])
+    traffic = up("cli", entrypoint=["python"], command=[str(Path(__file__).with_name("traffic.py"))])
     assert "already initialized" in up("init").result()
     for node in nodes:
         node.until_said("reloaded its TLS files")
@@ -97,6 +105,16 @@ def test_the_services_form_a_cluster_of_which_prometheus_has_all_that_is_asked_f
             assert query.labels <= exported, query
     assert sum(len(group["rules"]) for group in ask(prometheus, "rules")["groups"]) == len(ALERTS)
     eventually("spans of nodes reach the collector", lambda: collector.spans("append orders"))
+
+    traffic.process.kill()
+    for node in nodes:
+        node.stop()
+    services = read_services(COMPOSE_FILE="compose.yaml:permissions.yaml", ADMIN_PASSWORD="admin-password")
+    for name in NODES:
+        up(name)
+    for _ in range(2):
+        assert "permissions are on" in up("init").result()
+    up("cli", entrypoint=["python"], command=[str(Path(__file__).with_name("logins.py"))]).result()
 
 
 @pytest.mark.checks("linted: compose's schema", "compose/compose.yaml")

@@ -27,6 +27,15 @@ tls:
   # How often a pod reads its secret.
   refreshSeconds: 30
 
+permissions:
+  # Makes `admin` the administrator, and denies whatever no ACL allows. To undo it, also run `quorumlog acl disable`.
+  enabled: false
+  # A secret whose key `password` has the password of the user `admin`. If empty, `admin` uses its certificate.
+  adminSecret: ""
+
+# The web console, at port 7370 of each node's service. It needs a user's password, and about 100Mi of each pod's memory.
+console: false
+
 storage:
   size: 20Gi
   # The default class if empty. Take one with allowVolumeExpansion, and volumeBindingMode WaitForFirstConsumer.

@@ -4,6 +4,7 @@ Either may be broken off and run again.
 """
 
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -40,6 +41,13 @@ def join(replicas: int, host: Callable[[int], str]) -> None:
             sys.exit(f"node {node} was not added; if it was removed earlier, delete its old volume claim and its pod")
 
 
+def enable_permissions() -> None:
+    """Make `admin` the administrator: the user if this pod has its password, otherwise the certificate."""
+    how = [] if "QUORUMLOG_USER" in os.environ else ["--certificate"]
+    if subprocess.run(["quorumlog", "acl", "enable", "--admin", "admin", *how], check=False).returncode:
+        sys.exit("permissions were not turned on")
+
+
 def leave(replicas: int, host: Callable[[int], str]) -> None:
     """Drain and remove the nodes whose pods are about to go."""
     present = members()
@@ -70,3 +78,5 @@ def has_address(host: str) -> bool:
 
 if __name__ == "__main__":
     {"join": join, "leave": leave}[sys.argv[1]](int(sys.argv[2]), sys.argv[3].format)
+    if sys.argv[1] == "join" and "ENABLE_PERMISSIONS" in os.environ:
+        enable_permissions()

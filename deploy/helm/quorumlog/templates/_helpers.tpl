@@ -49,6 +49,11 @@ securityContext:
 {{- define "quorumlog.adminPod" -}}
 {{- $root := first . }}
 {{- $name := include "quorumlog.name" $root }}
+{{- /* `helm upgrade --reuse-values` from an older chart has no such value. */}}
+{{- $permissions := $root.Values.permissions | default dict }}
+{{- if and $permissions.enabled (not $permissions.adminSecret) (eq (toString $root.Values.settings.tls_client_certificates) "false") }}
+{{- fail "without client certificates the administrator needs a password: set permissions.adminSecret" }}
+{{- end }}
 {{- /* Not the service of all, which leads nowhere while no node is ready. */}}
 {{- $addresses := list }}
 {{- range until (int $root.Values.replicas) }}
@@ -63,13 +68,26 @@ containers:
     env:
       - { name: QUORUMLOG_BOOTSTRAP, value: {{ join "," $addresses | quote }} }
       - { name: QUORUMLOG_CLIENT_TLS, value: /etc/quorumlog/tls }
+      {{- if $permissions.enabled }}
+      - { name: ENABLE_PERMISSIONS, value: "true" }
+      {{- end }}
+      {{- if $permissions.adminSecret }}
+      - { name: QUORUMLOG_USER, value: admin }
+      - { name: QUORUMLOG_PASSWORD_FILE, value: /etc/quorumlog/login/password }
+      {{- end }}
     resources:
       requests: { cpu: 10m, memory: 64Mi }
       limits: { memory: 512Mi }
     volumeMounts:
       - { name: tls, mountPath: /etc/quorumlog/tls, readOnly: true }
       - { name: scripts, mountPath: /scripts, readOnly: true }
+      {{- if $permissions.adminSecret }}
+      - { name: login, mountPath: /etc/quorumlog/login, readOnly: true }
+      {{- end }}
 volumes:
+  {{- with $permissions.adminSecret }}
+  - { name: login, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
+  {{- end }}
   {{- /* The hook must not wait for a secret that only the upgrade behind it brings. */}}
   - { name: tls, secret: { secretName: {{ $name }}-admin-tls, defaultMode: 0440, optional: {{ has "leave" (rest .) }} } }
   - { name: scripts, configMap: { name: {{ $name }}-scripts } }

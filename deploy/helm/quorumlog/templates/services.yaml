@@ -16,6 +16,9 @@ spec:
     - { name: kafka, port: 9092, targetPort: kafka }
     - { name: amqp, port: 5671, targetPort: amqp }
     - { name: peer, port: 7170, targetPort: peer }
+    {{- if $.Values.console }}
+    - { name: console, port: 7370, targetPort: console }
+    {{- end }}
 ---
 {{- end }}
 # The addresses of all pods, by which those that wait to be founded find each other.

@@ -96,6 +96,9 @@ spec:
             - { name: QUORUMLOG_AMQP_ADDRESS, value: "0.0.0.0:5671" }
             - { name: QUORUMLOG_KAFKA_ADDRESS, value: "0.0.0.0:9092" }
             - { name: QUORUMLOG_KAFKA_ADVERTISED, value: "$(POD).{{ $domain }}:9092" }
+            {{- if .Values.console }}
+            - { name: QUORUMLOG_CONSOLE_ADDRESS, value: "0.0.0.0:7370" }
+            {{- end }}
             - { name: QUORUMLOG_PEERS, value: "{{ $name }}-nodes.{{ $domain }}:7170" }
             - { name: QUORUMLOG_TLS, value: /etc/quorumlog/tls }
             {{- if and (dig "limits" "memory" "" (.Values.resources | default dict)) (not (hasKey .Values.settings "memory_bytes")) }}
@@ -115,6 +118,9 @@ spec:
             - { name: amqp, containerPort: 5671 }
             - { name: peer, containerPort: 7170 }
             - { name: http, containerPort: 7270 }
+            {{- if .Values.console }}
+            - { name: console, containerPort: 7370 }
+            {{- end }}
           # The peer port opens when the start is over. /livez answers earlier, and then falls silent while RocksDB
           # replays its journal. A day, because a salvage that is broken off begins anew.
           startupProbe:
