@@ -248,3 +248,22 @@ def test_the_commands(node, client):
     ]
     assert program.json("quota", "delete", "app") == []
     assert program.lines("limit", "set", "--topics", 77)[1].split()[:2] == ["topics", "77"]
+
+
+def test_a_quota_follows_the_login(node, client):
+    topic = node.topic()
+    client.users.create("billing", "billing-password")
+    client.quotas.set("billing", produce_bytes=1)
+    with (
+        quorumlog.connect(node.bootstrap, user="billing", password="billing-password") as user,
+        user.producer() as producer,
+    ):
+        producer.send(topic, LARGE).result()
+    with Wire(node.kafka) as wire:
+        wire.call("SaslHandshake", 1, mechanism="PLAIN")
+        assert not wire.call("SaslAuthenticate", 1, auth_bytes=b"\0billing\0billing-password")["error_code"]
+        wire.send("Produce", 9, **produce_fields(topic, batch_of(b"last")))
+        node.send(topic, [b"anonymous"])
+        client.quotas.delete("billing")
+        wire.receive()
+    assert [one.value() for one in node.read(topic)] == [LARGE, b"anonymous", b"last"]

@@ -4,7 +4,15 @@ import json
 import shutil
 from pathlib import Path
 
+import grpc
+import pytest
+
 import quorumlog
+from quorumlog.node.metadata.features import ADVERTISED
+from quorumlog.node.peer.service import PROTOCOL_VERSION
+from quorumlog.proto import peer_pb2
+from quorumlog.proto.peer_pb2_grpc import PeerStub
+from quorumlog.proto.tls import read_tls
 from tests.integration.cluster import LocalCluster, eventually, free_ports
 from tests.integration.collector import Scrape
 from tests.integration.conftest import MakeCluster
@@ -90,3 +98,41 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
 
     assert program.lines("consume", "orders", "-g", "billing", "-n", len(sent)) == [one.decode() for one in sent]
     assert program.json("cluster", "init", "--expect", 3) == founded | {"founded_before": True}
+
+
+@pytest.mark.slow
+def test_a_removed_node_is_no_peer_until_it_is_replaced_under_its_id(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster, pki = make_cluster(nodes=2), tmp_path / "pki"
+    first, second = cluster.nodes
+    program = Program(first.client_address)
+    program.run("cert", pki, "--node=1=127.0.0.1", "--node=2=127.0.0.1", "--client=admin")
+    program.environment["QUORUMLOG_CLIENT_TLS"] = str(pki / "client-admin")
+    for node in cluster.nodes:
+        node.configure(tls=pki / f"node-{node.node_id}", peers=[node.peer_address])
+    cluster.start()
+    program.run("cluster", "init", "--expect", 1, "--timeout", 60)
+
+    def add(starts: int) -> None:
+        eventually("node 2 listens", lambda: second.output().count("is uninitialized: run") == starts)
+        program.run("cluster", "add", second.peer_address)
+
+    add(1)
+    program.run("cluster", "drain", 2)
+    program.run("cluster", "remove", 2)
+    second.kill()
+
+    files = read_tls(pki / "node-2")
+    credentials = grpc.ssl_channel_credentials(files.authorities, files.key, files.certificate)
+    with grpc.secure_channel(first.peer_address, credentials) as channel:
+        hello = peer_pb2.Hello(protocol_version=PROTOCOL_VERSION, features=ADVERTISED, node_id=2, to_node_id=1)
+        hello.cluster_id = PeerStub(channel).Identify(peer_pb2.IdentifyRequest()).cluster_id
+        hello.member_at_version = 10**9
+        (answer,) = PeerStub(channel).Stream(iter([peer_pb2.Frame(hello=hello)]))
+    assert "node 2 was removed" in answer.refusal.message
+
+    shutil.rmtree(second.data)
+    second.start()
+    add(2)
+    with quorumlog.connect(first.client_address, tls=pki / "client-admin") as client, client.producer() as producer:
+        client.topics.create("both", replicas=2)
+        assert producer.send("both", b"needs node 2").result().offset == 0

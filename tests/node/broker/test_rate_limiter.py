@@ -9,6 +9,8 @@ from quorumlog.node.clock import ManualClock
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.features import NEWEST
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.survey import survey_quotas
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand, ClusterSnapshot
 from quorumlog.proto.quotas import DEFAULT_LIMITS, FETCH_BYTES, PRODUCE_BYTES, REQUESTS, UNLIMITED
@@ -70,3 +72,14 @@ def test_a_partition_at_its_producer_limit_takes_known_producers_and_does_not_st
     assert [code(1), code(2), code(1), code(1, 1)] == [pb.OK, pb.LIMIT_EXCEEDED, pb.OK, pb.OK]
     lone.clock.advance(3601)
     assert [code(2), code(3)] == [pb.OK, pb.LIMIT_EXCEEDED], "an append moves the partition's time on"
+
+
+def test_metrics_show_who_is_throttled_and_how_near_a_limit_is():
+    lone, sample = LoneBroker(), Sample()
+    lone.create("t")
+    lone.broker.catalogue.quotas.apply(pb.QuotaSettings(quotas=[{"rates": {PRODUCE_BYTES: 1}}], limits={"topics": 4}))
+    for _ in range(3):
+        lone.broker.rate_limiter.of("app").enqueue(PRODUCE_BYTES, 100)
+    survey_quotas(lone.broker, sample)
+    assert sample.numbers[Metric.THROTTLED] == {("app", PRODUCE_BYTES): 2}
+    assert sample.numbers[Metric.LIMIT_USED]["topics",] == 0.25
