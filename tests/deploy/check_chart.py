@@ -20,9 +20,10 @@ CHART = DEPLOY / "helm/quorumlog"
 POD_NAME = "statefulset.kubernetes.io/pod-name"
 VALUES = "--set=image.repository=example.org/quorumlog,tls.refreshSeconds=1", f"--namespace={NAMESPACE}"
 PASSWORDS = "--set=permissions.adminSecret=login,settings.tls_client_certificates=false,console=true"
-PERMISSIONS = "--set=permissions.enabled=true", PASSWORDS
+PERMISSIONS = "--set=permissions.enabled=true"
 EVERYTHING = (
-    *PERMISSIONS,
+    PERMISSIONS,
+    PASSWORDS,
     "--set=tls.issuerRef.name=ca,monitoring.podMonitor=true,storage.className=fast,podLabels.a=b,podAnnotations.c=d",
     "--set=env[0].name=OTEL_SERVICE_NAME,env[0].value=log",
     f"--set-file=monitoring.rules={DEPLOY}/prometheus/alerts.yaml,monitoring.dashboard={DEPLOY}/grafana/dashboard.json",
@@ -85,6 +86,11 @@ class Node:
         self._pod.start(self._sidecar, *self._sidecar["startupProbe"]["exec"]["command"]).result()
         self.main = self._pod.start(self._main)
 
+    def restart(self, nodes: Any) -> None:
+        self.main.stop()
+        self.main = self._pod.start(*nodes["template"]["spec"]["containers"])
+        self.until("readinessProbe")
+
     def until(self, probe: str, status: int = 200) -> None:
         page = self._main[probe]["httpGet"]
         self._pod.host.until(self._ports[page["port"]], page["path"], status)
@@ -120,9 +126,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
         return run_pod(containers, job)
 
     def leave(replicas: int, code: int = 0) -> str:
-        return run_pod(
-            containers, rendered(*PERMISSIONS, f"--set=replicas={replicas}")["Job", "quorumlog-leave"], code=code
-        )
+        return run_pod(containers, rendered(f"--set=replicas={replicas}")["Job", "quorumlog-leave"], code=code)
 
     def admin(command: str) -> Any:
         words = f"quorumlog {command} --output json".split()
@@ -130,8 +134,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
         return json.loads(said[said.index("{") :])
 
     assert_all_is_valid_and_restricted()
-    run("kubectl", "create", "secret", "generic", "login", "--from-literal=password=admin-password\n")
-    notes = upgrade(*PERMISSIONS)
+    notes = upgrade()
     before = get("statefulset", "quorumlog")["spec"]
     nodes = [Node(containers, before, index, f"zone-{index + 1}") for index in range(3)]
     nodes[0].sidecar.until_said("secrets/quorumlog-1-tls: Not Found; make it from the node's folder")
@@ -150,18 +153,17 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     assert "initialized with 3 nodes" in join()
     admin("topic create orders -p 1 -r 3")
 
-    follow(upgrade(*PERMISSIONS, "--set=replicas=4"))
+    follow(upgrade(PERMISSIONS, "--set=replicas=4"))
     assert get("statefulset", "quorumlog")["spec"] == before | {"replicas": 4}, "scaling restarts no pod"
     fourth = Node(containers, before, 3)
     fourth.sidecar.until_said("has no label topology.kubernetes.io/zone, so this node has no rack")
     fourth.start()
-    assert "is a member" in join()
+    assert re.search("is a member.*permissions are on", join(), re.DOTALL)
     for node in nodes:
         node.main.until_said("reloaded its TLS files")
     for node in (*nodes, fourth):
         node.until("readinessProbe")
         assert node.passes_startup_probe()
-    run_pod(containers, get("deployment", "quorumlog-admin"), "python", str(Path(__file__).with_name("logins.py")))
     admin("cluster reassign orders 0 --to 4,1,2")
 
     refusal = leave(2, code=1)
@@ -173,6 +175,15 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     left = admin("cluster status")["nodes"]
     assert [(one["host"], one["rack"]) for one in left] == [(f"machine-{n}", f"zone-{n}") for n in (1, 2, 3)]
     assert all("orders" in {replica["topic"] for replica in one["replicas"]} for one in left)
+
+    create_admin = "echo admin-password | quorumlog user create admin --new-password-file -"
+    run_pod(containers, get("deployment", "quorumlog-admin"), "sh", "-c", create_admin)
+    run("kubectl", "create", "secret", "generic", "login", "--from-literal=password=admin-password\n")
+    upgrade(PERMISSIONS, PASSWORDS)
+    for node in nodes:
+        node.restart(get("statefulset", "quorumlog")["spec"])
+    assert "permissions are on" in join()
+    run_pod(containers, get("deployment", "quorumlog-admin"), "python", str(Path(__file__).with_name("logins.py")))
 
     assert "delete statefulset quorumlog --cascade=orphan" in upgrade("--set=storage.size=30Gi", code=1)
 

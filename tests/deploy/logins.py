@@ -23,7 +23,7 @@ def amqp(*login):
 def console(*login):
     connection = http.client.HTTPSConnection(host, 7370, context=trust)
     token = base64.b64encode(":".join(login).encode()).decode()
-    connection.request("GET", "/api/v1/topics", headers={"Authorization": f"Basic {token}"})
+    connection.request("GET", "/api/topics", headers={"Authorization": f"Basic {token}"})
     return connection.getresponse().status
 
 
