@@ -40,12 +40,12 @@ class UserLimiter:
         """How often each quota has held something back."""
         self._user = user
         self._catalogue = catalogue
-        self._clock = clock
+        self.clock = clock
         self._buckets = {kind: _Bucket() for kind in RATES}
 
     def _refilled(self, kind: str) -> _Bucket:
         """A change of the quotas fills the buckets, so that no debt outlasts the quota that caused it."""
-        bucket, now, quotas = self._buckets[kind], self._clock.now(), self._catalogue.quotas
+        bucket, now, quotas = self._buckets[kind], self.clock.now(), self._catalogue.quotas
         rate = quotas.rate(self._user, kind)
         limited = rate and bucket.changes == quotas.changes
         full = bucket.charged + rate * BURST_SECONDS
@@ -117,7 +117,7 @@ class RateLimiter:
     def __init__(self, catalogue: CatalogueState, clock: Clock) -> None:
         self.users: dict[str, UserLimiter] = {}
         self._catalogue = catalogue
-        self._clock = clock
+        self.clock = clock
         self._prune_at = IDLE_USERS_MAX
 
     def of(self, principal: str | None) -> UserLimiter | None:
@@ -129,5 +129,5 @@ class RateLimiter:
             if len(self.users) >= self._prune_at:
                 self.users = {name: one for name, one in self.users.items() if any(map(one.debt_seconds, RATES))}
                 self._prune_at = len(self.users) + IDLE_USERS_MAX
-            self.users[user] = UserLimiter(user, self._catalogue, self._clock)
+            self.users[user] = UserLimiter(user, self._catalogue, self.clock)
         return self.users[user]

@@ -28,7 +28,7 @@ _KINDS: Final[dict[type[Message], str | None]] = {
     **dict.fromkeys((pb.FetchRequest, pb.ReceiveRequest, pb.PeekQueueRequest, pb.ChecksRequest), FETCH_BYTES),
     # Delaying these would expire sessions, leases and transactions, or keep an operator from raising the quota.
     **dict.fromkeys((pb.FindCoordinatorRequest, pb.CommitOffsetsRequest, pb.SettleRequest, pb.ResolveRequest)),
-    **dict.fromkeys((pb.EndTransactionRequest, pb.AlterQuotasRequest)),
+    **dict.fromkeys((pb.EndTransactionRequest, pb.AlterQuotasRequest, pb.WhoAmIRequest)),
 }
 
 
@@ -74,7 +74,7 @@ class ProduceThrottle:
 
     async def admit(self, limiter: UserLimiter, request: pb.ProduceRequest) -> pb.Error | None:
         """Wait for the request's turn, or return its error. Those in flight behind a refused one are refused too."""
-        now = asyncio.get_running_loop().time()
+        now = limiter.clock.now()
         if now >= self._refusing_until and limiter.delay(PRODUCE_BYTES) <= PRODUCE_HOLD_SECONDS:
             await wait_for_turn(limiter, PRODUCE_BYTES, request.ByteSize())
             return None
