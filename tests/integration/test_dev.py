@@ -353,3 +353,20 @@ def test_kafka_ports_move_when_they_are_taken_unless_they_were_asked_for(make_de
         second.until_ready(1)
     with Wire(second.kafka) as wire:
         assert [f"{one['host']}:{one['port']}" for one in wire.call("Metadata", 1)["brokers"]] == [second.kafka]
+
+
+@pytest.mark.slow
+def test_the_console_moves_off_a_taken_port_and_is_left_out_without_its_extra(make_dev, tmp_path):
+    def run(*arguments, console=True):
+        prelude = "" if console else "import sys; sys.modules['starlette'] = None"
+        dev = make_dev("--nodes", 1, "--data", tmp_path, *arguments, prelude=prelude)
+        dev.until_ready(1, console)
+        assert dev.interrupt() == 0
+        return dev
+
+    (port,) = free_ports(1)
+    assert run("--port", ports_in_a_row(), "--console-port", port).console == f"http://127.0.0.1:{port}"
+    with socket.create_server(("127.0.0.1", port)):
+        assert run().console != f"http://127.0.0.1:{port}"
+    assert "pip install '.[console]'" in run(console=False).process.stderr.read()
+    assert "console" not in (tmp_path / "node-1/node.toml").read_text()

@@ -118,6 +118,9 @@ def test_the_wheel_holds_the_package_and_nothing_beside_it(wheel: Path) -> None:
         "quorumlog/raft/__init__.py",
         "quorumlog/node/storage/__init__.py",
     } <= set(names)
+    assets = run("git", "ls-files", "node/listeners/http/console", folder=ROOT).stdout.split()
+    assert any(name.endswith(".css") for name in assets)
+    assert {f"quorumlog/{name}" for name in assets} <= set(names)
     assert any(name.endswith("/LICENSE") for name in names)
     assert not [name for name in names if "/test_" in name or "tests/" in name]
 

@@ -11,7 +11,7 @@ from typing import Final
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import HTMLResponse, Response
+from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
@@ -96,6 +96,8 @@ class _Console:
         else:
             error = HttpError(500, "INTERNAL", "the console has failed", "see the log of the node")
         status = status_of(error)
+        if status == 403 and request.scope["path"] == "/":  # the start page of a user who may not see the overview
+            return RedirectResponse("/topics")
         if not request.scope["path"].startswith("/api/"):
             template = "login.html" if status == 401 else "error.html"
             response = self._page(request, template, {"error": error, "status": status}, status)

@@ -1,0 +1,93 @@
+"""Logins, permissions and quotas in the console of a cluster with mutual TLS."""
+
+import re
+import shutil
+import ssl
+
+import pytest
+
+import quorumlog
+from quorumlog.node.listeners.http.console.routes import API, PAGES
+from quorumlog.proto.acls import Acl
+from tests.console.web import Http
+from tests.integration.cluster import LocalCluster, eventually, free_ports
+from tests.integration.test_cli import Program
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def site(tmp_path):
+    """Two nodes, of which the first has a console."""
+    cluster, pki, address = LocalCluster(tmp_path, 2), tmp_path / "pki", f"127.0.0.1:{free_ports(1)[0]}"
+    Program(cluster.bootstrap).run("cert", pki, "--node=1=127.0.0.1", "--node=2=127.0.0.1", "--client=operator")
+    cluster.node(1).configure(tls=pki / "node-1", console_address=address, console_hosts=["Console.example"])
+    cluster.node(2).configure(tls=pki / "node-2")
+    try:
+        cluster.start()
+        for node in cluster.nodes:
+            quorumlog.connect(node.client_address, tls=pki / "client-operator").close()
+        with quorumlog.connect(cluster.bootstrap, tls=pki / "client-operator") as client:
+            client.cluster.init({node.node_id: node.peer_address for node in cluster.nodes})
+            yield client, address, pki
+        assert "Traceback" not in cluster.node(1).output()
+        assert "s3cret" not in cluster.node(1).output()
+    finally:
+        cluster.clean_up()
+
+
+def test_every_request_acts_as_its_own_user(site):
+    client, address, pki = site
+    tls = ssl.create_default_context(cafile=pki / "authority/ca.crt")
+    anonymous, admin, team = (Http(address, login, tls) for login in (None, "admin:s3cret", "team:s3cret"))
+    for name in ("team.orders", "payroll"):
+        client.topics.create(name, partitions=2, replicas=1)
+
+    # Even without users and permissions, nobody gets to use the node's certificate.
+    for endpoint in (*API, *PAGES):
+        anonymous(f"{endpoint.method} {re.sub('{.*?}', '1', endpoint.path)}", status=401)
+    Http(address, "node-1:s3cret", tls)("GET /api/topics", status=401)
+    anonymous("GET /api/topics", status=401, headers={"Authorization": "Basic %"})
+
+    client.queues.create("team.jobs")
+    client.groups.reset("team.billing", "team.orders", to="earliest")
+    client.groups.reset("payroll", "payroll", to="earliest")
+    for user in ("admin", "team"):
+        client.users.create(user, "s3cret")
+    client.acls.add(Acl.for_role("admin", "admin"))
+    client.acls.add(acl for role in ("reader", "writer") for acl in Acl.for_role("team", role, None, "team.", True))
+    client.acls.enable("operator")
+
+    nodes = admin("GET /api/overview", headers={"Host": "console.example"})["nodes"]
+    assert [node["state"] for node in nodes] == ["member", "member"]
+    for partition in (0, 1):  # one on each node
+        record = {"value": "x", "partition": partition}
+        team("POST /api/topics/team.orders/records", record)
+        team("POST /api/topics/payroll/records", record, 403)
+    assert len(team("GET /api/topics/team.orders/records")["records"]) == 2
+    for path in ("/topics", "/groups", "/queues", "/groups/team.billing", "/queues/team.jobs"):
+        assert "team." in (page := team(f"GET {path}"))
+        assert "payroll" not in page
+    team("GET /schedules")
+    team("GET /", status=307)
+    for request in (
+        "GET /cluster",
+        "GET /api/overview",
+        "GET /api/topics/payroll/records",
+        "DELETE /api/topics/team.orders",
+        "POST /api/nodes/2/drain",
+    ):
+        team(request, status=403)
+
+    anonymous("POST /api/session", {"user": "team", "password": "s3cret"})
+    cookie, *attributes = anonymous.headers["Set-Cookie"].split("; ")
+    assert {"HttpOnly", "Secure", "SameSite=strict"} <= set(attributes)
+    anonymous("GET /api/topics", headers={"Cookie": cookie})
+    client.users.set_password("team", "another")
+    eventually("the old password ends", lambda: team("GET /api/topics", status=None) and team.status == 401)
+    anonymous("GET /api/topics", status=401, headers={"Cookie": cookie})
+
+    served = ssl.get_server_certificate(address.split(":"))
+    shutil.rmtree(pki / "node-1")
+    Program("").run("cert", pki, "--node=1=127.0.0.1")
+    assert served != ssl.get_server_certificate(address.split(":")) == (pki / "node-1/tls.crt").read_text()

@@ -1,0 +1,68 @@
+"""The console's logic that needs no cluster."""
+
+import subprocess
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from quorumlog.node.config.settings import ConfigError, NodeConfig
+from quorumlog.node.listeners.http.console import search
+from quorumlog.node.listeners.http.console.accounts import Login
+from quorumlog.node.listeners.http.console.routes import API
+from quorumlog.node.listeners.http.console.search import Filter, Search
+from quorumlog.node.listeners.http.console.sessions import SESSION_SECONDS, SESSIONS_PER_USER, Sessions
+from quorumlog.records import Record
+from tests.docs.markdown import ROOT
+
+ENTRIES = st.lists(st.tuples(st.integers(0, 9), st.sampled_from([b"hit", b"miss", None])), max_size=12)
+
+
+@given(st.lists(ENTRIES, max_size=3), st.integers(1, 5), st.integers(1, 20), st.integers(1, 20))
+def test_cursors_yield_each_match_once_despite_gaps_bounds_and_unordered_times(logs, limit, bound, bytes_max):
+    ends = dict(enumerate(map(len, logs)))
+    records = [
+        Record("t", p, at, time, None, value, (), 1) for p in ends for at, (time, value) in enumerate(logs[p]) if value
+    ]
+    cursor, found = dict.fromkeys(ends, 0), []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(search, "RECORDS_MAX", bound)
+        while cursor != ends:
+            scan = Search(cursor, ends, Filter(text="hit"), limit, newest=False)
+            for partition, end in ends.items():
+                scan.add([one for one in records if one.partition == partition and one.offset >= cursor[partition]])
+                if not scan.exhausted:
+                    scan.advance(partition, end)
+            page, cursor = scan.result(bytes_max)
+            assert len(page) <= limit
+            assert scan.scanned <= bound
+            found += page
+    assert sorted(found, key=lambda one: one.partition) == [one for one in records if one.value == b"hit"]
+
+
+def test_sessions_expire_and_one_user_cannot_displace_another():
+    sessions, quiet = Sessions(), Login("quiet", "x")
+    token = sessions.create(quiet, 0)
+    first, second, *_ = (sessions.create(Login("busy", "x"), 0) for _ in range(SESSIONS_PER_USER + 1))
+    assert [sessions.find(one, 1) for one in (token, first, second)] == [quiet, None, Login("busy", "x")]
+    assert sessions.find(token, SESSION_SECONDS) is None
+
+
+def test_a_console_beyond_loopback_needs_tls(tmp_path):
+    config = NodeConfig(1, tmp_path, "127.0.0.1:1", "127.0.0.1:2", console_address="0.0.0.0:3")
+    with pytest.raises(ConfigError, match=r"console_address.*--insecure"):
+        config.check_private()
+
+
+def test_a_node_imports_none_of_the_libraries():
+    code = "import sys, quorumlog.node.commands, quorumlog.node.server; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert not {"jinja2", "starlette", "uvicorn", "quorumlog.cli"} & set(modules)
+
+
+def test_the_manual_lists_every_endpoint_with_its_parameters():
+    rows = (ROOT / "docs/console.md").read_text().splitlines()
+    for endpoint in API:
+        (row,) = (row for row in rows if row.startswith(f"| `{endpoint.method} {endpoint.path.replace(':path', '')}`"))
+        assert all(f"`{name}`" in row for name in endpoint.parameters.split() if "page" not in name), row
