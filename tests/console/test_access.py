@@ -79,6 +79,12 @@ def test_every_request_acts_as_its_own_user(site):
     ):
         team(request, status=403)
 
+    client.quotas.set("team", fetch_bytes=1000)
+    team("POST /api/topics/team.orders/records", {"value": "x" * 500_000, "partition": 0})
+    fetch = "GET /api/topics/team.orders/records?partition=0"
+    eventually("the quota is used up", lambda: "quota" in str(team(fetch, status=None)))
+    assert len(admin(fetch)["records"]) == 2
+
     anonymous("POST /api/session", {"user": "team", "password": "s3cret"})
     cookie, *attributes = anonymous.headers["Set-Cookie"].split("; ")
     assert {"HttpOnly", "Secure", "SameSite=strict"} <= set(attributes)

@@ -1,4 +1,4 @@
-"""The console of a real cluster, through its API and in a browser. The last two tests change the cluster for good."""
+"""The console of a real cluster, through its API and in a browser. The last three tests change the cluster for good."""
 
 import os
 import random
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def cluster():
-    with DevCluster(3, random.Random()) as cluster:
+    with DevCluster(4, random.Random()) as cluster:
         yield cluster
         for node in cluster.nodes.values():  # a controlled shutdown would wait for the node that is gone
             if runs(node.pid):
@@ -119,6 +119,7 @@ def test_a_reset_applies_what_its_preview_showed(browser, visit, client, http):
     browser.find("#toast", "are reset")
     assert client.groups.describe("billing").offsets[0].offset == 1
     assert "out of range" in str(http("POST /api/groups/billing/reset", {"topic": "bills", "to": 3}, 400))
+    http("DELETE /api/groups/billing%0A", status=None)  # another name
     http("DELETE /api/groups/billing")
     http("GET /api/groups/billing", status=404)
 
@@ -198,7 +199,17 @@ def test_fetching_pages_through_every_committed_record_once(client, http):
     http("POST /api/topics/wide/records", {"value_base64": "/wA="})
     (new,) = eventually("it follows", lambda: http(f"{records}?cursor={answer['cursor']}")["records"])
     assert new["value_base64"] == "/wA="
-    assert http("GET /api/topics/wide/records?limit=1")["more"]
+
+
+def test_a_search_stops_at_its_bound_and_can_go_on(client, http):
+    client.topics.create("large", replicas=1)
+    with client.producer(compression="zstd") as producer:
+        for n in range(80):
+            producer.send("large", "x" * (1 << 19), key=str(n))
+    search = "GET /api/topics/large/records?truncate=3&key=79"
+    first = http(search)
+    assert (values(first), first["bound_reached"], first["more"]) == ([], True, True)
+    assert values(http(f"{search}&cursor={first['cursor']}")) == values(http(f"{search}&from=newest")) == ["xxx"]
 
 
 def test_bad_requests_are_refused_with_their_cause(http):
@@ -255,7 +266,7 @@ def test_schedules_and_queue_details(client, http):
     assert client.schedules.list("reports") == []
 
 
-def test_transfer_leadership_and_preview_a_drain(browser, visit, client, http):
+def test_transfer_leadership_and_drain_a_node(browser, visit, client, http):
     client.topics.create("led")
     visit("/topics/led/partitions")
     before = client.topics.describe("led").partitions[0].leader_epoch
@@ -264,14 +275,20 @@ def test_transfer_leadership_and_preview_a_drain(browser, visit, client, http):
     browser.find("#toast", "leads now")
     eventually("the term grows", lambda: http("GET /api/cluster?q=led")["partitions"]["items"][0]["term"] > before)
     visit("/cluster")
-    browser.click("button", "Drain")
-    browser.find("#toast .bad", "node")  # three replicas need three nodes
+    browser.click("[data-api*='nodes/4'] button")
+    browser.find("#preview td", "__groups")
+    assert not client.cluster.status().nodes[3].draining
+    browser.click("#confirm .primary")
+    browser.find("td", "draining")
+    http("GET /")
+    browser.click("button", "End drain")
+    eventually("the drain ends", lambda: not client.cluster.status().nodes[3].draining)
 
 
 def test_the_console_process_follows_its_node_and_the_others_carry_on(browser, visit, cluster, http):
     node, other = cluster.nodes[3].pid, Http(console_address(cluster, 3))
     assert children(node) == []
-    assert len(other("GET /api/overview")["nodes"]) == 3
+    assert len(other("GET /api/overview")["nodes"]) == 4
     (first,) = children(node)
     os.kill(first, signal.SIGKILL)
     eventually(

@@ -11,7 +11,7 @@ from quorumlog.node.config.settings import ConfigError, NodeConfig
 from quorumlog.node.listeners.http.console import search
 from quorumlog.node.listeners.http.console.accounts import Login
 from quorumlog.node.listeners.http.console.routes import API
-from quorumlog.node.listeners.http.console.search import Filter, Search
+from quorumlog.node.listeners.http.console.search import Filter, NewestSearch, Search
 from quorumlog.node.listeners.http.console.sessions import SESSION_SECONDS, SESSIONS_PER_USER, Sessions
 from quorumlog.records import Record
 from tests.docs.markdown import ROOT
@@ -29,7 +29,7 @@ def test_cursors_yield_each_match_once_despite_gaps_bounds_and_unordered_times(l
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(search, "RECORDS_MAX", bound)
         while cursor != ends:
-            scan = Search(cursor, ends, Filter(text="hit"), limit, newest=False)
+            scan = Search(cursor, ends, Filter(text="hit"), limit)
             for partition, end in ends.items():
                 scan.add([one for one in records if one.partition == partition and one.offset >= cursor[partition]])
                 if not scan.exhausted:
@@ -39,6 +39,19 @@ def test_cursors_yield_each_match_once_despite_gaps_bounds_and_unordered_times(l
             assert scan.scanned <= bound
             found += page
     assert sorted(found, key=lambda one: one.partition) == [one for one in records if one.value == b"hit"]
+
+
+@given(st.dictionaries(st.integers(0, 999), st.integers(0, 2)), st.integers(1, 20))
+def test_the_newest_records_are_found_across_gaps(partition_at, limit):
+    records = [Record("t", partition, at, at, None, b"", (), 1) for at, partition in sorted(partition_at.items())]
+    ends = dict.fromkeys(range(3), 1000)
+    scan = NewestSearch(dict.fromkeys(ends, 0), ends, Filter(), limit)
+    while scan.pending:
+        for partition in list(scan.pending):
+            scan.add([one for one in records if one.partition == partition and one.offset >= scan.positions[partition]])
+            scan.advance(partition, 1000)
+        scan.next_round()
+    assert scan.result(1) == (records[::-1][:limit], ends)
 
 
 def test_sessions_expire_and_one_user_cannot_displace_another():
@@ -64,5 +77,5 @@ def test_a_node_imports_none_of_the_libraries():
 def test_the_manual_lists_every_endpoint_with_its_parameters():
     rows = (ROOT / "docs/console.md").read_text().splitlines()
     for endpoint in API:
-        (row,) = (row for row in rows if row.startswith(f"| `{endpoint.method} {endpoint.path.replace(':path', '')}`"))
+        (row,) = (row for row in rows if row.startswith(f"| `{endpoint.method} {endpoint.path.replace(':text', '')}`"))
         assert all(f"`{name}`" in row for name in endpoint.parameters.split() if "page" not in name), row

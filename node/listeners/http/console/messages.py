@@ -16,7 +16,7 @@ from quorumlog.errors import TimedOut
 from quorumlog.node.listeners.http.console.accounts import TIMEOUT, Account
 from quorumlog.node.listeners.http.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
 from quorumlog.node.listeners.http.console.errors import invalid
-from quorumlog.node.listeners.http.console.search import BYTES_MAX, SECONDS_MAX, Filter, Search
+from quorumlog.node.listeners.http.console.search import BYTES_MAX, SECONDS_MAX, Filter, NewestSearch, Search
 from quorumlog.records import Record, TopicPartition
 
 LIMIT_MAX: Final = 1000
@@ -56,7 +56,7 @@ async def fetch(account: Account, arguments: Arguments, name: str) -> Json:
     key, header, text = (arguments.text(part, "") for part in ("key", "header", "text"))
     limit, truncate = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS, arguments.number("truncate", 1)
     starts, ends = await _ranges(account, arguments, name, start)
-    search = Search(starts, ends, Filter(key.encode(), header, text.casefold()), limit, newest=newest)
+    search = (NewestSearch if newest else Search)(starts, ends, Filter(key.encode(), header, text.casefold()), limit)
     if search.pending:
         async with account.searching, searches:
             await _scan(account, name, search)
@@ -66,7 +66,7 @@ async def fetch(account: Account, arguments: Arguments, name: str) -> Json:
         "cursor": ",".join(f"{partition}:{offset}" for partition, offset in cursor.items()),
         "more": any(offset < ends[partition] for partition, offset in cursor.items()),
         "scanned": search.scanned,
-        "skipped": search.skipped,
+        "skipped": search.unread if newest else 0,
         "bound_reached": bool(search.pending),
     }
 
@@ -93,21 +93,30 @@ async def _ranges(
 
 
 async def _scan(account: Account, name: str, search: Search) -> None:
-    deadline = Deadline(SECONDS_MAX)
+    deadline, unread = Deadline(SECONDS_MAX), search.unread
+    while search.pending and not search.exhausted and not deadline.passed:
+        await _read_pending(account, name, search, deadline)
+        if not search.pending:
+            search.next_round()
+    if search.unread == unread:
+        hint = "a leader may be unavailable, or the user may be over a quota"
+        raise TimedOut(f"no records of {name} arrived within {SECONDS_MAX:g} s", hint=hint)
+
+
+async def _read_pending(account: Account, name: str, search: Search, deadline: Deadline) -> None:
     partitions = {name: {partition: search.positions[partition] for partition in search.pending}}
     consumer = account.client.consumer(partitions=partitions, stop="latest", reset="earliest", prefetch_bytes=2 << 20)
     async with consumer:
         while search.pending and not search.exhausted and not deadline.passed:
             if records := await consumer.poll(max_records=1000, timeout=0.1):
                 search.add(records)
-                if records[0].partition not in search.pending:
-                    consumer.pause(TopicPartition(name, records[0].partition))
+                last = records[-1]
+                if last.partition not in search.pending and last.offset >= search.positions[last.partition]:
+                    consumer.pause(TopicPartition(name, last.partition))
             else:  # transaction markers and compaction leave offsets without records
                 for place, offset in consumer.positions().items():
                     search.advance(place.partition, offset)
             await asyncio.sleep(0)
-    if search.pending and all(search.positions[number] == start for number, start in partitions[name].items()):
-        raise TimedOut(f"no records of {name} arrived within {SECONDS_MAX:g} s", hint="check the overview and quotas")
 
 
 async def produce(account: Account, arguments: Arguments, name: str) -> Json:

@@ -3,8 +3,17 @@
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
+from starlette.convertors import PathConvertor, register_url_convertor
+
 from quorumlog.node.listeners.http.console import cluster, groups, messages, queues, topics
 from quorumlog.node.listeners.http.console.arguments import Json
+
+
+class _AnyText(PathConvertor):
+    regex = r"[\s\S]+"  # Kafka's group names may hold slashes and line ends
+
+
+register_url_convertor("text", _AnyText())
 
 
 class Endpoint(NamedTuple):
@@ -36,9 +45,9 @@ API: Final = (
     Endpoint("GET", "/api/topics/{name}/partitions", cluster.partitions, _PAGED),
     Endpoint("POST", "/api/topics/{name}/partitions/{partition}/transfer", cluster.transfer, "to"),
     Endpoint("GET", "/api/groups", groups.list_all, _LIST),
-    Endpoint("GET", "/api/groups/{name:path}", groups.describe, _PAGED),
-    Endpoint("POST", "/api/groups/{name:path}/reset", groups.reset, "topic to partition offsets dry_run"),
-    Endpoint("DELETE", "/api/groups/{name:path}", groups.delete),
+    Endpoint("GET", "/api/groups/{name:text}", groups.describe, _PAGED),
+    Endpoint("POST", "/api/groups/{name:text}/reset", groups.reset, "topic to partition offsets dry_run"),
+    Endpoint("DELETE", "/api/groups/{name:text}", groups.delete),
     Endpoint("GET", "/api/queues", queues.list_all, _LIST),
     Endpoint("GET", "/api/queues/{name}", queues.describe),
     Endpoint("GET", "/api/queues/{name}/records", queues.peek, _PEEK),
@@ -56,7 +65,7 @@ PAGES: Final = (
     Endpoint("GET", "/topics/{name}/partitions", cluster.partitions, _PAGED, "topic_partitions.html"),
     Endpoint("GET", "/topics/{name}/settings", topics.describe, "", "topic_settings.html"),
     Endpoint("GET", "/groups", groups.list_all, _LIST, "groups.html"),
-    Endpoint("GET", "/groups/{name:path}", groups.describe, _PAGED, "group.html"),
+    Endpoint("GET", "/groups/{name:text}", groups.describe, _PAGED, "group.html"),
     Endpoint("GET", "/queues", queues.list_all, _LIST, "queues.html"),
     Endpoint("GET", "/queues/{name}", queues.describe, "", "queue.html"),
     Endpoint("GET", "/schedules", queues.schedules, _LIST, "schedules.html"),

@@ -1,8 +1,9 @@
 """Selects records from ranges of offsets, within fixed bounds. No IO."""
 
 import heapq
+import math
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,6 +12,8 @@ from quorumlog.records import Record
 RECORDS_MAX: Final = 100_000
 BYTES_MAX: Final = 32 << 20
 SECONDS_MAX: Final = 5.0
+FIRST_WINDOW: Final = 10
+WINDOW_GROWTH: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,22 +52,19 @@ def size_of(record: Record) -> int:
 
 
 class Search:
-    """Keeps the first, or the `newest`, `limit` matches between `starts` and `ends`, which are by partition."""
+    """Keeps the first `limit` matches between `starts` and `ends`, which are by partition.
 
-    def __init__(
-        self, starts: Mapping[int, int], ends: Mapping[int, int], wanted: Filter, limit: int, *, newest: bool
-    ) -> None:
-        self._ends, self._wanted, self._limit, self._newest = ends, wanted, limit, newest
+    The caller reads the `pending` partitions from their `positions`, and again after each `next_round`.
+    """
+
+    def __init__(self, starts: Mapping[int, int], ends: Mapping[int, int], wanted: Filter, limit: int) -> None:
+        self._ends, self._wanted, self._limit = dict(ends), wanted, limit
         self.positions = dict(starts)
         self.pending = {partition for partition, start in starts.items() if start < ends[partition]}
         self._matches = {partition: deque[Record](maxlen=limit) for partition in sorted(self.pending)}
         self.scanned = self._scanned_bytes = 0
-        if newest and self.pending:
-            share = max(1, RECORDS_MAX // len(self.pending))
-            depth = min(limit, max(1, share // 10)) if wanted == Filter() else share
-            self.positions = {partition: max(start, ends[partition] - depth) for partition, start in starts.items()}
-        self.skipped = sum(self.positions.values()) - sum(starts.values())
-        """Older offsets that a search of the newest records leaves out."""
+        self.unread = sum(ends[partition] - starts[partition] for partition in self.pending)
+        """Offsets that were not looked at."""
 
     @property
     def exhausted(self) -> bool:
@@ -81,27 +81,78 @@ class Search:
             if record.offset < self._ends[partition]:
                 self.scanned += 1
                 self._scanned_bytes += size_of(record)
-                if self._wanted.matches(record):
-                    self._matches[partition].append(record)
-                    if not self._newest and len(self._matches[partition]) == self._limit:
-                        self.pending.discard(partition)
+                self._take(record)
+
+    def _take(self, record: Record) -> None:
+        if self._wanted.matches(record):
+            self._matches[record.partition].append(record)
+            if len(self._matches[record.partition]) == self._limit:
+                self.pending.discard(record.partition)
 
     def advance(self, partition: int, offset: int) -> None:
         """Note that there are no further records below `offset`."""
-        if partition in self.pending:
-            self.positions[partition] = min(max(offset, self.positions[partition]), self._ends[partition])
-            if offset >= self._ends[partition]:
+        if partition in self.pending and offset > self.positions[partition]:
+            offset = min(offset, self._ends[partition])
+            self.unread -= offset - self.positions[partition]
+            self.positions[partition] = offset
+            if offset == self._ends[partition]:
                 self.pending.discard(partition)
+
+    def next_round(self) -> None:
+        """Nothing is pending: choose what else to read."""
 
     def result(self, bytes_max: int) -> tuple[list[Record], dict[int, int]]:
         """Return the matches, merged by time with each partition in order, and the offsets at which to continue."""
-        runs = [reversed(run) if self._newest else iter(run) for run in self._matches.values()]
-        records: list[Record] = []
-        cursor = dict(self.positions)
-        for record in heapq.merge(*runs, key=lambda record: record.timestamp, reverse=self._newest):
-            if len(records) < self._limit and bytes_max > 0:
-                records.append(record)
-                bytes_max -= size_of(record)
-            elif not self._newest:
-                cursor[record.partition] = min(cursor[record.partition], record.offset)
+        merged = heapq.merge(*self._matches.values(), key=_time)
+        records, cursor = self._page(merged, bytes_max), dict(self.positions)
+        for record in merged:
+            cursor[record.partition] = min(cursor[record.partition], record.offset)
         return records, cursor
+
+    def _page(self, merged: Iterator[Record], bytes_max: int) -> list[Record]:
+        records: list[Record] = []
+        while len(records) < self._limit and bytes_max > 0 and (record := next(merged, None)) is not None:
+            records.append(record)
+            bytes_max -= size_of(record)
+        return records
+
+
+class NewestSearch(Search):
+    """Keeps the last matches. Logs are read forwards, so it steps back from their ends in growing windows."""
+
+    def __init__(self, starts: Mapping[int, int], ends: Mapping[int, int], wanted: Filter, limit: int) -> None:
+        super().__init__(starts, ends, wanted, limit)
+        self._starts, self._window_starts = starts, dict(ends)
+        self._cursor = {partition: max(start, ends[partition]) for partition, start in starts.items()}
+        self._found: dict[int, list[Record]] = {partition: [] for partition in self._matches}
+        self._oldest = dict.fromkeys(self._matches, math.inf)
+        self._window = FIRST_WINDOW
+        self.next_round()
+
+    def _take(self, record: Record) -> None:
+        self._oldest[record.partition] = min(self._oldest[record.partition], record.timestamp)
+        if self._wanted.matches(record):
+            self._matches[record.partition].append(record)
+
+    def next_round(self) -> None:
+        """Step back in the partitions that may still have a newer match than those found."""
+        best, _ = self.result(BYTES_MAX)
+        cutoff = min(map(_time, best)) if len(best) == self._limit else -math.inf
+        for partition, oldest in self._oldest.items():
+            start, end = self._starts[partition], self._window_starts[partition]
+            if start < end and oldest > cutoff:
+                self.pending.add(partition)
+                self._ends[partition] = end
+                self.positions[partition] = self._window_starts[partition] = max(start, end - self._window)
+        self._window *= WINDOW_GROWTH
+
+    def result(self, bytes_max: int) -> tuple[list[Record], dict[int, int]]:
+        """Return the matches, newest first, and the offsets at which later records will be."""
+        for partition, window in self._matches.items():
+            self._found[partition] += reversed(window)
+            window.clear()
+        return self._page(heapq.merge(*self._found.values(), key=_time, reverse=True), bytes_max), self._cursor
+
+
+def _time(record: Record) -> float:
+    return record.timestamp

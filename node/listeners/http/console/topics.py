@@ -1,9 +1,13 @@
 """Lists, creates, configures and deletes topics."""
 
+from dataclasses import replace
+
 from quorumlog.cli.topic import topic_json
+from quorumlog.descriptions import ConfigEntry
 from quorumlog.node.listeners.http.console.accounts import TIMEOUT, Account
 from quorumlog.node.listeners.http.console.arguments import Arguments, Json
 from quorumlog.node.listeners.http.console.errors import invalid
+from quorumlog.node.metadata.configs import CONFIGS
 
 _STATISTICS = ("size_bytes", "records_per_second", "leaderless", "under_replicated")
 
@@ -27,7 +31,11 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
 
 async def describe(account: Account, _: Arguments, name: str) -> Json:
     """Return a topic with all its settings."""
-    return topic_json(await account.client.topics.describe(name, timeout=TIMEOUT))
+    topic = await account.client.topics.describe(name, timeout=TIMEOUT)
+    entries = {entry.name: entry for entry in topic.config_entries}
+    policy = CONFIGS["cleanup.policy"]  # nodes list it only once it is set
+    entries.setdefault(policy.name, ConfigEntry(policy.name, policy.default, True, policy.help))
+    return topic_json(replace(topic, config_entries=tuple(entries[key] for key in sorted(entries))))
 
 
 async def summary(account: Account, _: Arguments, name: str) -> Json:

@@ -35,7 +35,7 @@ async function keepFresh() {
     await sleep(wait);
     const began = performance.now();
     if (isWatched() && !$("dialog[open]")) await refresh();
-    wait = Math.min(5 * REFRESH_MS, Math.max(REFRESH_MS, 10 * (performance.now() - began)));
+    wait = Math.min(5 * REFRESH_MS, Math.max(REFRESH_MS, 4 * (performance.now() - began)));
   }
 }
 

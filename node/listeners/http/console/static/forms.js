@@ -34,7 +34,7 @@ export function fieldsOf(form, submitter) {
 }
 
 function table(changes) {
-  const row = (tag, cells) => element("tr", "", ...cells.map((cell) => element(tag, "", String(cell ?? "–"))));
+  const row = (tag, cells) => element("tr", "", ...cells.map((cell) => element(tag, "", (cell ?? "–").toLocaleString("en"))));
   const titles = Object.keys(changes[0]).map((name) => name[0].toUpperCase() + name.slice(1).replace("_", " "));
   const rows = changes.map((change) => row("td", Object.values(change)));
   return element("table", "", element("thead", "", row("th", titles)), element("tbody", "", ...rows));
