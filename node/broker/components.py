@@ -304,6 +304,7 @@ class Components(ReplicaHooks, ABC):
 
     def _build_queues(self) -> None:
         self.internal_producer = InternalProducer(
+            is_alive=self.liveness.is_alive,
             router=self.router,
             outbox=self.outbox,
             producing=self.producing,

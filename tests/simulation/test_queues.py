@@ -8,7 +8,7 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.core.queues.session import WorkSession
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.queues import QueuesApi
-from quorumlog.node.broker.handlers import queue_log
+from quorumlog.node.broker.handlers import internal_producer, queue_log
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.queues import backlog, dispatcher, state
 from quorumlog.node.replica import snapshots
@@ -220,6 +220,20 @@ def test_the_internal_producer_answers_for_each_record():
     assert values_on(world, node) == [b"a", b"b", b"c"]
     (restored := Catalogue()).restore(node.broker.catalogue.snapshot())
     assert restored.queues_of(topic_id) == (node.broker.catalogue.queues["t"],)
+
+
+def test_the_internal_producer_follows_a_failover_without_waiting_for_its_resend_timer(monkeypatch):
+    monkeypatch.setattr(internal_producer, "RESEND_SECONDS", 20)
+    world = with_queue(founded())
+    node, errors = others(world, old := leader(world))[0], []
+    topic_id = node.broker.catalogue.queues["t"].topic_id
+    for value in b"a", b"b":
+        node.broker.internal_producer.send(topic_id, 0, pb.Record(value=value), errors.append)
+        node.pump()
+        if value == b"b":
+            old.crash()
+        world.run(4)
+    assert (errors, values_on(world, node)) == ([None, None], [b"a", b"b"])
 
 
 @pytest.mark.sweep(quick=4)

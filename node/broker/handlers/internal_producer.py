@@ -68,6 +68,7 @@ class InternalProducer:
     def __init__(
         self,
         *,
+        is_alive: Callable[[int], bool],
         router: Router,
         outbox: Outbox,
         producing: ProduceHandler,
@@ -75,6 +76,7 @@ class InternalProducer:
         clock: Clock,
         timers: Timers,
     ) -> None:
+        self._is_alive = lambda node_id: node_id == router.node_id or is_alive(node_id)
         self._router = router
         self._outbox = outbox
         self._producing = producing
@@ -94,10 +96,10 @@ class InternalProducer:
             self._run_after(sender, 0)
         sender.waiting.append(_Pending(record, done, self._clock.now() + TIMEOUT_SECONDS))
 
-    def _run_after(self, sender: _Sender, seconds: float) -> None:
+    def _run_after(self, sender: _Sender, seconds: float, action: Callable[[], None] | None = None) -> None:
         if sender.timer is not None:
             sender.timer.cancel()
-        sender.timer = self._timers.at(self._clock.now() + seconds, partial(self._run, sender))
+        sender.timer = self._timers.at(self._clock.now() + seconds, action or partial(self._run, sender))
 
     def _run(self, sender: _Sender) -> None:
         pending = sender.in_flight or sender.waiting
@@ -155,7 +157,8 @@ class InternalProducer:
             # A hint may be wrong for good, so the replicas are tried too.
             guess = leader.node_id if leader and attempt % 2 == 0 else replicas[attempt // 2 % len(replicas)]
             node_id, sender.leader_id = sender.leader_id or guess, 0
-        self._run_after(sender, RESEND_SECONDS * (1 << min(len(sender.unanswered), 3)))
+        resend_at = self._clock.now() + RESEND_SECONDS * (1 << min(len(sender.unanswered), 3))
+        self._run_after(sender, RETRY_SECONDS, partial(self._check_attempt, sender, node_id, resend_at))
         sender.unanswered.add(request.correlation_id)
         self._attempts[request.correlation_id] = sender
         if node_id == self._router.node_id:
@@ -164,6 +167,18 @@ class InternalProducer:
         else:
             self._outbox.produce_request(node_id, request.SerializeToString())
         request.batches[0].attempt += 1
+
+    def _check_attempt(self, sender: _Sender, node_id: int, resend_at: float) -> None:
+        """Resend when that is due, or earlier if the node has died and another one leads."""
+        found = None if self._is_alive(node_id) else self._router.find(sender.topic_id, "", sender.partition)
+        if found is not None and not isinstance(found, pb.Error):
+            leader = self._router.leader_of(found.partition.group_id)
+            if leader is not None and self._is_alive(leader.node_id):
+                sender.leader_id = leader.node_id
+        if sender.leader_id or self._clock.now() >= resend_at:
+            self._run(sender)
+        else:
+            self._run_after(sender, RETRY_SECONDS, partial(self._check_attempt, sender, node_id, resend_at))
 
     def _on_result(self, result: pb.ProduceResult) -> None:
         if (sender := self._attempts.pop(result.correlation_id, None)) is None:
