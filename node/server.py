@@ -32,7 +32,7 @@ from quorumlog.node.listeners.amqp.overdraft import Overdraft
 from quorumlog.node.listeners.grpc.servers import Servers
 from quorumlog.node.listeners.http.console.launcher import ConsoleLauncher
 from quorumlog.node.listeners.kafka.listener import listen_for_kafka
-from quorumlog.node.metadata.features import NEWEST
+from quorumlog.node.metadata.features import NEWEST, FeatureLevel
 from quorumlog.node.net.tcp import TcpListeners
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
@@ -258,6 +258,7 @@ class NodeServer:
             self._coordination_driver.start()
         self._on_nodes_changed()
         driver.carry(broker)
+        driver.collect_garbage(self._disk.room_if_nearly_full)
         self.telemetry.watch(broker, opened.storage, driver.cold_reader, lambda: self._disk.free_bytes)
         self._tasks.append(asyncio.create_task(self._watch_disk(broker, driver)))
         log.info("node %d serves cluster %s", self.node_id, founding.cluster_id.hex())
@@ -420,6 +421,8 @@ class NodeServer:
         if self._broker is None or self._links is None or self._known_peers is None:
             return
         self._bootstrap.record_feature_level(self._broker.catalogue.feature_level)
+        if self._opened is not None and self._broker.catalogue.feature_level >= FeatureLevel.BLOB_FILES:
+            self._opened.storage.enable_blob_files()
         peers = self._known_peers.peers()
         self._links.set_peers(peers)
         if self._servers.peers is not None:

@@ -21,6 +21,7 @@ from quorumlog.util.clock import monotonic
 
 FILE_CLASSES: dict[str, Callable[[Path], bool]] = {
     "table": lambda path: path.suffix == ".sst",
+    "blob": lambda path: path.suffix == ".blob",
     "journal": lambda path: path.suffix == ".log",
     "manifest": lambda path: path.name.startswith("MANIFEST"),
     "current": lambda path: path.name == "CURRENT",

@@ -31,6 +31,8 @@ class FeatureLevel(IntEnum):
     """Compacted topics."""
     SECURITY = 7
     """Users, ACLs, quotas, limits, and restoring a backup."""
+    BLOB_FILES = 8
+    """Log entries are stored in RocksDB's blob files."""
 
 
 NEWEST: Final = max(FeatureLevel)

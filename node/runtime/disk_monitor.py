@@ -14,6 +14,7 @@ from quorumlog.node.errors import StorageFailed
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS: Final = 1.0
+NEARLY_FULL_BYTES: Final = 512 << 20
 
 
 class DiskMonitor:
@@ -40,6 +41,11 @@ class DiskMonitor:
         except OSError as error:
             raise StorageFailed(f"the disk of {self._data} is gone: {error}; check that it is mounted") from error
         return self.free_bytes
+
+    def room_if_nearly_full(self) -> int | None:
+        """Free bytes now if writes are rejected or soon will be, otherwise None. Raises StorageFailed."""
+        free = self.look()
+        return free if free < self._free_bytes_min + NEARLY_FULL_BYTES else None
 
     async def watch(self, gate: ProduceGate) -> None:
         """Open and close the gate until cancelled. Raises StorageFailed when the disk is gone."""

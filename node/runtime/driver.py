@@ -19,6 +19,8 @@ from quorumlog.proto import peer_pb2
 
 T = TypeVar("T")
 
+GARBAGE_CHECK_SECONDS = 1.0
+
 
 class _Syncer:
     """The broker's view of `Driver.submit_sync`."""
@@ -191,6 +193,15 @@ class Driver:
                 lambda: self._opened.storage.reclaim(family, ranges),
                 lambda _: self._reclaim_next(),
             )
+
+    def collect_garbage(self, room_bytes: Callable[[], int | None]) -> None:
+        """Call `Storage.collect_garbage` in the background, from now until the node stops."""
+
+        def on_step(busy: bool) -> None:
+            self._loop.call_later(0 if busy else GARBAGE_CHECK_SECONDS, self.collect_garbage, room_bytes)
+
+        if not self._failed:
+            self._in_thread(self._slow_thread, lambda: self._opened.storage.collect_garbage(room_bytes()), on_step)
 
     def on_synced(self, sequence: int, promised: int) -> None:
         """A sync has finished that covers both of these, see `MultiRaft`; nobody was told of it yet."""

@@ -7,6 +7,7 @@ import resource
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,9 @@ from quorumlog.node.errors import StorageBusy
 from quorumlog.node.storage.kv.interface import Family, WriteBatch
 from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.kv.rocks import RocksStorage
+from quorumlog.node.storage.kv.rocks_options import MemoryBudget
 from quorumlog.proto import client_pb2 as pb
+from tests.bench.storage import FOREVER, Logs
 from tests.integration.cluster import LocalCluster, NodeProcess, eventually
 from tests.integration.conftest import MakeCluster
 from tests.integration.stream import Stream, check_everywhere
@@ -114,6 +117,19 @@ def test_a_database_has_room_to_go_on_and_to_be_trimmed_once_records_are_refused
     storage.close()
     RocksStorage(small_disk / "db").close()
     assert shutil.disk_usage(small_disk).free > DISK_FREE_BYTES_MIN
+
+
+@pytest.mark.parametrize("small_disk", [256 << 20], indirect=True)
+def test_blob_files_are_rewritten_in_steps_that_fit_on_the_disk(small_disk: Path) -> None:
+    with closing(RocksStorage(small_disk / "db", memory=MemoryBudget(log_memtable_bytes=4 << 20))) as storage:
+        storage.begin_compaction()
+        storage.enable_blob_files()
+        node = Logs(storage, 4, 64 << 10)
+        node.append(200 << 20)
+        node.retain([0, FOREVER, FOREVER, FOREVER])  # more has to be copied than is free
+        while storage.collect_garbage(shutil.disk_usage(small_disk).free):
+            pass
+        assert storage.size_bytes() < 1.05 * sum(log.size_bytes for log in node.logs)
 
 
 def write_when_ready(storage: RocksStorage, batch: WriteBatch) -> None:

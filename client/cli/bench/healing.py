@@ -22,7 +22,7 @@ REST_PER_LOOK = 5.0
 """Times as long as a look has taken: with many partitions, telling their status keeps nodes from healing them."""
 KEPT = ("node.toml", "node.log")
 """What is no data in a node's folder."""
-TABLE_SUFFIXES = (".sst", ".log")
+TABLE_SUFFIXES = (".sst", ".blob", ".log")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +109,7 @@ async def _supervise(cluster: DevCluster, node_id: int) -> None:
 
 def _harm(folder: Path, harm: str) -> None:
     if harm == "flip":
-        for path in folder.rglob("*.sst"):
+        for path in (*folder.rglob("*.sst"), *folder.rglob("*.blob")):
             if len(table := bytearray(path.read_bytes())) >= MEGABYTE:
                 table[len(table) // 2] ^= 1
                 path.write_bytes(table)

@@ -7,11 +7,12 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
 from quorumlog.node.errors import StorageCorrupt, StorageFailed
 from quorumlog.node.storage.datadir.files import DataFolder
 from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
+from quorumlog.node.storage.kv.blob_salvage import BlobFallback
 from quorumlog.node.storage.kv.interface import RecoveryMode, Storage
 from quorumlog.node.storage.kv.memory import MemoryStorage
 from quorumlog.node.storage.kv.rocks import DAMAGED_NAME, read_listing, repair_files
@@ -101,6 +102,9 @@ class Database(Protocol):
 
         Raises StorageCorrupt when that is nothing, StorageFailed.
         """
+
+    def with_blob_fallback(self, storage: Storage) -> Storage:
+        """The open database, where entries behind a damaged table are read from blob files. They may be outdated."""
 
     def make_copy(self) -> Storage:
         """Make an empty database beside the present one, in place of an unfinished one. Raises StorageFailed."""
@@ -260,7 +264,7 @@ class DatabaseFolder:
             repaired.close()  # they are what a flush or a compaction has left, and may bring old rows back
         try:
             self._find_manifest()
-            return self._opener(self.path, RecoveryMode.POINT_IN_TIME)
+            return self.with_blob_fallback(self._opener(self.path, RecoveryMode.POINT_IN_TIME))
         except StorageCorrupt:
             return self._open_repaired(copy)
 
@@ -268,7 +272,12 @@ class DatabaseFolder:
         shutil.rmtree(copy, ignore_errors=True)  # of a start that was cut off
         _link_files(self.path, copy)
         repair_files(copy)
-        return self._opener(copy, RecoveryMode.POINT_IN_TIME)
+        storage = self._opener(copy, RecoveryMode.POINT_IN_TIME)
+        return cast("Storage", BlobFallback(storage, self.path, tables_lost=True))
+
+    def with_blob_fallback(self, storage: Storage) -> Storage:
+        """See Database."""
+        return cast("Storage", BlobFallback(storage, self.path, tables_lost=False))
 
     def make_copy(self) -> Storage:
         """Make the folder `db.copy`; see Database."""
@@ -299,7 +308,7 @@ class DatabaseFolder:
 
 def _link_files(source: Path, target: Path) -> None:
     """Make `target` a copy of what a closed database consists of. That takes no room, and reads nothing that may be
-    unreadable: tables and logs are deleted by RocksDB, and never changed.
+    unreadable: tables and logs are deleted by RocksDB, and never changed. Its repair ignores blob files.
     """
     try:
         target.mkdir()
@@ -408,6 +417,10 @@ class MemoryDatabase:
         assert self.storage is not None, "nothing is there to be salvaged"
         _reopen(self.storage)
         yield self.storage
+
+    def with_blob_fallback(self, storage: Storage) -> Storage:
+        """There are no blob files; see Database."""
+        return storage
 
     def make_copy(self) -> Storage:
         """Make another storage; see Database."""

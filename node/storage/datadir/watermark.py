@@ -73,8 +73,12 @@ def encode_promised(promised: int) -> bytes:
 
 def encode_slot(counter: int, mark: Mark) -> bytes:
     """Return the bytes of a slot."""
+    return _encode(counter, mark, mark.sequence, mark.promised)
+
+
+def _encode(counter: int, mark: Mark, sequence: int, promised: int) -> bytes:
     ids = mark.repair_id, mark.boot_id, mark.power_id
-    body = _SLOT.pack(VERSION, counter, mark.database_id, mark.sequence, *ids, encode_promised(mark.promised))
+    body = _SLOT.pack(VERSION, counter, mark.database_id, sequence, *ids, encode_promised(promised))
     return body + _CRC.pack(crc32c(body))
 
 
@@ -145,7 +149,7 @@ class Watermark:
     def note(self, sequence: int, promised: int) -> None:
         """Remember both, which finished syncs cover, until they are published. Raises StorageFailed."""
         self._promised = promised
-        self._notes.write_at(_NOTE_AT, encode_slot(0, replace(self._mark, sequence=sequence, promised=promised)))
+        self._notes.write_at(_NOTE_AT, _encode(0, self._mark, sequence, promised))
 
     def adopt(self, database_id: bytes, sequence: int, repair_id: bytes) -> None:
         """Bind the mark to a database as it now is, under `repair_id`; sequence may be lower than before.

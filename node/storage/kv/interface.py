@@ -6,8 +6,8 @@ cut. After a crash the database holds a prefix of the batches in the order they 
 perhaps some of the later ones; a batch is there as a whole or not at all.
 
 Who calls what. `new_batch`, `write`, `get` and `scan` are cheap and belong on the event loop (one batch for all groups
-per turn). `sync`, `get_many`, `flush`, `reclaim` and `close` may wait for the disk, release the GIL, and belong in a
-thread. One thread at a time writes; reads and one `sync` may go on beside it.
+per turn). `sync`, `get_many`, `flush`, `reclaim`, `collect_garbage` and `close` may wait for the disk, release the GIL,
+and belong in a thread. One thread at a time writes; reads and one `sync` may go on beside it.
 
 Two implementations share one conformance suite: `MemoryStorage` (tests and the simulator; can crash) and
 `RocksStorage`.
@@ -15,7 +15,7 @@ Two implementations share one conformance suite: `MemoryStorage` (tests and the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import Final, Protocol
@@ -82,12 +82,16 @@ class WriteBatch:
     own batch is used up by a refused write.
     """
 
-    __slots__ = ("__weakref__", "_size_bytes", "changes", "written")
+    __slots__ = ("__weakref__", "_size_bytes", "changes", "deleted_log_bytes", "removed_replica_bytes", "written")
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
         self.written = False
         """Set by the storage that has taken it."""
+        self.deleted_log_bytes = 0
+        """Size of the entries that it deletes, added by whoever knows. It tells when to collect garbage."""
+        self.removed_replica_bytes = 0
+        """The same for whole replicas, which `reclaim` is called for."""
         self._size_bytes = 0
 
     def put(self, family: Family, key: bytes, value: bytes) -> None:
@@ -105,6 +109,17 @@ class WriteBatch:
         assert start <= end_exclusive, f"range ends before it starts: {start.hex()} > {end_exclusive.hex()}"
         self.changes.append((_DELETE_RANGE, family, start, end_exclusive))
         self._size_bytes += len(start) + len(end_exclusive) + _CHANGE_OVERHEAD_BYTES
+
+    def changed_among(self, family: Family, keys: Collection[bytes]) -> set[bytes]:
+        """Those of `keys` that the batch sets or deletes."""
+        changed: set[bytes] = set()
+        for kind, changed_family, start, end in self.changes:
+            if changed_family is family:
+                if kind is _DELETE_RANGE:
+                    changed.update(key for key in keys if start <= key < end)
+                elif start in keys:
+                    changed.add(start)
+        return changed
 
     def is_empty(self) -> bool:
         """Whether there is nothing to write."""
@@ -189,9 +204,21 @@ class Storage(Protocol):
 
     def reclaim(self, family: Family, ranges: Sequence[tuple[bytes, bytes]]) -> None:
         """Give the space of deleted keys in `ranges` (start, exclusive end) back to the file system. Blocks, perhaps
-        for seconds, and hardly longer for many ranges than for one.
+        for seconds, and hardly longer for many ranges than for one. With blob files, `collect_garbage` completes it.
 
         What fails, as on damage in the way, shows at a later write.
+        """
+
+    def enable_blob_files(self) -> None:
+        """Keep the values of LOG in blob files from now on; release 0.1 can neither free nor salvage those. The first
+        call blocks for a sync. Raises StorageFailed.
+        """
+
+    def collect_garbage(self, room_bytes: int | None = None) -> bool:
+        """Take one step towards freeing deleted entries in blob files; return whether to call again at once. Blocks.
+
+        `room_bytes` is the free space of a nearly full disk, where space counts for more than write amplification. Call
+        it regularly, in the thread that calls `reclaim`. Raises StorageFailed.
         """
 
     def close(self) -> None:

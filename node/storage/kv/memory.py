@@ -248,6 +248,13 @@ class MemoryStorage:
         """See Storage; deleted keys hold no memory here."""
         self._check_usable()
 
+    def enable_blob_files(self) -> None:
+        """See Storage; there are no files here."""
+
+    def collect_garbage(self, room_bytes: int | None = None) -> bool:
+        """See Storage; there is never any."""
+        return False
+
     def close(self) -> None:
         """See Storage."""
         if not self._closed:

@@ -23,6 +23,7 @@ How rocksdict behaves, and what follows (rocksdict 0.3.29, measured):
   where there is nothing to compact.
 - A manifest that has lost its end opens as it was before, and the tables that it does not list are deleted then.
 - `Rdict.repair` leaves out a table with one bad block, and does not miss a table that is gone.
+- Compaction does not read blob files, so damage in one fails only the reads of that value. Opening does not miss one.
 - A database stays open (and locked) as long as any handle of it lives, a column family's too.
 """
 
@@ -30,6 +31,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import threading
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
@@ -39,10 +41,13 @@ from rocksdict import AccessType, DBRecoveryMode, Options, Rdict, WriteOptions
 from rocksdict import WriteBatch as RocksBatch
 
 from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
+from quorumlog.node.storage.kv.blob_files import BlobFile, parse_listing, read_blobs
+from quorumlog.node.storage.kv.blob_gc import BlobCollector, LogSizes
 from quorumlog.node.storage.kv.fsync import flush_drive_cache
 from quorumlog.node.storage.kv.interface import ChangeKind, Family, Pressure, RecoveryMode, WriteBatch
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_of_key, meta_key
 from quorumlog.node.storage.kv.rocks_options import (
+    BLOB_OPTIONS,
     COMPACTION_OFF_OPTION,
     DEFAULT_MEMORY,
     LEVEL_ZERO_SLOWDOWN_FILES,
@@ -53,25 +58,33 @@ from quorumlog.node.storage.kv.rocks_options import (
     database_options,
     family_options,
 )
+from quorumlog.node.storage.kv.wal_files import FOLLOWS_KEY
 
 _FAMILY_NAMES: Final = {Family.LOG: "log", Family.INDEX: "index", Family.STATE: "state", Family.META: "meta"}
 """Names of the column families; on disk, so they never change."""
 
 _SIZE_PROPERTIES: Final = (
-    "rocksdb.total-sst-files-size",
     "rocksdb.size-all-mem-tables",
+    "rocksdb.total-sst-files-size",
+    "rocksdb.live-blob-file-size",
 )
+DATA_SUFFIXES: Final = (".sst", ".blob", ".log")
+"""Files of a closed database that RocksDB may delete, but never changes."""
 DAMAGED_NAME: Final = "DAMAGED"
 """A file in the database's folder, made when a background task met a damaged table: says what RocksDB said. Writes will
 fail for ever; what can be read must be copied into a new database."""
 
 _DATABASE_ID_KEY: Final = meta_key(NODE_WIDE, MetaRow.DATABASE_ID)
 _SEQUENCE_KEY: Final = b"sequence"
-"""Alone in the default column family: the number of the last change, written with it, and lost with it. None in a
+"""In the default column family: the number of the last change, written with it, and lost with it. None in a
 database that an earlier release wrote."""
 _OPENED_KEY: Final = b"opened"
 """Beside it, and in a table at once: the number with which this database was opened last. The log follows it."""
 _BEHIND_ALL_KEYS: Final = b"\xff"
+_PUT: Final = ChangeKind.PUT
+_REWRITE_BYTES: Final = 1 << 20
+_REWRITE_KEYS: Final = 512
+"""One write of the garbage collector, which holds the GIL."""
 
 
 class RocksStorage:
@@ -88,7 +101,10 @@ class RocksStorage:
         self.syncs = 0
         options = database_options(memory, getattr(DBRecoveryMode, recovery.value)())
         cache = block_cache(memory)
-        families = {name: family_options(family, memory, cache) for family, name in _FAMILY_NAMES.items()}
+        blob_files = any(path.glob("*.blob"))
+        families = {
+            name: family_options(family, memory, cache, blob_files=blob_files) for family, name in _FAMILY_NAMES.items()
+        }
         families["default"] = family_options(Family.META, memory, cache)  # for _SEQUENCE_KEY and _OPENED_KEY
         try:
             self._database = Rdict(str(path), options, families)
@@ -104,9 +120,15 @@ class RocksStorage:
         self._pressure_bytes_max = memory.log_memtable_bytes // 4
         self._written_since_bytes = 0
         self._closed = False
+        self._memtable_bytes = memory.log_memtable_bytes
+        self._write_lock = threading.Lock()
+        self._written_meanwhile: list[WriteBatch] | None = None  # since the garbage collector began to read
+        self._collector = BlobCollector(self, self._memtable_bytes) if blob_files else None
         try:
+            self._check_blob_files()
             self._sequence = self._read_sequence()
             self._begin_log()
+            self._last_logged = self._last_used = self._database.latest_sequence_number()
             self._database_id = self._read_or_draw_database_id()
         except BaseException:
             self._release()
@@ -122,17 +144,31 @@ class RocksStorage:
         handles = self._handles
         changes = RocksBatch(raw_mode=True)
         put = changes.put
-        for kind, family, key, value in batch.changes:
-            if kind is ChangeKind.PUT:
-                put(key, value, handles[family])
-            elif kind is ChangeKind.DELETE:
-                changes.delete(key, handles[family])
-            else:
-                changes.delete_range(key, value, handles[family])
-        sequence = self._database.latest_sequence_number() + len(batch.changes) + 1
-        put(_SEQUENCE_KEY, sequence.to_bytes(8, "big"))
+        with self._write_lock:
+            sequence = self._last_used + len(batch.changes) + 1
+            if self._last_used != self._last_logged:
+                put(FOLLOWS_KEY, self._last_logged.to_bytes(8, "big"))
+                sequence += 1
+            put(_SEQUENCE_KEY, sequence.to_bytes(8, "big"))
+            for kind, family, key, value in batch.changes:
+                if kind is _PUT:
+                    put(key, value, handles[family])
+                elif kind is ChangeKind.DELETE:
+                    changes.delete(key, handles[family])
+                else:
+                    changes.delete_range(key, value, handles[family])
+            self._apply(changes, self._write_options)
+            self._sequence = self._last_logged = self._last_used = sequence
+            if self._written_meanwhile is not None:
+                self._written_meanwhile.append(batch)
+        self._written_since_bytes += batch.size_bytes()
+        if self._collector is not None:
+            self._collector.on_write(batch)
+        batch.written = True
+
+    def _apply(self, changes: RocksBatch, options: WriteOptions) -> None:
         try:
-            self._database.write(changes, self._write_options)
+            self._database.write(changes, options)
         except Exception as error:
             if str(error).startswith("Result incomplete"):
                 self._pressure = None
@@ -140,9 +176,6 @@ class RocksStorage:
                     f"the database in {self.path} is behind with flushing or compaction: {error}"
                 ) from error
             raise self._failed("write", error) from error
-        self._sequence = sequence
-        self._written_since_bytes += batch.size_bytes()
-        batch.written = True
 
     def sync(self) -> None:
         """See Storage."""
@@ -195,7 +228,8 @@ class RocksStorage:
                 if not start <= key < end_exclusive:
                     break
                 pairs.append((key, iterator.value()))
-                advance()
+                if len(pairs) != limit:  # a step reads the next value, perhaps from a blob file
+                    advance()
             iterator.status()  # an iterator is just as invalid at the end as at a damaged block
         except Exception as error:
             raise self._read_error(error, family, start) from error
@@ -233,7 +267,7 @@ class RocksStorage:
         return self._pressure
 
     def size_bytes(self) -> int:
-        """See Storage: tables, and what is still in memory and in the write-ahead log."""
+        """See Storage: tables, blob files, and what is still in memory and in the write-ahead log."""
         return sum(_property(family, name) for family in self._families for name in _SIZE_PROPERTIES)
 
     def flush(self) -> None:
@@ -256,10 +290,97 @@ class RocksStorage:
         A deleted range is only a mark until the tables under it are compacted. That would flush by itself, but takes
         longer for it. One thread at a time.
         """
+        collector = self._collector if family is Family.LOG else None
+        if collector is not None:  # it compacts trimmed logs when that pays
+            ranges = [(start, end) for start, end in ranges if group_of_key(start) != group_of_key(end)]
+            if not ranges:
+                return
         self.flush()
         table = self._table(family)
         for start, end_exclusive in ranges:
             table.compact_range(start, end_exclusive)
+        if collector is not None:
+            collector.on_reclaimed()
+
+    def enable_blob_files(self) -> None:
+        """See Storage. A database that has blob files opens with them enabled."""
+        if self._collector is None:
+            try:
+                self._table(Family.LOG).set_options(BLOB_OPTIONS)
+            except Exception as error:
+                raise self._failed("enabling blob files", error) from error
+            self._collector = BlobCollector(self, self._memtable_bytes)
+
+    def collect_garbage(self, room_bytes: int | None = None) -> bool:
+        """See Storage."""
+        return self._collector is not None and self._collector.step(room_bytes)
+
+    def log_sizes(self) -> LogSizes:
+        """See BlobStore."""
+        names = (*_SIZE_PROPERTIES, "rocksdb.live-blob-file-garbage-size")
+        return LogSizes(*(_property(self._table(Family.LOG), name) for name in names))
+
+    def blob_files(self) -> list[BlobFile]:
+        """See BlobStore."""
+        return parse_listing(self._table(Family.LOG).property_value("rocksdb.sstables") or "")
+
+    def compact_log(self) -> None:
+        """See BlobStore."""
+        self.flush()
+        self._table(Family.LOG).compact_range(None, None)
+
+    def rewrite(self, file: BlobFile) -> None:
+        """See BlobStore."""
+        keys: list[bytes] = []
+        size_bytes = 0
+        with suppress(OSError):  # RocksDB has deleted it meanwhile, or the scrubber will report it
+            for blob in read_blobs(self.path / file.name):
+                keys.append(blob.key)
+                size_bytes += blob.value_bytes
+                if size_bytes >= _REWRITE_BYTES or len(keys) >= _REWRITE_KEYS:
+                    self._rewrite_keys(keys)
+                    keys, size_bytes = [], 0
+        self._rewrite_keys(keys)
+        if _property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
+            self.flush()  # waits, before producers are pushed back
+
+    def _rewrite_keys(self, keys: Sequence[bytes]) -> None:
+        """Set keys to the values that they have. A crash may lose that, so it needs no write-ahead log."""
+        options = WriteOptions()
+        options.no_slowdown = True
+        options.disable_wal = True  # type: ignore[method-assign, assignment] # a property, whatever the stubs say
+        while keys:
+            written: list[WriteBatch] = []
+            self._written_meanwhile = written
+            values = self._readable_values(keys)
+            with self._write_lock, suppress(StorageBusy):
+                self._written_meanwhile = None
+                changed = {key for batch in written for key in batch.changed_among(Family.LOG, values)}
+                changes = RocksBatch(raw_mode=True)
+                for key, value in values.items():
+                    if key not in changed:
+                        changes.put(key, value, self._handles[Family.LOG])
+                if not changes.is_empty():
+                    self._apply(changes, options)
+                    self._last_used = self._database.latest_sequence_number()
+                return
+            self.flush()
+
+    def _readable_values(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        try:
+            values = self.get_many(Family.LOG, keys)
+        except StorageCorrupt:  # damaged entries stay where they are, for the scrubber to find
+            return {} if len(keys) == 1 else {k: v for key in keys for k, v in self._readable_values([key]).items()}
+        return {key: value for key, value in zip(keys, values, strict=True) if value is not None}
+
+    def _check_blob_files(self) -> None:
+        for file in self.blob_files():
+            path = self.path / file.name
+            if not os.path.isfile(path) or os.path.getsize(path) != file.size_bytes:
+                raise StorageCorrupt(
+                    f"the database in {self.path} does not open: {file.name} is missing, or is not of "
+                    f"{file.size_bytes} bytes"
+                )
 
     def close(self) -> None:
         """See Storage."""

@@ -28,6 +28,18 @@ _TABLE_BYTES: Final = 32 << 20
 _LEVEL_ONE_BYTES: Final = 64 << 20
 _COMPACTION_BYTES: Final = 128 << 20
 
+# Every fourth flush rewrites level 1, so it must be small where a flush adds little: keys without values, and indexes.
+_SMALL_TABLE_BYTES: Final = 4 << 20
+_SMALL_LEVEL_ONE_BYTES: Final = 1 << 20
+_BLOB_BYTES_MIN: Final = 128
+
+BLOB_OPTIONS: Final = {
+    "enable_blob_files": "true",
+    "target_file_size_base": str(_SMALL_TABLE_BYTES),
+    "max_bytes_for_level_base": str(_SMALL_LEVEL_ONE_BYTES),
+}
+"""What `blob_files` changes in `family_options`, for a database that is open."""
+
 COMPACTION_OFF_OPTION: Final = "disable_auto_compactions"
 """RocksDB's name of what `family_options` turns on, which can be changed while the database is open."""
 
@@ -101,7 +113,7 @@ def block_cache(memory: MemoryBudget) -> Cache:
     return Cache.new_hyper_clock_cache(memory.block_cache_bytes, _BLOCK_BYTES)
 
 
-def family_options(family: Family, memory: MemoryBudget, cache: Cache) -> Options:
+def family_options(family: Family, memory: MemoryBudget, cache: Cache, *, blob_files: bool = False) -> Options:
     """Options of one column family; all share `cache`."""
     options = Options(raw_mode=True)
     is_log = family is Family.LOG
@@ -116,8 +128,12 @@ def family_options(family: Family, memory: MemoryBudget, cache: Cache) -> Option
     options.set_level_zero_stop_writes_trigger(_LEVEL_ZERO_STOP_FILES)
     options.set_soft_pending_compaction_bytes_limit(PENDING_COMPACTION_SLOWDOWN_BYTES)
     options.set_hard_pending_compaction_bytes_limit(4 * PENDING_COMPACTION_SLOWDOWN_BYTES)
-    options.set_target_file_size_base(_TABLE_BYTES)
-    options.set_max_bytes_for_level_base(_LEVEL_ONE_BYTES)
+    holds_entries = is_log and not blob_files
+    options.set_target_file_size_base(_TABLE_BYTES if holds_entries else _SMALL_TABLE_BYTES)
+    options.set_max_bytes_for_level_base(_LEVEL_ONE_BYTES if holds_entries else _SMALL_LEVEL_ONE_BYTES)
+    options.set_enable_blob_files(is_log and blob_files)
+    options.set_min_blob_size(_BLOB_BYTES_MIN)
+    options.set_blob_file_size(memory.log_memtable_bytes * 3 // 2)  # one file for each flush
     options.set_max_compaction_bytes(_COMPACTION_BYTES)
     # Payloads are compressed by clients; rows of the other families compress well and are many.
     options.set_compression_type(DBCompressionType.none() if is_log else DBCompressionType.lz4())

@@ -7,6 +7,8 @@
 Numbers are little-endian. RocksDB itself misses nothing where a file is gone or ends early, nor where zeros follow the
 end of a batch, as in a page that a power cut left as the last sync wrote it: it goes on with the next block. Damage
 within a batch is met by RocksDB, and by nobody here.
+
+Garbage collection bypasses the log, but uses up sequence numbers. The next batch then begins with a put of FOLLOWS_KEY.
 """
 
 from __future__ import annotations
@@ -19,6 +21,11 @@ _BLOCK_BYTES: Final = 32 << 10
 _FRAGMENT: Final = Struct("<IHB")
 _BATCH: Final = Struct("<QI")
 _UNWRITTEN, _WHOLE, _FIRST, _MIDDLE, _LAST = range(5)
+
+FOLLOWS_KEY: Final = b"follows"
+"""In the default column family: the sequence number of the last logged change before this batch, u64 big-endian."""
+_FOLLOWS_PUT: Final = bytes([1, len(FOLLOWS_KEY), *FOLLOWS_KEY, 8])
+_HEADER_BYTES: Final = _BATCH.size + len(_FOLLOWS_PUT) + 8
 
 
 class Gap(NamedTuple):
@@ -75,10 +82,11 @@ def _batches(data: bytes) -> Iterator[tuple[int, int, int]]:
             header = b""
         if header is None:
             continue  # the rest of a batch whose beginning is gone
-        if len(header) < _BATCH.size:
-            header += data[at - length : at][: _BATCH.size - len(header)]
+        if len(header) < _HEADER_BYTES:
+            header += data[at - length : at][: _HEADER_BYTES - len(header)]
         if kind in (_WHOLE, _LAST):
-            if len(header) == _BATCH.size:
-                sequence, count = _BATCH.unpack(header)
-                yield sequence, sequence + count, at
+            if len(header) >= _BATCH.size:
+                sequence, count = _BATCH.unpack_from(header)
+                skips = header.startswith(_FOLLOWS_PUT, _BATCH.size)
+                yield int.from_bytes(header[-8:], "big") + 1 if skips else sequence, sequence + count, at
             header = None

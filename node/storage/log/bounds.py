@@ -67,9 +67,10 @@ def read_prefix(storage: Storage, group_id: int) -> tuple[int, Milestone] | None
     return term, Milestone(*milestone)
 
 
-def put_last(batch: WriteBatch, group_id: int, last: LastRow) -> None:
-    """Write the LAST row, in the batch with the change that it tells."""
-    batch.put(Family.META, meta_key(group_id, MetaRow.LAST), _LAST.pack(last.term, *last.milestone, last.epochs_crc))
+def put_last(batch: WriteBatch, group_id: int, last: tuple[int, Milestone, int]) -> None:
+    """Write the fields of a LastRow, in the batch with the change that it tells."""
+    term, milestone, epochs_crc = last
+    batch.put(Family.META, meta_key(group_id, MetaRow.LAST), _LAST.pack(term, *milestone, epochs_crc))
 
 
 def read_last(storage: Storage, group_id: int) -> LastRow | None:

@@ -26,7 +26,6 @@ from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.storage.kv.interface import Family, WriteBatch
 from quorumlog.node.storage.kv.keys import INDEX_MAX, MetaRow, group_range, log_key, meta_key
 from quorumlog.node.storage.log import bounds, missing, sparse_index
-from quorumlog.node.storage.log.bounds import LastRow
 from quorumlog.node.storage.log.entry import check_entry, decode_header
 from quorumlog.node.storage.log.sparse_index import BYTES_PER_ROW, ENTRIES_PER_ROW, Milestone
 from quorumlog.node.storage.log.tail_cache import TailCache
@@ -90,6 +89,7 @@ class StoredRaftLog(LogView):
         self._begin(batch)
         self._cuts += 1
         batch.delete_range(Family.LOG, log_key(self.group_id, since), log_key(self.group_id, last + 1))
+        batch.deleted_log_bytes += max(0, self._end.size_bytes - end.size_bytes)
         sparse_index.delete_rows(batch, self.group_id, since, last)
         self._rows_stale_from = min(self._rows_stale_from, since)
         self._epochs.truncate(batch, since)
@@ -105,8 +105,8 @@ class StoredRaftLog(LogView):
     def compact(self, batch: WriteBatch, upto: LogIndex) -> None:
         """Drop the entries up to `upto` (inclusive); nothing to do when they are gone. The space is given back later.
 
-        Reads a few entries. `storage.reclaim` over `reclaimable()` gives the space back at once. Raises EntryDamaged,
-        with nothing changed, when entries around `upto` must be repaired first.
+        Reads a few entries. Raises EntryDamaged, with nothing changed, when entries around `upto` must be repaired
+        first.
         """
         first = self._prefix.next_index
         if upto < first:
@@ -132,6 +132,7 @@ class StoredRaftLog(LogView):
         self._cuts += 1
         bounds.put_prefix(batch, self.group_id, term, prefix)
         batch.delete_range(Family.LOG, log_key(self.group_id, first), log_key(self.group_id, upto + 1))
+        batch.deleted_log_bytes += max(0, prefix.size_bytes - self._prefix.size_bytes)
         sparse_index.delete_rows(batch, self.group_id, first, upto)
         self._epochs.compact(batch, prefix.next_index)
         self._tail.drop_before(prefix.next_index)
@@ -155,6 +156,7 @@ class StoredRaftLog(LogView):
         prefix = bounds.milestone_of(snapshot)
         for family in (Family.LOG, Family.INDEX):
             batch.delete_range(family, *group_range(group_id))
+        batch.deleted_log_bytes += self.size_bytes
         bounds.put_prefix(batch, group_id, snapshot.term, prefix)
         self._epochs.begin_at(batch, snapshot.term, snapshot.index, snapshot.next_offset)
         self._rows_stale_from = min(self._rows_stale_from, prefix.next_index)
@@ -207,7 +209,7 @@ class StoredRaftLog(LogView):
         if not self._prefix_stored:
             bounds.put_prefix(batch, self.group_id, self._prefix_term, self._prefix)
             self._prefix_stored = True
-        bounds.put_last(batch, self.group_id, LastRow(self._epochs.last_term, self._end, self._epochs.digest))
+        bounds.put_last(batch, self.group_id, (self._epochs.last_term, self._end, self._epochs.digest))
 
     def _put_missing(self, batch: WriteBatch) -> None:
         left = self._missing & self._damaged

@@ -21,6 +21,7 @@ from quorumlog.node.storage.log.sparse_index import (
     BYTES_PER_ROW,
     ENTRIES_PER_ROW,
     Milestone,
+    first_row,
     first_rows,
     last_row_where,
 )
@@ -32,6 +33,7 @@ SLICE_BYTES: Final = 1 << 20
 SKIPPED_BYTES_MAX: Final = 1 << 20
 """A read that has found records ends after this much of other entries: millions of timers may follow."""
 
+_ESTIMATES_MAX: Final = 3
 _SLICE_ENTRIES_MAX: Final = 256
 _FIRST_SLICE_ENTRIES: Final = 4
 """Before the size of entries is known, a slice of the largest ones must still be bearable."""
@@ -59,13 +61,19 @@ class ReadPlan:
 
 
 def survey(
-    storage: Storage, group_id: int, first: int, last: int, slice_bytes: int = SLICE_BYTES
+    storage: Storage,
+    group_id: int,
+    first: int,
+    last: int,
+    wanted_bytes: int = INDEX_MAX,
+    count: int = _FIRST_SLICE_ENTRIES,
 ) -> Iterator[Found | EntryDamaged]:
     """For each index from `first` to `last`, both inclusive: the entry, checked, or in what way it is damaged.
 
-    Read slice by slice as it is taken. Raises StorageFailed.
+    Read slice by slice as it is taken: `count` entries at first, and little beyond `wanted_bytes`. Raises
+    StorageFailed.
     """
-    count = _FIRST_SLICE_ENTRIES
+    read_bytes = 0
     previous: EntryHeader | None = None
     index = first
     while index <= last:
@@ -96,7 +104,9 @@ def survey(
             previous = header
         index += len(indexes)
         average_bytes = max(1, size_bytes // len(indexes))
-        count = max(1, min(_SLICE_ENTRIES_MAX, slice_bytes // average_bytes))
+        read_bytes += size_bytes
+        slice_bytes = min(SLICE_BYTES, abs(wanted_bytes - read_bytes))  # slices grow again if more is taken
+        count = min(_SLICE_ENTRIES_MAX, slice_bytes // average_bytes + 1)
 
 
 def _next_slice(storage: Storage, group_id: int, first: int, last: int, count: int) -> range:
@@ -139,12 +149,12 @@ def _may_follow(previous: EntryHeader, header: EntryHeader) -> bool:
     return not skipped or header.index > previous.index + 1
 
 
-def walk(storage: Storage, group_id: int, first: int, last: int, slice_bytes: int = SLICE_BYTES) -> Iterator[Found]:
+def walk(storage: Storage, group_id: int, first: int, last: int) -> Iterator[Found]:
     """The entries from `first` to `last`, both inclusive, checked; read slice by slice as they are taken.
 
     Raises EntryDamaged at the first that is; StorageFailed.
     """
-    for item in survey(storage, group_id, first, last, slice_bytes):
+    for item in survey(storage, group_id, first, last):
         if isinstance(item, EntryDamaged):
             raise item
         yield item
@@ -168,7 +178,7 @@ def read_entries(storage: Storage, group_id: int, first: int, last: int, size_by
     """
     entries: list[Entry] = []
     size_bytes = 0
-    for item in survey(storage, group_id, first, last, min(size_bytes_max, SLICE_BYTES)):
+    for item in survey(storage, group_id, first, last, size_bytes_max):
         if isinstance(item, EntryDamaged):
             if entries:
                 break
@@ -195,9 +205,8 @@ def read_records(storage: Storage, plan: ReadPlan) -> list[Entry]:
         return _read_segments(storage, plan)
     entries: list[Entry] = []
     size_bytes = skipped_bytes = 0
-    slice_bytes = min(plan.size_bytes_max, SLICE_BYTES)
     found = walk_from_offset(
-        storage, plan.group_id, plan.first_index, plan.last_index, plan.offset, plan.limit_offset, slice_bytes
+        storage, plan.group_id, plan.first_index, plan.last_index, plan.offset, plan.limit_offset, plan.size_bytes_max
     )
     try:
         for header, entry in found:
@@ -244,14 +253,14 @@ def unpack_segment(segment: Entry) -> Iterator[Found]:
 
 
 def walk_from_offset(
-    storage: Storage, group_id: int, first: int, last: int, offset: int, limit_offset: int, slice_bytes: int
+    storage: Storage, group_id: int, first: int, last: int, offset: int, limit_offset: int, wanted_bytes: int
 ) -> Iterator[Found]:
     """Entries of the log from `first` to `last` (inclusive), beginning a little before the one with `offset`.
 
     Damage before that is passed over. Raises EntryDamaged where damaged entries may hold records from `offset` on and
     below `limit_offset`; StorageFailed.
     """
-    row, items = _survey_from_row(storage, group_id, first, last, offset, slice_bytes)
+    row, items = _survey_from_row(storage, group_id, first, last, offset, wanted_bytes)
     reached = None if row is None else row.next_offset
     hole: EntryDamaged | None = None
     for item in items:
@@ -268,19 +277,44 @@ def walk_from_offset(
 
 
 def _survey_from_row(
-    storage: Storage, group_id: int, first: int, last: int, offset: int, slice_bytes: int
+    storage: Storage, group_id: int, first: int, last: int, offset: int, wanted_bytes: int
 ) -> tuple[Milestone | None, Iterator[Found | EntryDamaged]]:
     """A survey from the last row at or before `offset`, and that row; the whole log where there is none or it
     contradicts the entry at it. The entry has checks of its own, the row has none.
     """
     row = last_row_where(storage, group_id, first, last, lambda row: row.next_offset <= offset)
     if row is not None:
-        items = survey(storage, group_id, row.next_index, last, slice_bytes)
+        if (items := _survey_from_estimate(storage, group_id, row, last, offset, wanted_bytes)) is not None:
+            return row, items
+        items = survey(storage, group_id, row.next_index, last, wanted_bytes)
         for item in items:
             if isinstance(item, EntryDamaged) or item[0].base_offset == row.next_offset:
                 return row, chain((item,), items)
             break
-    return None, survey(storage, group_id, first, last, slice_bytes)
+    return None, survey(storage, group_id, first, last, wanted_bytes)
+
+
+def _survey_from_estimate(
+    storage: Storage, group_id: int, row: Milestone, last: int, offset: int, wanted_bytes: int
+) -> Iterator[Found | EntryDamaged] | None:
+    """A survey from an intact entry at or shortly before `offset`, found by interpolating between `row` and the next.
+
+    That saves reading up to 1 MiB before the first wanted entry. None if a few tries find none.
+    """
+    following = first_row(storage, group_id, row.next_index + 1, last)
+    if following is None or following.next_offset <= offset:
+        return None
+    index, end_offset = following.next_index, following.next_offset
+    for _ in range(_ESTIMATES_MAX):
+        index = row.next_index + (index - row.next_index) * (offset - row.next_offset) // (end_offset - row.next_offset)
+        items = survey(storage, group_id, index, last, wanted_bytes, count=1)
+        item = next(items)
+        if isinstance(item, EntryDamaged):
+            break
+        end_offset = item[0].base_offset
+        if end_offset <= offset:
+            return chain((item,), items)
+    return None
 
 
 def find_offset(storage: Storage, group_id: int, first: int, last: int, offset: int) -> LogIndex | None:
@@ -288,7 +322,7 @@ def find_offset(storage: Storage, group_id: int, first: int, last: int, offset: 
 
     Raises EntryDamaged where a damaged entry may be the one; StorageFailed.
     """
-    for header, entry in walk_from_offset(storage, group_id, first, last, offset, INDEX_MAX, SLICE_BYTES):
+    for header, entry in walk_from_offset(storage, group_id, first, last, offset, INDEX_MAX, 0):
         if header.count and header.next_offset > offset:
             return entry.index
     return None

@@ -43,13 +43,16 @@ class Milestone(NamedTuple):
 
     def after(self, header: EntryHeader, max_timestamp_ms: int, size_bytes: int) -> Milestone:
         """The milestone behind the entry at `next_index`."""
-        return Milestone(
-            self.next_index + 1,
-            header.next_offset,
-            max(self.max_timestamp_ms, max_timestamp_ms),
-            max(self.append_time_ms, header.append_time_ms),
-            self.size_bytes + size_bytes,
+        # Runs for every append, so it calls neither `max` nor the Python-level constructor.
+        index, _, timestamp_ms, append_time_ms, total_bytes = self
+        fields = (
+            index + 1,
+            header.base_offset + header.count,
+            max(max_timestamp_ms, timestamp_ms),
+            max(header.append_time_ms, append_time_ms),
+            total_bytes + size_bytes,
         )
+        return tuple.__new__(Milestone, fields)
 
 
 LOG_BEGINNING: Final = Milestone(

@@ -9,6 +9,7 @@ from typing import Final
 
 from quorumlog.node.storage.datadir.database import DATABASE_NAME, DatabaseFolder, StorageOpener
 from quorumlog.node.storage.datadir.files import DataFolder
+from quorumlog.node.storage.kv.rocks import DATA_SUFFIXES
 from quorumlog.node.storage.startup.verify import QUARANTINE_NAME
 
 SCRATCH_COPIES_NAME: Final = "retrieving"
@@ -28,12 +29,12 @@ class ScratchCopies:
         return sorted(str(path.parent.relative_to(self._data)) for path in databases)
 
     def scratch_copy(self, folder: str) -> DatabaseFolder:
-        """See Quarantine. Tables and logs take no room: RocksDB deletes them, and never changes them."""
+        """See Quarantine. Data files take no room: RocksDB deletes them, and never changes them."""
         files = DataFolder(self._data / SCRATCH_COPIES_NAME / Path(folder).name)
         scratch = DatabaseFolder(files, self._opener)
         scratch.path.mkdir()
         for file in (self._data / folder / DATABASE_NAME).iterdir():
-            if file.suffix in (".sst", ".log"):
+            if file.suffix in DATA_SUFFIXES:
                 os.symlink(file.absolute(), scratch.path / file.name)
             elif file.is_file():
                 shutil.copyfile(file, scratch.path / file.name)

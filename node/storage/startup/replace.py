@@ -36,7 +36,8 @@ def replace_whole(
     """
     copy = database.make_copy()
     try:
-        saved = copy_database(storage, copy, as_whole=True, on_group=on_group)
+        entries = database.with_blob_fallback(storage)
+        saved = copy_database(storage, copy, as_whole=True, entries=entries, on_group=on_group)
         copy_id, sequence = copy.database_id(), copy.sequence_number()
     finally:
         copy.close()

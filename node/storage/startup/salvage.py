@@ -74,6 +74,7 @@ def copy_database(
     target: Storage,
     *,
     as_whole: bool,
+    entries: Storage | None = None,
     known: Iterable[int] = (),
     only: int | None = None,
     on_group: Callable[[int], None] = lambda _: None,
@@ -85,6 +86,7 @@ def copy_database(
         source: what is left; reads of it may fail.
         target: gets everything.
         as_whole: `source` is whole, apart from what cannot be read.
+        entries: has more entries than `source`, but perhaps outdated ones; used where the term table is intact.
         known: ids of all groups that `source` may hold, where META cannot be read through. Others are left behind.
         only: the id of the one group that is wanted.
         on_group: hears of each group before it is read; raises StorageCorrupt for one that is not to be.
@@ -93,7 +95,7 @@ def copy_database(
     StorageFailed.
     """
     groups = _groups_of(source, known, as_whole=as_whole) if only is None else [only]
-    return _Copy(source, target, as_whole=as_whole, on_group=on_group).run(groups)
+    return _Copy(source, entries or source, target, as_whole=as_whole, on_group=on_group).run(groups)
 
 
 def _groups_of(source: Storage, known: Iterable[int], *, as_whole: bool) -> Iterable[int]:
@@ -106,8 +108,11 @@ def _groups_of(source: Storage, known: Iterable[int], *, as_whole: bool) -> Iter
 
 
 class _Copy:
-    def __init__(self, source: Storage, target: Storage, *, as_whole: bool, on_group: Callable[[int], None]) -> None:
+    def __init__(
+        self, source: Storage, entries: Storage, target: Storage, *, as_whole: bool, on_group: Callable[[int], None]
+    ) -> None:
         self._source = source
+        self._entries = entries
         self._target = target
         self._as_whole = as_whole
         self._on_group = on_group
@@ -155,7 +160,7 @@ class _Copy:
             self._copy_first_configuration(group_id, first - 1, snapshot)
         else:
             self._put_initial_configuration(group_id)
-        for item in survey(self._source, group_id, first, last):
+        for item in survey(self._source if log.epochs_rebuilt else self._entries, group_id, first, last):
             if not isinstance(item, EntryDamaged) and belongs(log.epochs, item):
                 self._put(Family.LOG, log_key(group_id, item[1].index), item[1].data)
         return log

@@ -382,12 +382,6 @@ def test_giving_back_space_changes_no_options(folder: Path) -> None:
     storage.close()
 
 
-def test_large_values_stand_in_tables(folder: Path) -> None:
-    """Of blob files every compaction writes a share again, which grows with all that is kept."""
-    filled(folder, 5000)
-    assert sum(table.stat().st_size for table in folder.glob("*.sst")) > 5000 * KEYS
-
-
 def test_errors_of_storage_are_one_family() -> None:
     for error in (StorageBusy, StorageFailed, StorageCorrupt, StorageLocked):
         assert issubclass(error, StorageError)

@@ -221,10 +221,10 @@ def test_the_folder_of_another_cluster_is_refused() -> None:
 
 def test_a_newer_format_is_refused_and_nothing_is_touched() -> None:
     machine = member_machine()
-    text = b'{"format_version": 9, "oldest_version": 9}\n'
+    text = b'{"format_version": 99, "oldest_version": 99}\n'
     machine.files.replace("identity", text + b"crc32c %08x\n" % crc32c(text))
     steps = machine.files.steps
-    with pytest.raises(FormatTooNew, match="format version 9"):
+    with pytest.raises(FormatTooNew, match="format version 99"):
         machine.open()
     assert machine.files.steps == steps
 

@@ -26,8 +26,18 @@ from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem, Simula
 from quorumlog.node.storage.datadir.opened import NodeState, Opened, Severity
 from quorumlog.node.storage.datadir.repair_flags import is_whole, mark_whole
 from quorumlog.node.storage.datadir.votes import VoteRecord, put_hard_state
+from quorumlog.node.storage.kv.blob_files import read_blobs
 from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage
-from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_range, log_key, meta_key, state_key
+from quorumlog.node.storage.kv.keys import (
+    NODE_WIDE,
+    MetaRow,
+    group_of_key,
+    group_range,
+    index_of_log_key,
+    log_key,
+    meta_key,
+    state_key,
+)
 from quorumlog.node.storage.kv.memory import MemoryStorage
 from quorumlog.node.storage.kv.rocks import DAMAGED_NAME, RocksStorage
 from quorumlog.node.storage.log import configurations
@@ -591,6 +601,39 @@ def test_a_database_without_its_manifest_is_salvaged_entirely_and_nothing_of_it_
     again = open_folder(folder)
     check_copy(again.storage, LARGE)
     again.close()
+
+
+@pytest.fixture
+def blob_folder(tmp_path: Path) -> Path:
+    opened = open_folder(tmp_path / "blobs")
+    voters = (Founder(NODE, opened.identity.incarnation),)
+    save_identity(opened.files, opened.identity.founded(Founding(b"c" * 16, voters)))
+    opened.storage.enable_blob_files()
+    fill(opened.storage, opened.repair_id)
+    opened.storage.flush()
+    opened.close()
+    return tmp_path / "blobs"
+
+
+@pytest.mark.parametrize("harm", ["manifest gone", "table gone", "table flipped", "blob cut", "blob gone"])
+def test_entries_in_blob_files_are_salvaged(blob_folder: Path, harm: str) -> None:
+    (blob,) = (blob_folder / DATABASE_NAME).glob("*.blob")
+    table, records = tables(blob_folder)[0], list(read_blobs(blob))
+    lost = {"blob cut": records[-10:], "blob gone": records}.get(harm, [])
+    if harm == "table flipped":
+        flip(table, table.stat().st_size // 3)
+        (blob_folder / DATABASE_NAME / DAMAGED_NAME).write_text("Corruption: block checksum mismatch")
+    elif harm == "blob cut":
+        os.truncate(blob, lost[0].position + 60)
+    else:
+        {"manifest gone": manifest(blob_folder), "table gone": table, "blob gone": blob}[harm].unlink()
+    opened = open_folder(blob_folder)
+    assert opened.state is (NodeState.WHOLE if harm == "table flipped" else NodeState.REPAIR)
+    assert len(records) == 1100
+    for record in records:
+        expected = None if record in lost else entry(group_of_key(record.key), index_of_log_key(record.key)).data
+        assert opened.storage.get(Family.LOG, record.key) == expected
+    opened.close()
 
 
 def write_one_more(opened: Opened) -> None:

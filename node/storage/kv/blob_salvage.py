@@ -1,0 +1,100 @@
+"""Reads log entries straight from the blob files of a damaged database.
+
+RocksDB's repair forgets blob files, and one damaged table holds the references to a great many intact entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property, lru_cache
+from itertools import groupby, islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from quorumlog.node.errors import StorageCorrupt, StorageFailed
+from quorumlog.node.storage.kv.blob_files import Blob, read_blobs
+from quorumlog.node.storage.kv.interface import Family, Storage
+from quorumlog.node.storage.kv.keys import group_of_key, index_of_log_key
+
+_RUN_INDEXES: Final = 4096
+
+
+class _Run(NamedTuple):
+    """Adjacent records of a file whose keys are in one bucket."""
+
+    path: Path
+    position: int
+    records: int
+
+
+class BlobFallback:
+    """A `Storage` whose failed reads of LOG are answered from blob files, with the newest version of the key.
+
+    Args:
+        storage: the damaged database.
+        folder: where its blob files are.
+        tables_lost: also look for keys that it does not have. They may have been deleted.
+    """
+
+    def __init__(self, storage: Storage, folder: Path, *, tables_lost: bool) -> None:
+        self._storage = storage
+        self._folder = folder
+        self._tables_lost = tables_lost
+        self._blobs_in = lru_cache(maxsize=2)(self._read_bucket)
+
+    def get(self, family: Family, key: bytes) -> bytes | None:
+        """See Storage."""
+        try:
+            value = self._storage.get(family, key)
+        except StorageCorrupt:
+            if family is Family.LOG and (value := self._find(key)) is not None:
+                return value
+            raise
+        return self._find(key) if value is None and self._tables_lost and family is Family.LOG else value
+
+    def get_many(self, family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
+        """See Storage."""
+        try:
+            values = self._storage.get_many(family, keys)
+        except StorageCorrupt:
+            values = [None] * len(keys)
+        return [self.get(family, key) if value is None else value for key, value in zip(keys, values, strict=True)]
+
+    def __getattr__(self, name: str) -> object:
+        """All else is the database's."""
+        return getattr(self._storage, name)
+
+    def _find(self, key: bytes) -> bytes | None:
+        try:
+            found = self._blobs_in(_bucket(key)).get(key)
+        except OSError as error:
+            raise StorageFailed(f"reading the blob files in {self._folder} failed: {error}") from error
+        if found is None:
+            return None
+        path, blob = found
+        try:
+            return blob.read_value(path)
+        except OSError as error:
+            raise StorageCorrupt(f"{path} cannot be read: {error}") from error
+
+    def _read_bucket(self, bucket: tuple[int, int]) -> dict[bytes, tuple[Path, Blob]]:
+        return {
+            blob.key: (run.path, blob)
+            for run in self._runs.get(bucket, ())
+            for blob in islice(read_blobs(run.path, run.position, read_bytes=16 << 10), run.records)
+        }
+
+    @cached_property
+    def _runs(self) -> dict[tuple[int, int], list[_Run]]:
+        """Oldest first. An index of single keys would not fit in memory."""
+        runs: dict[tuple[int, int], list[_Run]] = {}
+        paths = (path for path in self._folder.glob("*.blob") if path.stem.isdecimal() and path.is_file())
+        for path in sorted(paths, key=lambda path: int(path.stem)):
+            for bucket, blobs in groupby(read_blobs(path), lambda blob: _bucket(blob.key)):
+                positions = [blob.position for blob in blobs]
+                runs.setdefault(bucket, []).append(_Run(path, positions[0], len(positions)))
+        return runs
+
+
+def _bucket(key: bytes) -> tuple[int, int]:
+    return group_of_key(key), index_of_log_key(key) // _RUN_INDEXES
