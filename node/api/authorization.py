@@ -126,14 +126,19 @@ class Authorizer:
         if not self.enabled or context.login == RECOVERY_LOGIN:
             return True
         needs, resource_type, _ = RULES.get(operation, ADMINISTRATOR)
-        # The topic that stores an AMQP queue has that queue's permissions.
-        if resource_type == "topic" and (queue := self._broker.catalogue.amqp.replicated.get(name)) is not None:
-            name = amqp_resource(queue.vhost, queue.name)
-        return self.state.policy.allows(context.principal or "", needs, resource_type, name)
+        return self.state.policy.allows(
+            context.principal or "", needs, resource_type, self._acl_name(resource_type, name)
+        )
+
+    def _acl_name(self, resource_type: str, name: str) -> str:
+        """The topic that stores an AMQP queue has that queue's permissions."""
+        queue = self._broker.catalogue.amqp.replicated.get(name) if resource_type == "topic" else None
+        return name if queue is None else amqp_resource(queue.vhost, queue.name)
 
     def denial(self, context: RequestContext, operation: str, name: str, shown: str = "") -> pb.Error:
         """Log a refusal, and return its error. `shown` replaces a name that the caller may not see."""
-        (needs, kind, _), name = RULES.get(operation, ADMINISTRATOR), name[:_SHOWN_CHARACTERS]
+        needs, kind, _ = RULES.get(operation, ADMINISTRATOR)
+        name = self._acl_name(kind, name)[:_SHOWN_CHARACTERS]
         self.audit.refusal(context, "denied", operation=operation, resource=f"{kind}:{name}", needs=needs)
         resource, value = ("the cluster", "") if kind == "cluster" else (f"{kind} {shown or repr(name)}", " NAME")
         error = make_error(

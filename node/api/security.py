@@ -76,7 +76,7 @@ class SecurityApi:
         def on_outcome(broker: Broker, change: ChangeSecurity, outcome: Outcome) -> None:
             if not isinstance(outcome, pb.Error):
                 self._audit(context, "security_changed", change)
-                broker.cluster.catch_up(lambda _: reply(pb.AlterSecurityResponse(changed=True)))
+                _make_durable(broker, lambda _: reply(pb.AlterSecurityResponse(changed=True)))
             elif outcome.code == pb.INVALID_REQUEST:  # another change came first
                 self.api.when_current(context, "change_password", attempt, fail)
             else:
@@ -94,3 +94,13 @@ class SecurityApi:
         }
         changed = {key: value for key, value in details.items() if value}
         self.api.access.audit.record(context, event, enabled=change.put.enabled, **changed)
+
+
+def _make_durable(broker: Broker, done: Reply[bool]) -> None:
+    """Append a command without effect, then catch up.
+
+    A replica stores its commit index only along with an entry. After a crash it would otherwise serve without the
+    last change, which may be the one that turned permissions on, until `__cluster` has a leader again.
+    """
+    command = ClusterCommand(change_security=ChangeSecurity())
+    broker.cluster.submit(command, TIMEOUT_SECONDS, lambda _: broker.cluster.catch_up(done))

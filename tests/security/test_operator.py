@@ -66,10 +66,13 @@ def test_from_the_first_administrator_to_recovery(cluster, capsys):
     run("topic delete other")
 
     # Neither a node that restarts without a quorum, nor one that has lost its data, forgets the permissions.
-    first, second, third = cluster.nodes
-    run("acl remove ann --role reader --topic ord* -b " + first.client_address, "admin")
+    run("acl remove ann --role reader --topic ord*", "admin")
     with quorumlog.connect(user="admin", password="secret of admin") as client:
-        client.cluster.status()
+        # Only a majority is certain to have synced the change.
+        nodes = client.cluster.status().nodes
+        peers = [peer for node in nodes for one in node.replicas if one.topic == "__cluster" for peer in one.peers]
+    first = cluster.node(max(peers, key=lambda peer: peer.match_index).node_id)
+    second, third = (node for node in cluster.nodes if node is not first)
     for node in cluster.nodes:
         node.kill()
     first.config.write_text(first.config.read_text() + 'recovery_password_file = "../rescue"\n')
