@@ -293,6 +293,8 @@ class ClusterCommand(_message.Message):
     INHERIT_REPLICA_FIELD_NUMBER: _builtins.int
     RAISE_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     ADD_PARTITIONS_FIELD_NUMBER: _builtins.int
+    RESERVE_IDS_FIELD_NUMBER: _builtins.int
+    FINISH_RESTORE_FIELD_NUMBER: _builtins.int
     ALTER_QUOTAS_FIELD_NUMBER: _builtins.int
     CHANGE_QUEUES_FIELD_NUMBER: _builtins.int
     CHANGE_AMQP_FIELD_NUMBER: _builtins.int
@@ -330,6 +332,10 @@ class ClusterCommand(_message.Message):
     @_builtins.property
     def add_partitions(self) -> Global___AddPartitions: ...
     @_builtins.property
+    def reserve_ids(self) -> Global___ReserveIds: ...
+    @_builtins.property
+    def finish_restore(self) -> Global___FinishRestore: ...
+    @_builtins.property
     def alter_quotas(self) -> _client_pb2.QuotaSettings: ...
     @_builtins.property
     def change_queues(self) -> Global___ChangeQueues: ...
@@ -356,16 +362,18 @@ class ClusterCommand(_message.Message):
         inherit_replica: Global___InheritReplica | None = ...,
         raise_feature_level: Global___RaiseFeatureLevel | None = ...,
         add_partitions: Global___AddPartitions | None = ...,
+        reserve_ids: Global___ReserveIds | None = ...,
+        finish_restore: Global___FinishRestore | None = ...,
         alter_quotas: _client_pb2.QuotaSettings | None = ...,
         change_queues: Global___ChangeQueues | None = ...,
         change_amqp: Global___ChangeAmqp | None = ...,
         change_security: Global___ChangeSecurity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "finish_restore", b"finish_restore", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "reserve_ids", b"reserve_ids", "skip_ids", b"skip_ids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "skip_ids", b"skip_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_partitions", b"add_partitions", "admit_node", b"admit_node", "allocate_producer_ids", b"allocate_producer_ids", "alter_quotas", b"alter_quotas", "alter_topic", b"alter_topic", "change_amqp", b"change_amqp", "change_placement", b"change_placement", "change_queues", b"change_queues", "change_security", b"change_security", "change_voters", b"change_voters", "command", b"command", "create_topic", b"create_topic", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "finish_restore", b"finish_restore", "found_cluster", b"found_cluster", "inherit_replica", b"inherit_replica", "raise_feature_level", b"raise_feature_level", "register_node", b"register_node", "remove_node", b"remove_node", "report_placement", b"report_placement", "reserve_ids", b"reserve_ids", "skip_ids", b"skip_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "alter_quotas", "change_queues", "change_amqp", "change_security"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["found_cluster", "register_node", "create_topic", "alter_topic", "delete_topic", "allocate_producer_ids", "admit_node", "remove_node", "drain_node", "change_placement", "report_placement", "change_voters", "skip_ids", "inherit_replica", "raise_feature_level", "add_partitions", "reserve_ids", "finish_restore", "alter_quotas", "change_queues", "change_amqp", "change_security"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -513,12 +521,15 @@ class CreateTopic(_message.Message):
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
     CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    RESTORING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.bytes
     """drawn by the leader"""
     catalogue_version: _builtins.int
     """the version the leader decided on; another one is refused"""
     created_at_ms: _builtins.int
+    restoring: _builtins.bytes
+    """as in TopicState"""
     @_builtins.property
     def configs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -534,10 +545,11 @@ class CreateTopic(_message.Message):
         placements: _abc.Iterable[Global___Placement] | None = ...,
         catalogue_version: _builtins.int = ...,
         created_at_ms: _builtins.int = ...,
+        restoring: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "configs", b"configs", "created_at_ms", b"created_at_ms", "name", b"name", "placements", b"placements", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "configs", b"configs", "created_at_ms", b"created_at_ms", "name", b"name", "placements", b"placements", "restoring", b"restoring", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1087,10 +1099,13 @@ class TopicState(_message.Message):
     PARTITIONS_FIELD_NUMBER: _builtins.int
     INTERNAL_FIELD_NUMBER: _builtins.int
     CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    RESTORING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.bytes
     internal: _builtins.bool
     created_at_ms: _builtins.int
+    restoring: _builtins.bytes
+    """the id of the backup that it is being restored from"""
     @_builtins.property
     def configs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -1104,10 +1119,11 @@ class TopicState(_message.Message):
         partitions: _abc.Iterable[Global___PartitionState] | None = ...,
         internal: _builtins.bool = ...,
         created_at_ms: _builtins.int = ...,
+        restoring: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "created_at_ms", b"created_at_ms", "internal", b"internal", "name", b"name", "partitions", b"partitions", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "created_at_ms", b"created_at_ms", "internal", b"internal", "name", b"name", "partitions", b"partitions", "restoring", b"restoring", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2091,24 +2107,28 @@ class ControlRecord(_message.Message):
     LOG_START_FIELD_NUMBER: _builtins.int
     RECOVERED_FIELD_NUMBER: _builtins.int
     COMPACTED_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def log_start(self) -> Global___LogStart: ...
     @_builtins.property
     def recovered(self) -> Global___Recovered: ...
     @_builtins.property
     def compacted(self) -> Global___Compacted: ...
+    @_builtins.property
+    def restore(self) -> Global___RestoreControl: ...
     def __init__(
         self,
         *,
         log_start: Global___LogStart | None = ...,
         recovered: Global___Recovered | None = ...,
         compacted: Global___Compacted | None = ...,
+        restore: Global___RestoreControl | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "log_start", b"log_start", "recovered", b"recovered"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "log_start", b"log_start", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "log_start", b"log_start", "recovered", b"recovered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "control", b"control", "log_start", b"log_start", "recovered", b"recovered", "restore", b"restore"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted"]  # noqa: Y015
+    _WhichOneofReturnType_control: _TypeAlias = _typing.Literal["log_start", "recovered", "compacted", "restore"]  # noqa: Y015
     _WhichOneofArgType_control: _TypeAlias = _typing.Literal["control", b"control"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_control) -> _WhichOneofReturnType_control | None: ...
 
@@ -2334,6 +2354,7 @@ class PartitionSnapshot(_message.Message):
     COMPACTION_FIELD_NUMBER: _builtins.int
     FORGOTTEN_PRODUCER_ID_MAX_FIELD_NUMBER: _builtins.int
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     log_start_offset: _builtins.int
     last_append_time_ms: _builtins.int
@@ -2353,6 +2374,8 @@ class PartitionSnapshot(_message.Message):
     def compaction(self) -> Global___CompactionSnapshot: ...
     @_builtins.property
     def transactions(self) -> Global___PartitionTransactions: ...
+    @_builtins.property
+    def restored(self) -> Global___RestoreProgress: ...
     def __init__(
         self,
         *,
@@ -2366,10 +2389,11 @@ class PartitionSnapshot(_message.Message):
         compaction: Global___CompactionSnapshot | None = ...,
         forgotten_producer_id_max: _builtins.int | None = ...,
         transactions: Global___PartitionTransactions | None = ...,
+        restored: Global___RestoreProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "queues", b"queues", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
     _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015
@@ -3513,3 +3537,120 @@ class PartitionTransactions(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PartitionTransactions: _TypeAlias = PartitionTransactions  # noqa: Y015
+
+@_typing.final
+class ReserveIds(_message.Message):
+    """---------------------------------------------------------------------------------------------------------------------------
+    Restoring a backup; from feature level 7
+
+    A command of __cluster. It raises counters past the ids that the old cluster gave out.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NEXT_PRODUCER_ID_FIELD_NUMBER: _builtins.int
+    CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
+    next_producer_id: _builtins.int
+    catalogue_version: _builtins.int
+    """queue ids are taken from it"""
+    def __init__(
+        self,
+        *,
+        next_producer_id: _builtins.int = ...,
+        catalogue_version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "next_producer_id", b"next_producer_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReserveIds: _TypeAlias = ReserveIds  # noqa: Y015
+
+@_typing.final
+class FinishRestore(_message.Message):
+    """A command of __cluster. It opens the restored topics together with the settings that may lock the restore's caller out."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
+    QUOTAS_FIELD_NUMBER: _builtins.int
+    backup_id: _builtins.bytes
+    @_builtins.property
+    def quotas(self) -> _client_pb2.QuotaSettings: ...
+    def __init__(
+        self,
+        *,
+        backup_id: _builtins.bytes = ...,
+        quotas: _client_pb2.QuotaSettings | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["quotas", b"quotas"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "quotas", b"quotas"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishRestore: _TypeAlias = FinishRestore  # noqa: Y015
+
+@_typing.final
+class RestoreControl(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BEGIN_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    FINISH_FIELD_NUMBER: _builtins.int
+    begin: _builtins.bool
+    @_builtins.property
+    def state(self) -> Global___PartitionSnapshot:
+        """its log start, queues, compaction and transactions replace the partition's"""
+
+    @_builtins.property
+    def finish(self) -> Global___TimersSnapshot:
+        """without pending timers; the old cluster's producers are forgotten"""
+
+    def __init__(
+        self,
+        *,
+        begin: _builtins.bool = ...,
+        state: Global___PartitionSnapshot | None = ...,
+        finish: Global___TimersSnapshot | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "finish", b"finish", "state", b"state", "step", b"step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "finish", b"finish", "state", b"state", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["begin", "state", "finish"]  # noqa: Y015
+    _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
+
+Global___RestoreControl: _TypeAlias = RestoreControl  # noqa: Y015
+
+@_typing.final
+class RestoreProgress(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IMPORTED_FIELD_NUMBER: _builtins.int
+    SEGMENT_INDEXES_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    imported: _builtins.int
+    """entries"""
+    end_offset: _builtins.int
+    """set once it has finished"""
+    @_builtins.property
+    def segment_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        imported: _builtins.int = ...,
+        segment_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        end_offset: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_end_offset", b"_end_offset", "end_offset", b"end_offset"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_end_offset", b"_end_offset", "end_offset", b"end_offset", "imported", b"imported", "segment_indexes", b"segment_indexes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__end_offset: _TypeAlias = _typing.Literal["end_offset"]  # noqa: Y015
+    _WhichOneofArgType__end_offset: _TypeAlias = _typing.Literal["_end_offset", b"_end_offset"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end_offset) -> _WhichOneofReturnType__end_offset | None: ...
+
+Global___RestoreProgress: _TypeAlias = RestoreProgress  # noqa: Y015

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from quorumlog.cli.amqp import amqp
 from quorumlog.cli.arguments import utf8
+from quorumlog.cli.backup import backup
 from quorumlog.cli.bench.command import bench
 from quorumlog.cli.bridge import bridge
 from quorumlog.cli.cluster import cluster
@@ -50,6 +51,7 @@ VERBS = {
         limit,
         bridge,
         cluster,
+        backup,
         bench,
         doctor,
         completion,

@@ -30,6 +30,7 @@ from quorumlog.node.broker.core.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.broker.core.ticker import Ticker
 from quorumlog.node.broker.handlers.admin import AdminHandler
+from quorumlog.node.broker.handlers.backup import BackupHandler
 from quorumlog.node.broker.handlers.batch_limits import OPEN_LIMITS, produce_limits
 from quorumlog.node.broker.handlers.delete_records import DeleteRecordsHandler
 from quorumlog.node.broker.handlers.fetch import FetchHandler
@@ -44,6 +45,7 @@ from quorumlog.node.broker.handlers.produce import ProduceHandler
 from quorumlog.node.broker.handlers.queue_admin import QueueAdminHandler
 from quorumlog.node.broker.handlers.queues import QueuesHandler
 from quorumlog.node.broker.handlers.redrive import RedriveHandler
+from quorumlog.node.broker.handlers.restore import RestoreHandler
 from quorumlog.node.broker.handlers.scheduling import SchedulingHandler
 from quorumlog.node.broker.handlers.status import StatusHandler
 from quorumlog.node.broker.handlers.subscribe import SubscribeHandler
@@ -281,6 +283,8 @@ class Components(ReplicaHooks, ABC):
         self.scheduling = SchedulingHandler(
             RunnerHost(self.router, self._clients_reads, self.clock, self.timers, self.admin.full)
         )
+        self.backup = BackupHandler(self.router, self._clients_reads, self.clock, self.cluster.catch_up)
+        self.restore = RestoreHandler(self.router, self.cluster, self.admin, self.scheduling)
         self.producing = ProduceHandler(
             scheduling=self.scheduling,
             router=self.router,
@@ -418,6 +422,7 @@ class Components(ReplicaHooks, ABC):
             catch_up=self.cluster.catch_up,
             check_seconds=self.config.retention_check_seconds,
             move_timers=self.scheduling.release_log,
+            clamp_for_backup=self.backup.clamp,
             compactor=self.compactor,
         )
 

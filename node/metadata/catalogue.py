@@ -65,6 +65,8 @@ class Catalogue(CatalogueState):
             ),
             "inherit_replica": lambda index, command: membership.inherit_replica(self, index, command.inherit_replica),
             "change_voters": lambda _, command: membership.change_voters(self, command.change_voters),
+            "reserve_ids": lambda _, command: self._reserve_ids(command.reserve_ids),
+            "finish_restore": lambda _, command: self._finish_restore(command.finish_restore),
             "add_partitions": lambda index, command: self._add_partitions(index, command.add_partitions),
             "raise_feature_level": lambda _, command: self._raise_feature_level(command.raise_feature_level),
             "change_queues": lambda index, command: self._change_queues(index, command.change_queues),
@@ -148,7 +150,7 @@ class Catalogue(CatalogueState):
         topic = Topic(
             command.name, command.topic_id, sorted_configs(command.configs), (), internal, command.created_at_ms
         )
-        topic = self._allot(index, topic, command.placements)
+        topic = self._allot(index, replace(topic, restoring=command.restoring), command.placements)
         return CatalogueChange(created=hosted_groups(topic), topic=topic)
 
     def _alter_topic(self, command: internal_pb2.AlterTopic) -> Result:
@@ -239,6 +241,19 @@ class Catalogue(CatalogueState):
         if command.doubt_placements:
             membership.doubt_placements(self)
         return CatalogueChange(recovered=True)
+
+    def _reserve_ids(self, command: internal_pb2.ReserveIds) -> Result:
+        self.next_producer_id = max(self.next_producer_id, command.next_producer_id)
+        self.catalogue_version = max(self.catalogue_version, command.catalogue_version)
+        return CatalogueChange()
+
+    def _finish_restore(self, command: internal_pb2.FinishRestore) -> Result:
+        self.quotas.apply(command.quotas)
+        for topic in list(self.topics.values()):
+            if topic.restoring == command.backup_id:
+                self.set_topic(replace(topic, restoring=b""))
+        self.catalogue_version += 1
+        return CatalogueChange()
 
     def _allocate_producer_ids(self, command: internal_pb2.AllocateProducerIds) -> Result:
         if (stranger := self.refuse_stranger(command.node_id, command.incarnation)) is not None:

@@ -100,6 +100,11 @@ class CatalogueState:
         name = self._names_by_id.get(topic_id)
         return self.topics[name] if name is not None else None
 
+    def is_restoring(self, topic_id: bytes) -> bool:
+        """Whether a topic is being restored from a backup."""
+        topic = self.topic_by_id(topic_id)
+        return topic is not None and bool(topic.restoring)
+
     def queues_of(self, topic_id: bytes) -> tuple[pb.Queue, ...]:
         """Return the queues that read a topic."""
         return self._queues_by_topic.get(topic_id, ())

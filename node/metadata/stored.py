@@ -32,6 +32,7 @@ def stored_topic(topic: Topic) -> internal_pb2.TopicState:
         ],
         internal=topic.internal,
         created_at_ms=topic.created_at_ms,
+        restoring=topic.restoring,
     )
 
 
@@ -59,6 +60,7 @@ def loaded_topic(state: internal_pb2.TopicState) -> Topic:
         ),
         internal=state.internal,
         created_at_ms=state.created_at_ms,
+        restoring=state.restoring,
     )
 
 

@@ -137,6 +137,8 @@ class Topic:
     partitions: tuple[Partition, ...]
     internal: bool
     created_at_ms: int
+    restoring: bytes = b""
+    """The id of the backup that it is being restored from. Until that ends, nothing else reads or writes it."""
 
 
 @dataclass(frozen=True, slots=True)

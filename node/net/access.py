@@ -45,6 +45,7 @@ RULES: Final = {
     **_rules(Role.CLIENT, "quorumlog.v1.Security", "WhoAmI DescribeSecurity AlterSecurity"),
     **_rules(Role.CLIENT, "grpc.health.v1.Health", "Check List Watch"),
     **_rules(Role.CLIENT, "grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo"),
+    **_rules(Role.CLIENT, "quorumlog.backup.v1.Backup", "ExportCluster Checkpoint ExportLog ImportCluster ImportLog"),
     **_rules(Role.NODE, "quorumlog.peer.v1.Peer", "Stream Identify Found"),
 }
 

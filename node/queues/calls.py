@@ -90,7 +90,9 @@ def settle(dispatcher: Dispatcher, settlements: Sequence[pb.Settlement], reply: 
 def _reopen(dispatcher: Dispatcher, lease: pb.Lease) -> bool:
     """The lease's epoch is that of the record, which proves that the offset was not reused."""
     log, offset = dispatcher.log, lease.offset
-    if not log.start <= offset < log.end or log.read(offset)[0].leader_epoch != lease.leader_epoch:
+    if not log.start <= offset < log.end:
+        return False
+    if offset >= log.restored_end and log.read(offset)[0].leader_epoch != lease.leader_epoch:
         return False
     if (message := dispatcher.backlogs.message_at(offset)) is None:
         return False

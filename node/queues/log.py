@@ -33,6 +33,10 @@ class QueueLog(Protocol):
         """The offset after the last record that may be delivered: the last stable offset."""
 
     @property
+    def restored_end(self) -> int:
+        """The records below this offset come from a backup, and have new leader epochs."""
+
+    @property
     def delayed(self) -> int:
         """The number of records that will be appended when they are due."""
 
@@ -61,7 +65,7 @@ class MemoryLog:
         self.term = 1
         self.problem = ""
         self.writable = True
-        self.start = self.end = self.delayed = 0
+        self.start = self.end = self.restored_end = self.delayed = 0
         self._records: dict[int, tuple[pb.Record, int]] = {}
 
     def append(self, record: pb.Record, now_ms: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import copy
 from typing import NamedTuple
 
 from quorumlog.node.compaction.state import CompactionState
@@ -58,6 +59,7 @@ class PartitionMachine:
         self.timers = PartitionTimers()
         self.compaction = CompactionState()
         self.transactions = PartitionTransactions()
+        self.restored: internal_pb2.RestoreProgress | None = None
         self._producers = Producers()
         self._forgotten_id_max: int | None = None
         """The highest expired producer id. Tracked from the first Kafka batch on, so never at feature level 1."""
@@ -72,6 +74,8 @@ class PartitionMachine:
         result: object = None
         before_ms = self.producer_time_ms
         self._pass_time(header.append_time_ms)
+        if self.restored is not None and not self.restored.HasField("end_offset"):
+            _count_imported(self.restored, header)
         if self.timers.firing is not None:
             self.timers.finish_firing(header)
         if header.kind is EntryKind.RECORDS:
@@ -134,6 +138,8 @@ class PartitionMachine:
         return self.timers.apply(header, command.timers)
 
     def _apply_control(self, control: internal_pb2.ControlRecord) -> Trimmed | None:
+        if control.HasField("restore"):
+            self._apply_restore(control.restore)
         compacted = control.compacted
         if control.HasField("compacted") and self.queues.clamp(compacted.offset) == compacted.offset:
             self.compaction.apply(compacted, self.last_append_time_ms)
@@ -144,6 +150,24 @@ class PartitionMachine:
         allowed = self.queues.clamp(min(trim.log_start_offset, self.last_stable_offset))
         self._advance_start(allowed)
         return Trimmed(self.log_start_offset, self.timers.clamp(self.compaction.clamp(trim.upto_index)))
+
+    def _apply_restore(self, step: internal_pb2.RestoreControl) -> None:
+        if step.begin:
+            self.restored = internal_pb2.RestoreProgress(imported=1)
+        elif step.HasField("state"):
+            compaction = step.state.compaction
+            compaction.copies.clear()  # they describe the old log
+            if (imported := self.compaction.stored()) is not None:
+                compaction.copies.update(imported.copies)
+            self.compaction = CompactionState(compaction)
+            self.queues = PartitionQueues(step.state.queues)
+            self.transactions = PartitionTransactions(step.state.transactions)
+            self._advance_start(step.state.log_start_offset)
+        else:
+            self.restored = internal_pb2.RestoreProgress(end_offset=self.next_offset)
+            self.timers.restore_history(step.finish)
+            self.transactions.forget_producers()
+            self._producers = Producers()
 
     def _advance_start(self, offset: int) -> None:
         self.log_start_offset = max(self.log_start_offset, offset)
@@ -211,6 +235,7 @@ class PartitionMachine:
             timers=self.timers.stored(),
             compaction=self.compaction.stored(),
             transactions=self.transactions.stored(),
+            restored=self.restored,
         )
         return snapshot.SerializeToString(deterministic=True)
 
@@ -226,10 +251,18 @@ class PartitionMachine:
         self.producer_time_ms = state.producer_time_ms or state.last_append_time_ms
         self._overlay = {}
         self._producers = Producers(state.producers)
+        self.restored = copy(state.restored) if state.HasField("restored") else None
         self.queues = PartitionQueues(state.queues)
         self.timers = PartitionTimers(state.timers)
         self.compaction = CompactionState(state.compaction)
         self.transactions = PartitionTransactions(state.transactions)
+
+
+def _count_imported(progress: internal_pb2.RestoreProgress, header: EntryHeader) -> None:
+    if header.kind not in (EntryKind.NOOP, EntryKind.CONFIGURATION):
+        progress.imported += 1
+    if header.kind is EntryKind.SEGMENT:
+        progress.segment_indexes.append(header.index)
 
 
 def _as_batch(header: EntryHeader, store: internal_pb2.StoreTimers) -> tuple[EntryHeader, BatchHeader]:

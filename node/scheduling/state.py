@@ -86,6 +86,11 @@ class PartitionTimers:
             else:
                 self._remove(timer_id)
 
+    def restore_history(self, saved: internal_pb2.TimersSnapshot) -> None:
+        """Take from a backup what became of the timers that are no longer pending."""
+        self.next_id = max(self.next_id, saved.next_id)
+        self._cancelled, self._forgotten_id = dict.fromkeys(saved.cancelled), saved.forgotten_id
+
     def _store(self, header: EntryHeader, store: internal_pb2.StoreTimers) -> None:
         sizes = [len(record) for record in store.records]
         overhead = (header.payload_length - sum(sizes)) // len(sizes)

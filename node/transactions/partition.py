@@ -96,6 +96,11 @@ class PartitionTransactions:
             for producer_id, bounds in self.aborted.bounds.items()
         )
 
+    def forget_producers(self) -> None:
+        """After a restore, their ids may be given out again. A row for id 0, which no producer has, keeps `used`."""
+        if self.used:
+            self.participant = Participant([internal_pb2.ParticipantTransaction()])
+
     def refusal(self, batch: BatchHeader) -> pb.Error | None:
         """Why the leader must not append a batch that is transactional, or whose producer has an open transaction."""
         if not batch.flags & TRANSACTIONAL:

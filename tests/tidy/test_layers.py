@@ -11,12 +11,12 @@ from tests.tidy.test_code import SOURCES, Source
 LAYERS = {
     "node": "errors clock timers state_machine < config < tls < storage < security transactions"
     " < amqp metadata groups queues scheduling"
-    " < compaction < replica < coordination < broker < api < net < peer < listeners < telemetry < bootstrap < runtime"
-    " < server"
+    " < compaction < replica < backup coordination < broker < api < net < peer < listeners < telemetry < bootstrap"
+    " < runtime < server"
     " < dev dev_ports commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < cleanup < health < handlers < amqp < components < broker",
-    "client": "errors records descriptions < util < waiting futures codecs < core < aio < sync < testing < cli"
+    "client": "errors records descriptions < util < waiting futures codecs < core < aio < backup sync < testing < cli"
     " < demo __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"
     " < sim < outages",

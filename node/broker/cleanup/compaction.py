@@ -145,7 +145,7 @@ class Compactor:
 
     def _config_of(self, replica: Replica) -> CompactionConfig | None:
         topic = self._catalogue.topic_by_id(replica.descriptor.topic_id)
-        return None if topic is None else compaction_config(topic.configs)
+        return None if topic is None or topic.restoring else compaction_config(topic.configs)
 
     def _obstacle(self, replica: Replica) -> str:
         """Why no pass can run now; empty if one can."""

@@ -68,8 +68,10 @@ class Retention:
         check_seconds: float,
         move_timers: Callable[[Replica, int], None],
         compactor: Compactor,
+        clamp_for_backup: Callable[[int, int], int],
     ) -> None:
         self._compactor = compactor
+        self._clamp_for_backup = clamp_for_backup
         self._snapshots = snapshots
         self._multi = multi
         self._liveness = liveness
@@ -135,7 +137,7 @@ class Retention:
             return False
         group = self._catalogue.group(replica.group_id)
         topic = self._catalogue.topic(group.topic) if group is not None else None
-        if topic is None:
+        if topic is None or topic.restoring:
             return False
         config, compaction = effective(topic.configs), replica.partition.compaction
         upto = min(self._expired_upto(replica, config), replica.applied)
@@ -156,6 +158,7 @@ class Retention:
             first_readable = replica.log.locate(max(start, compaction.offset))
             upto = replica.applied if first_readable is None else min(first_readable - 1, replica.applied)
         upto = self._compactor.clamp(replica, compaction.clamp(upto))
+        upto = self._clamp_for_backup(replica.group_id, upto)
         self._note_held(replica, slowest, match_index, upto)
         droppable = replica.partition.timers.clamp(min(match_index, upto))
         cut = replica.snapshots.last_at_or_below(min(match_index, upto)) or 0

@@ -99,8 +99,16 @@ class Router:
                 client_pb2.UNKNOWN_PARTITION,
                 f"topic {topic.name!r} has partitions 0 to {len(topic.partitions) - 1}, not {partition}",
             )
+        if topic.restoring:
+            hint = "wait for quorumlog backup restore; if it was interrupted, run it again"
+            return make_error(client_pb2.NOT_YET_AVAILABLE, f"topic {topic.name!r} is being restored", hint=hint)
         state = topic.partitions[partition]
         return Found(topic, state, self._multi.replicas.get(state.group_id))
+
+    def find_group(self, group_id: int) -> Found | None:
+        """The partition that is this Raft group, even while it is being restored."""
+        place = self.catalogue.partition_of(group_id)
+        return None if place is None else Found(*place, self._multi.replicas.get(group_id))
 
     def who_does(self, leader: client_pb2.Leader) -> str:
         """In words, behind "this node does not". It is the leader itself while it takes over or hands over."""

@@ -109,6 +109,12 @@ class ReplicaQueueLog:
         return self.replica.log_start_offset
 
     @property
+    def restored_end(self) -> int:
+        """See QueueLog."""
+        partition = self.replica.partition
+        return partition.restored.end_offset if partition and partition.restored else 0
+
+    @property
     def end(self) -> int:
         """See QueueLog."""
         return self.replica.last_stable_offset

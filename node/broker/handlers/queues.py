@@ -107,7 +107,7 @@ class QueuesHandler:
             for dispatcher in led.dispatchers.values():
                 dispatcher.close(self._ended(dispatcher.queue, led.log.replica))
             led = None
-        if replica is None or not replica.leads:
+        if replica is None or not replica.leads or self._catalogue.is_restoring(replica.descriptor.topic_id):
             return
         again = partial(self._review_soon, group_id)
         if not replica.ready_to_decide:

@@ -145,6 +145,9 @@ class TimerRunner:
         table, clock = self.state.table, self._host.clock
         if self._working or not self.leads or not table:
             return
+        if self._host.router.catalogue.is_restoring(self.replica.descriptor.topic_id):
+            self._wake(SLEEP_SECONDS_MAX)
+            return
         now_ms, excluded = clock.earlier_wall_ms(), self._excluded()
         wait_ms = table.minimum(DUE) - now_ms
         # One machine's clock may be far ahead.

@@ -53,8 +53,9 @@ class Participants:
 
     def open_transactions(self) -> Iterator[tuple[Target, ParticipantTransaction]]:
         """Those of all participants that are led here."""
+        restoring = self._router.catalogue.is_restoring
         for replica in self._multi.replicas.values():
-            if replica.partition is not None and replica.leads:
+            if replica.partition is not None and replica.leads and not restoring(replica.descriptor.topic_id):
                 for one in replica.partition.transactions.participant.open.values():
                     yield Target(replica.descriptor.topic_id, replica.descriptor.partition), one
         for group in self._groups.led_groups():

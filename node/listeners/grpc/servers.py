@@ -16,6 +16,7 @@ from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, NodeConfig, split_address
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.listeners.grpc.admin_service import AdminHost, AdminService
+from quorumlog.node.listeners.grpc.backup_service import BackupService
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
@@ -34,6 +35,7 @@ from quorumlog.node.net.options import server_limits
 from quorumlog.node.net.throttle import Throttle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.service import PeerHost, PeerService
+from quorumlog.proto.backup_pb2_grpc import add_BackupServicer_to_server
 from quorumlog.proto.client_pb2_grpc import (
     add_AdminServicer_to_server,
     add_GroupsServicer_to_server,
@@ -86,6 +88,7 @@ class Servers:
         )
         server = self._server(meter, meter.size_bytes_max, self._api.observer)
         add_LogServicer_to_server(LogService(self._api), server)
+        add_BackupServicer_to_server(BackupService(self._api), server)
         add_GroupsServicer_to_server(GroupsService(self._api), server)
         add_QueuesServicer_to_server(QueuesService(self._api), server)
         add_SchedulingServicer_to_server(SchedulingService(self._api), server)

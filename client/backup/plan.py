@@ -1,0 +1,89 @@
+"""What a restore creates in a given cluster, and what stands in its way."""
+
+from collections.abc import Mapping
+
+from quorumlog.backup.folder import Backup, BackupError
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.backup_pb2 import ImportSettings, ImportTopic
+from quorumlog.proto.internal_pb2 import ClusterSnapshot
+
+CONFLICTS_SHOWN = 10
+
+
+def check_target(backup: Backup, target: ClusterSnapshot) -> None:
+    """Raise BackupError if the cluster is too old, or has anything that the restore would overwrite."""
+    saved = backup.contents.cluster
+    if saved.feature_level > target.feature_level:
+        message = f"the backup needs feature level {saved.feature_level}; the cluster is at {target.feature_level or 1}"
+        raise BackupError(message, hint="update its nodes, then run: quorumlog cluster upgrade")
+    others = {topic.name for topic in target.topics if topic.restoring != backup.backup_id}
+    queues = {queue.name for queue in target.queues if queue.topic in others}
+    wanted, present = topology(saved), target.amqp.put
+    transient = {(one.vhost, one.name) for one in present.queues if not one.stored_as}
+    exchanges = {(one.vhost, one.name): one for one in present.exchanges}
+    conflicts = [
+        *(f"topic {one.name!r}" for one in saved.topics if one.name in others),
+        *(f"queue {one.name!r}" for one in saved.queues if one.name in queues),
+        *(f"queue {one.name!r}" for one in wanted.queues if (one.vhost, one.name) in transient),
+        *(f"exchange {one.name!r}" for one in wanted.exchanges if exchanges.get((one.vhost, one.name), one) != one),
+    ]
+    if conflicts:
+        more = f" and {len(conflicts) - CONFLICTS_SHOWN} more" if conflicts[CONFLICTS_SHOWN:] else ""
+        message = f"the cluster already has {', '.join(conflicts[:CONFLICTS_SHOWN])}{more}; nothing was changed"
+        raise BackupError(message, hint="restore into a new cluster, or delete those first")
+
+
+def topics(
+    saved: ClusterSnapshot, target: ClusterSnapshot, replicas: int | None, configs: Mapping[str, str], notes: list[str]
+) -> list[ImportTopic]:
+    """The topics with their queues, fitted to the size of the cluster."""
+    planned, nodes = {}, len(target.nodes) - len(target.draining)
+    for topic in saved.topics:
+        before = topic.partitions[0].replicas_wanted
+        create = pb.CreateTopicRequest(
+            name=topic.name,
+            partitions=len(topic.partitions),
+            replicas=replicas or min(before, nodes),
+            configs=topic.configs,
+        )
+        if int(create.configs.get("min.insync.replicas", 1)) > (majority := create.replicas // 2 + 1):
+            create.configs["min.insync.replicas"] = str(majority)
+            notes.append(f"min.insync.replicas of topic {topic.name!r} is lowered to {majority}")
+        create.configs.update(configs)
+        planned[topic.name] = ImportTopic(create=create, topic_id=topic.topic_id)
+    if not replicas and any(topic.partitions[0].replicas_wanted > nodes for topic in saved.topics):
+        notes.append(f"the replication factor is lowered to {nodes}, the number of nodes")
+    for queue in saved.queues:
+        planned[queue.topic].queues.append(queue)
+    return list(planned.values())
+
+
+def raised_limits(saved: ClusterSnapshot, target: ClusterSnapshot) -> pb.QuotaSettings:
+    """The backup's limits that are above the cluster's, so that its contents fit. 0 removes a limit."""
+    old = saved.quotas.limits
+    return pb.QuotaSettings(
+        limits={name: old.get(name, 0) for name, now in target.quotas.limits.items() if old.get(name, now + 1) > now}
+    )
+
+
+def settings(saved: ClusterSnapshot, target: ClusterSnapshot, notes: list[str]) -> ImportSettings:
+    """The users, ACLs, quotas and limits to add."""
+    has_quota = {one.user for one in target.quotas.quotas}
+    quotas = [one for one in saved.quotas.quotas if one.user not in has_quota]
+    return ImportSettings(quotas=pb.QuotaSettings(quotas=quotas, limits=saved.quotas.limits))
+
+
+def topology(saved: ClusterSnapshot) -> pb.AmqpTopology:
+    """The AMQP topology without transient queues and their bindings."""
+    every, stored = saved.amqp.put, {queue.name for queue in saved.queues}
+    stored_as = {(one.vhost, one.name): one.stored_as for one in every.queues}
+    return pb.AmqpTopology(
+        vhosts=every.vhosts,
+        exchanges=every.exchanges,
+        queues=[one for one in every.queues if one.stored_as in stored],
+        bindings=[
+            one
+            for one in every.bindings
+            if one.to_exchange or stored_as.get((one.vhost, one.destination), one.destination) in stored
+        ],
+    )

@@ -1,0 +1,98 @@
+"""The calls of a backup or restore. Each follows leader changes, and retries until its timeout."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
+
+from quorumlog.aio.cluster import Call, Cluster
+from quorumlog.aio.coordinator import Coordinator
+from quorumlog.proto import backup_pb2 as bp
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.backup_pb2_grpc import BackupStub
+from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
+
+PARALLEL = 4
+_T = TypeVar("_T")
+
+OnProgress = Callable[[str, int], None]
+"""Gets what is going on, and the bytes done so far."""
+
+
+class Partition(NamedTuple):
+    """A partition in one cluster."""
+
+    topic: TopicState
+    number: int
+    group_id: int
+
+
+def partitions_of(topics: Iterable[TopicState]) -> list[Partition]:
+    """All their partitions."""
+    return [Partition(topic, one.partition, one.group_id) for topic in topics for one in topic.partitions]
+
+
+async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[None]]) -> None:
+    """Work on a few items at a time. The first error stops the rest."""
+    waiting = iter(items)
+
+    async def worker() -> None:
+        for item in waiting:
+            await work(item)
+
+    tasks = [asyncio.create_task(worker()) for _ in range(PARALLEL)]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Remote:
+    """See proto/backup.proto."""
+
+    cluster: Cluster
+    timeout: float
+
+    async def export_cluster(self) -> ClusterSnapshot:
+        """The current metadata, without internal topics."""
+        request = bp.ExportClusterRequest()
+        response: bp.ExportClusterResponse = await self.cluster.ask_anyone(
+            lambda to, t: BackupStub(to.channel).ExportCluster(request, timeout=t), self.timeout
+        )
+        for topic in [topic for topic in response.cluster.topics if topic.internal]:
+            response.cluster.topics.remove(topic)
+        return response.cluster
+
+    async def import_cluster(self, request: bp.ImportClusterRequest) -> None:
+        """Restore a part of the metadata."""
+        await self.cluster.ask_cluster_leader(
+            lambda to, t: BackupStub(to.channel).ImportCluster(request, timeout=t), self.timeout
+        )
+
+    async def checkpoint(
+        self, partition: Partition, terms: Iterable[int] = (), *, release: bool = False
+    ) -> bp.CheckpointResponse:
+        """Read a partition's state."""
+        request = bp.CheckpointRequest(group_id=partition.group_id, terms=terms, release=release)
+        return await self._ask(partition, lambda to, t: BackupStub(to.channel).Checkpoint(request, timeout=t))
+
+    async def export_log(self, partition: Partition, request: bp.ExportLogRequest) -> bp.ExportLogResponse:
+        """Read entries."""
+        return await self._ask(partition, lambda to, t: BackupStub(to.channel).ExportLog(request, timeout=t))
+
+    async def import_log(self, partition: Partition, request: bp.ImportLogRequest) -> bp.ImportLogResponse:
+        """Append entries."""
+        return await self._ask(partition, lambda to, t: BackupStub(to.channel).ImportLog(request, timeout=t))
+
+    async def ask_coordinator(self, group: str, call: Call[_T]) -> _T:
+        """Ask about a consumer group."""
+        return await Coordinator(self.cluster, pb.FindCoordinatorRequest(group=group)).ask(call, self.timeout)
+
+    async def _ask(self, partition: Partition, call: Call[_T]) -> _T:
+        name = partition.topic.name
+        if self.cluster.cache.leader(name, partition.number) is None:
+            await self.cluster.topic(name, self.timeout)
+        return await self.cluster.ask_partition_leader(name, partition.number, call, self.timeout)

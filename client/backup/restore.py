@@ -1,0 +1,172 @@
+"""Verifies a backup, and restores it. Every step is safe to repeat, and the last one opens the topics to clients."""
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import TypeVar
+
+from quorumlog.aio.channels import Connection
+from quorumlog.aio.quotas import alter_quotas
+from quorumlog.backup import plan
+from quorumlog.backup.folder import DAMAGED_HINT, Backup, BackupError, Folder, size_of
+from quorumlog.backup.remote import OnProgress, Partition, Remote, for_each, partitions_of
+from quorumlog.backup.replay import Replay
+from quorumlog.errors import from_wire
+from quorumlog.proto import backup_pb2 as bp
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import PartitionSnapshot, ReserveIds, TimersSnapshot
+
+REQUEST_BYTES = 1 << 20
+REQUEST_ITEMS = 500
+PROBLEMS_SHOWN = 20
+_T = TypeVar("_T")
+
+
+def verify(folder: Folder, backup: Backup, on_progress: OnProgress) -> None:
+    """Read every file of a backup. Raises BackupError, with a note for each damaged one."""
+    problems, done, total = [], 0, sum(map(size_of, backup.files))
+    for name in sorted(backup.files):
+        try:
+            done += len(folder.read(name))
+        except BackupError as error:
+            problems.append(error.message)
+        on_progress(f"verifying: {done / total:.0%}", done)
+    if problems:
+        more = f" (and {len(problems) - 1} more)" if problems[1:] else ""
+        failure = BackupError(f"backup {backup.number} is damaged: {problems[0]}{more}", hint=DAMAGED_HINT)
+        for problem in problems[1:PROBLEMS_SHOWN]:
+            failure.add_note(problem)
+        raise failure
+
+
+class RestoreRun:
+    """One run of `backup restore`."""
+
+    def __init__(self, remote: Remote, folder: Folder, backup: Backup, on_progress: OnProgress) -> None:
+        self.notes: list[str] = []
+        self._remote = remote
+        self._folder = folder
+        self._backup = backup
+        self._saved = backup.contents.cluster
+        self._topics = {topic.topic_id: topic for topic in self._saved.topics}
+        self._on_progress = on_progress
+        self._queue_ids: dict[int, int] = {}
+        self._done_bytes = 0
+        self._total_bytes = sum(map(size_of, backup.files))
+
+    async def run(self, replicas: int | None, configs: Mapping[str, str]) -> None:
+        """Changes nothing until the backup and the cluster have passed all checks. Raises QuorumlogError or OSError."""
+        saved, target = self._saved, await self._remote.export_cluster()
+        plan.check_target(self._backup, target)
+        topics = plan.topics(saved, target, replicas, configs, self.notes)
+        await self._create_topics(topics, validate_only=True)
+        verify(self._folder, self._backup, self._on_progress)
+
+        ids = ReserveIds(next_producer_id=saved.next_producer_id, catalogue_version=saved.catalogue_version)
+        await self._import(bp.ImportClusterRequest(reserve_ids=ids))
+        try:
+            await alter_quotas(self._remote.cluster, plan.raised_limits(saved, target), self._remote.timeout)
+            await self._create_topics(topics, validate_only=False)
+            target = await self._remote.export_cluster()
+            new_ids = {queue.name: queue.queue_id for queue in target.queues}
+            self._queue_ids = {queue.queue_id: new_ids.get(queue.name, 0) for queue in saved.queues}
+            created = (topic for topic in target.topics if topic.topic_id in self._topics)
+            await for_each(partitions_of(created), self._restore_partition)
+            await for_each(self._backup.contents.groups, self._restore_offsets)
+            await self._restore_amqp()
+            await self._import(bp.ImportClusterRequest(finish=plan.settings(saved, target, self.notes)))
+        except Exception as error:
+            error.add_note("the restore is unfinished: run the same command again to continue")
+            raise
+
+    async def _import(self, request: bp.ImportClusterRequest) -> None:
+        request.backup_id = self._backup.backup_id
+        await self._remote.import_cluster(request)
+
+    async def _create_topics(self, topics: list[bp.ImportTopic], *, validate_only: bool) -> None:
+        for topic in topics:
+            topic.create.validate_only = validate_only
+            await self._import(bp.ImportClusterRequest(topic=topic))
+
+    async def _restore_partition(self, partition: Partition) -> None:
+        old = self._topics[partition.topic.topic_id].partitions
+        if partition.number >= len(old):  # added during the restore
+            return
+        files = self._backup.contents.partitions[old[partition.number].group_id]
+        entries = (entry.SerializeToString() for entry in self._replay(files))
+        waiting: deque[bytes] = deque()
+        imported = 0
+        while True:
+            request = bp.ImportLogRequest(backup_id=self._backup.backup_id, group_id=partition.group_id)
+            request.imported = imported
+            request.entries.extend(await asyncio.to_thread(_next_request, waiting, entries))
+            progress = await self._remote.import_log(partition, request)
+            self._on_progress(f"restoring: {self._done_bytes / self._total_bytes:.0%}", self._done_bytes)
+            if progress.finished:
+                return
+            if not waiting:
+                message = f"topic {partition.topic.name!r} has entries that are not from this backup"
+                raise BackupError(message, hint="delete the topic")
+            while imported < progress.imported and waiting:
+                waiting.popleft()
+                imported += 1
+            if imported < progress.imported:  # by an earlier run
+                await asyncio.to_thread(deque, islice(entries, progress.imported - imported), 0)
+                imported = progress.imported
+
+    def _replay(self, files: bp.PartitionFiles) -> Iterator[bp.LogEntry]:
+        state = self._folder.parse(files.state, PartitionSnapshot)
+        for queue in state.queues.queues:
+            queue.queue_id = self._queue_ids.get(queue.queue_id, 0)  # the leader removes an unknown one
+        timers = self._folder.parse(files.timers, TimersSnapshot)
+        replay = Replay(state, files.checkpoint.index, timers, self._backup.contents.ended_serials)
+        return replay.entries(self._saved_entries(files))
+
+    def _saved_entries(self, files: bp.PartitionFiles) -> Iterator[bp.LogEntry]:
+        index = files.first_index
+        for name in files.logs:
+            for entry in self._folder.parse(name, bp.LogEntries).entries:
+                if index <= entry.index <= files.last_index:
+                    index = entry.index + 1
+                    yield entry
+            self._done_bytes += size_of(name)
+
+    async def _restore_offsets(self, saved: pb.CommitOffsetsRequest) -> None:
+        offsets = [
+            pb.OffsetAndEpoch(partition=one.partition, offset=one.offset, metadata=one.metadata)  # no old leader epoch
+            for one in saved.offsets
+            if one.partition.topic_id in self._topics
+        ]
+
+        async def commit(connection: Connection, seconds: float) -> None:
+            for some in _slices(offsets):
+                request = pb.CommitOffsetsRequest(group=saved.group, offsets=some)
+                for result in (await connection.groups.CommitOffsets(request, timeout=seconds)).results:
+                    if result.error.code:
+                        raise from_wire(result.error)
+
+        await self._remote.ask_coordinator(saved.group, commit)
+
+    async def _restore_amqp(self) -> None:
+        wanted = plan.topology(self._saved)
+        for part in (
+            *(pb.AmqpTopology(vhosts=some) for some in _slices(wanted.vhosts)),
+            *(pb.AmqpTopology(exchanges=some) for some in _slices(wanted.exchanges)),
+            *(pb.AmqpTopology(queues=some) for some in _slices(wanted.queues)),
+            *(pb.AmqpTopology(bindings=some) for some in _slices(wanted.bindings)),
+        ):
+            await self._import(bp.ImportClusterRequest(amqp=part))
+
+
+def _next_request(waiting: deque[bytes], entries: Iterator[bytes]) -> list[bytes]:
+    """Top `waiting` up, and return as many of its entries as fit into a request."""
+    size_bytes = sum(map(len, waiting))
+    while size_bytes <= REQUEST_BYTES and len(waiting) < REQUEST_ITEMS and (entry := next(entries, None)):
+        waiting.append(entry)
+        size_bytes += len(entry)
+    return list(waiting)[:-1] if size_bytes > REQUEST_BYTES and len(waiting) > 1 else list(waiting)
+
+
+def _slices(items: Sequence[_T]) -> Iterator[Sequence[_T]]:
+    return (items[start : start + REQUEST_ITEMS] for start in range(0, len(items), REQUEST_ITEMS))

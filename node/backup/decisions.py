@@ -1,0 +1,78 @@
+"""Decisions of the leader of `__cluster` about a restore."""
+
+from __future__ import annotations
+
+from quorumlog.node.amqp import decisions as amqp
+from quorumlog.node.amqp.errors import AmqpError
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.queues import PlaceTopic
+from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.metadata.topics import ID_BYTES
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.backup_pb2 import ImportClusterRequest, ImportSettings, ImportTopic
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import AmqpRequest, ChangeAmqp, ChangeQueues, ClusterCommand, FinishRestore
+
+Decision = ClusterCommand | pb.Error | None
+
+
+def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: PlaceTopic) -> Decision:
+    """The command for a request; None if there is nothing to do."""
+    if error := catalogue.require(FeatureLevel.SECURITY, "restoring a backup"):
+        return error
+    ids = request.reserve_ids
+    match request.WhichOneof("step") if request.backup_id else None:
+        case "reserve_ids" if max(ids.next_producer_id, ids.catalogue_version) < 1 << 62:
+            return ClusterCommand(reserve_ids=ids)
+        case "topic" if len(request.topic.topic_id) == ID_BYTES:
+            return _topic(catalogue, request.backup_id, request.topic, place)
+        case "amqp":
+            return _topology(catalogue, request.amqp, place)
+        case "finish":
+            return _finish(catalogue, request.backup_id, request.finish)
+        case _:
+            return make_error(pb.INVALID_REQUEST, "the request is malformed", hint="use quorumlog backup restore")
+
+
+def _finish(catalogue: CatalogueState, backup_id: bytes, settings: ImportSettings) -> Decision:
+    finish = FinishRestore(backup_id=backup_id, quotas=settings.quotas)
+    return catalogue.quotas.check(settings.quotas) or ClusterCommand(finish_restore=finish)
+
+
+def _topic(catalogue: CatalogueState, backup_id: bytes, wanted: ImportTopic, place: PlaceTopic) -> Decision:
+    if (known := catalogue.topic_by_id(wanted.topic_id)) is not None:
+        return None if known.restoring == backup_id else make_error(pb.TOPIC_EXISTS, f"topic {known.name!r} exists")
+    if isinstance(topic := place(wanted.create), pb.Error):
+        return topic
+    # Ids are kept: the handles of delayed messages contain the topic's, and dead letters their queue's.
+    topic.topic_id, topic.restoring = wanted.topic_id, backup_id
+    change = ChangeQueues(catalogue_version=catalogue.catalogue_version, topics=[topic], put=wanted.queues)
+    taken = {queue.queue_id for queue in catalogue.queues.values()}
+    for new_id, queue in enumerate(change.put, catalogue.catalogue_version + 1):
+        if queue.name in catalogue.queues:
+            return make_error(pb.QUEUE_EXISTS, f"queue {queue.name!r} already exists")
+        queue.topic, queue.topic_id = topic.name, topic.topic_id
+        if queue.queue_id in taken:
+            queue.queue_id = new_id
+    return None if wanted.create.validate_only else ClusterCommand(change_queues=change)
+
+
+def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTopic) -> Decision:
+    change = ChangeAmqp(version=catalogue.amqp.version)
+    for queue in wanted.queues:
+        stored = catalogue.queues.get(queue.stored_as)
+        if stored is not None and (queue.vhost, queue.name) not in catalogue.amqp.queues:
+            # An auto-delete queue waits for its first consumer again.
+            queue.queue_id, queue.had_consumer = stored.queue_id, False
+            change.put.queues.append(queue)
+    try:
+        for request in (
+            *(AmqpRequest(create_vhost=vhost) for vhost in wanted.vhosts),
+            *(AmqpRequest(declare_exchange=exchange) for exchange in wanted.exchanges if exchange.name),
+            *(AmqpRequest(bind=binding) for binding in wanted.bindings),
+        ):
+            if (decided := amqp.decide(catalogue, request, place)) is not None:
+                change.put.MergeFrom(decided.put)
+    except AmqpError as error:
+        return make_error(pb.INVALID_CONFIG, error.message, hint="remove the cause, and run the restore again")
+    return ClusterCommand(change_amqp=change) if change.HasField("put") else None

@@ -1,0 +1,162 @@
+"""Exports the cluster metadata and the logs of led partitions for a backup."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable
+from typing import Final
+
+from quorumlog.node.backup.entries import export_entries
+from quorumlog.node.broker.core.cold_reads import TimedReads
+from quorumlog.node.broker.core.request_memory import NO_ROOM_RETRY_MS, Reservation
+from quorumlog.node.broker.core.routing import Found, Router
+from quorumlog.node.clock import Clock
+from quorumlog.node.errors import EntryDamaged
+from quorumlog.node.groups.freshness import CatchUp
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.storage.log.reads import read_entries
+from quorumlog.proto import backup_pb2 as bp
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ClusterSnapshot
+from quorumlog.raft import LogIndex, NotLeader
+
+READ_BYTES: Final = 1 << 20
+HOLD_SECONDS: Final = 600.0
+"""How long retention keeps a log for a backup that has stopped asking."""
+
+
+def find_led(router: Router, group_id: int) -> tuple[Found, Replica] | pb.Error:
+    """The user partition that is this Raft group, if this node leads it."""
+    found = router.find_group(group_id)
+    if found is None and not router.catalogue.allotted(group_id):
+        return make_error(pb.NOT_YET_AVAILABLE, f"node {router.node_id} does not know the topic yet")
+    if found is None or found.topic.internal:
+        return make_error(pb.UNKNOWN_TOPIC, "a topic was deleted meanwhile", hint="run the command again")
+    if found.replica is None or not found.replica.ready_to_decide:
+        return router.not_leader(found)
+    return found, found.replica
+
+
+class BackupHandler:
+    """Writes nothing, so it works at every feature level."""
+
+    def __init__(self, router: Router, cold: TimedReads, clock: Clock, catch_up: CatchUp) -> None:
+        self._router = router
+        self._cold = cold
+        self._clock = clock
+        self._catch_up = catch_up
+        self._holds: dict[int, tuple[int, float]] = {}
+        """By group: the last index that may be dropped, and until when."""
+
+    def clamp(self, group_id: int, index: int) -> int:
+        """How far a log may be dropped towards `index` without losing what a backup has still to read."""
+        held, until = self._holds.get(group_id, (index, 0.0))
+        if until > self._clock.now():
+            return min(index, held)
+        self._holds.pop(group_id, None)
+        return index
+
+    def _hold(self, group_id: int, index: int) -> None:
+        self._holds[group_id] = index, self._clock.now() + HOLD_SECONDS
+
+    def export_cluster(self, reply: Callable[[bp.ExportClusterResponse], None]) -> None:
+        """Answer after catching up."""
+
+        def answer(up_to_date: bool) -> None:
+            if up_to_date:
+                reply(bp.ExportClusterResponse(cluster=ClusterSnapshot.FromString(self._router.catalogue.snapshot())))
+            else:
+                error = make_error(pb.NO_LEADER, "the leader of __cluster did not answer")
+                reply(bp.ExportClusterResponse(error=error))
+
+        self._catch_up(answer)
+
+    def checkpoint(self, request: bp.CheckpointRequest, reply: Callable[[bp.CheckpointResponse], None]) -> None:
+        """Answer with a state that includes every write acknowledged before the request."""
+        if isinstance(led := find_led(self._router, request.group_id), pb.Error):
+            reply(bp.CheckpointResponse(error=led))
+            return
+        if request.release:
+            self._holds.pop(request.group_id, None)
+            reply(bp.CheckpointResponse())
+            return
+        found, replica = led
+
+        def on_confirmed(leads: bool) -> None:
+            if leads:
+                reply(self._checkpoint(request, replica))
+            else:
+                reply(bp.CheckpointResponse(error=self._router.not_leader(found)))
+
+        try:
+            replica.read_index(on_confirmed)
+        except NotLeader:
+            on_confirmed(False)
+        else:
+            self._router.touch(replica)
+
+    def _checkpoint(self, request: bp.CheckpointRequest, replica: Replica) -> bp.CheckpointResponse:
+        log, last, partition = replica.log, replica.applied, replica.partition
+        assert partition is not None
+        try:
+            unneeded = min(last, (log.locate(partition.dirty_offset) or last + 1) - 1)
+        except EntryDamaged as damage:
+            return bp.CheckpointResponse(error=self._damaged(replica, damage))
+        unneeded = max(log.first_index() - 1, partition.timers.clamp(partition.compaction.clamp(unneeded)))
+        self._hold(replica.group_id, self.clamp(replica.group_id, unneeded))
+        response = bp.CheckpointResponse(first_index=unneeded + 1, last=bp.LogPosition(index=last, term=log.term(last)))
+        response.state.MergeFromString(partition.snapshot())
+        response.state.log_start_offset = replica.log_start_offset
+        del response.state.producers[:]
+        indexes = range(log.first_index() - 1, last + 1)
+        for term in request.terms:
+            end = indexes[bisect_right(indexes, term, key=lambda index: log.term(LogIndex(index)) or 0) - 1]
+            if log.term(LogIndex(end)) == term:
+                response.term_ends[term] = end
+        return response
+
+    def export_log(
+        self, request: bp.ExportLogRequest, reservation: Reservation, reply: Callable[[bp.ExportLogResponse], None]
+    ) -> None:
+        """Read and convert entries in a thread."""
+
+        def fail(error: pb.Error) -> None:
+            reply(bp.ExportLogResponse(error=error))
+
+        if isinstance(led := find_led(self._router, request.group_id), pb.Error):
+            fail(led)
+            return
+        (_, replica), first, end = led, request.first_index, LogIndex(request.checkpoint.index)
+        gone = make_error(pb.OUT_OF_RANGE, "the log no longer has these entries", hint="take another checkpoint")
+        in_range = replica.log.first_index() <= first <= request.last_index <= end <= replica.applied
+        if not in_range or replica.log.term(end) != request.checkpoint.term:
+            fail(gone)
+            return
+
+        def read(storage: Storage) -> bp.ExportLogResponse | EntryDamaged:
+            try:
+                entries = read_entries(storage, request.group_id, first, request.last_index, READ_BYTES)
+            except EntryDamaged as damage:
+                return damage.with_traceback(None)
+            last = bp.LogPosition(index=entries[-1].index, term=entries[-1].term)
+            return bp.ExportLogResponse(entries=export_entries(entries), last=last)
+
+        def on_read(result: bp.ExportLogResponse | EntryDamaged) -> None:
+            if not isinstance(result, EntryDamaged):
+                reply(result)
+            elif isinstance(now := find_led(self._router, request.group_id), pb.Error):
+                fail(now)
+            else:
+                fail(gone if first < replica.log.first_index() else self._damaged(replica, result))
+
+        self._hold(request.group_id, first - 1)
+        busy = make_error(pb.THROTTLED, "the node has no memory to spare", retry_after_ms=NO_ROOM_RETRY_MS)
+        self._cold.submit(read, on_read, reservation, lambda: fail(busy))
+
+    def _damaged(self, replica: Replica, damage: EntryDamaged) -> pb.Error:
+        """Retriable, because another replica takes over."""
+        replica.note_damage(damage.index)
+        self._router.touch(replica)
+        return make_error(pb.NOT_YET_AVAILABLE, str(damage), hint="run quorumlog doctor")

@@ -1,0 +1,305 @@
+"""One cluster with every kind of data is backed up while it changes, and restored into a cluster of another size."""
+
+import json
+import shutil
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import confluent_kafka as kafka
+import pika
+import pytest
+
+import quorumlog
+from quorumlog.backup import create, restore
+from quorumlog.backup.folder import Folder
+from quorumlog.backup.remote import Remote
+from quorumlog.cli.main import main
+from quorumlog.testing import LocalCluster
+from tests.integration.cluster import eventually
+
+pytestmark = pytest.mark.slow
+
+CONFIGS = {
+    "plain": {"message.timestamp.type": "LogAppendTime", "min.insync.replicas": "2"},
+    "keyed": {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"},
+    **{name: {} for name in ("left", "right", "orders", "emptied", "again")},
+}
+
+
+def backup(verb, folder, cluster=None, *more):
+    return main(["backup", verb, str(folder), *(["-b", cluster.bootstrap] if cluster else []), *more])
+
+
+def records(client, topic, **options):
+    with client.consumer(topic, stop="latest", **options) as consumer:
+        return sorted(record[:-1] for record in consumer)  # without the leader epoch
+
+
+def values(client, topic, **options):
+    return [record[5] for record in records(client, topic, **options)]
+
+
+def before_call(patch, owner, method, action, when=lambda *_: True):
+    """Run `action` once, before the first matching call."""
+    original, actions = getattr(owner, method), [action]
+
+    async def wrapper(self, *given):
+        if actions and when(*given):
+            actions.pop()()
+        return await original(self, *given)
+
+    patch.setattr(owner, method, wrapper)
+
+
+def fail():
+    raise OSError(5, "Input/output error")
+
+
+def fill(cluster, client):
+    for name, configs in {**CONFIGS, "doomed": {}}.items():
+        client.topics.create(name, partitions=2 if name == "plain" else 1, configs=configs)
+    client.queues.create("jobs")
+    client.queues.create("billing", topic="orders")
+    with client.producer() as producer:
+        for number in range(60):
+            producer.send("plain", f"v{number}", partition=number % 2, headers={"n": b"1"})
+            producer.send("keyed", f"v{number}", key=f"k{min(number, 3)}")
+            if number % 6 == 5:
+                producer.flush()
+        for name in ("jobs", "orders", "emptied", "again"):
+            for value in ("leased", "acked", "dead", "waiting"):
+                producer.send(name, value)
+        handle = producer.send("jobs", "later", delay="1h").result().handle
+        assert client.cancel(producer.send("jobs", "never", delay="1h").result().handle)
+        producer.prepare("emptied", "half", checker="shop", check_after="100ms")
+    client.schedules.put("yearly", "again", "gone", cron="0 3 29 2 *")
+    client.schedules.put("leap", "left", "report", cron="0 3 29 2 *")
+    for name in ("jobs", "billing"):
+        with client.worker(name) as worker:
+            worker.get()
+            worker.get().ack()
+            worker.get().reject()
+        eventually("the dead letter is stored", lambda name=name: len(client.queues.peek(name)) == 2)
+    client.topics.delete_records("plain", before={0: 7})
+    client.topics.delete_records("emptied", before="latest")
+    with pika.BlockingConnection(pika.URLParameters(cluster.amqp_urls[0])) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.exchange_declare("events", "topic", durable=True)
+        channel.queue_declare("all events", durable=True)
+        channel.queue_bind("all events", "events", "a.#")
+        channel.basic_publish("events", "a.b", b"before")
+    eventually("it is compacted", lambda: len(records(client, "keyed")) == 4)
+    return handle
+
+
+def kafka_consumer(cluster):
+    return kafka.Consumer({"bootstrap.servers": cluster.kafka_bootstrap, "group.id": "k", "enable.auto.commit": False})
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frequent_cleanup():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("QUORUMLOG_RETENTION_CHECK_SECONDS", "0.2")
+        yield
+
+
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory, frequent_cleanup):
+    folder = tmp_path_factory.mktemp("backups") / "prod"
+    with LocalCluster() as cluster, cluster.connect() as client, ExitStack() as stack:
+        patch, handle = stack.enter_context(pytest.MonkeyPatch.context()), fill(cluster, client)
+        before_call(patch, create.BackupRun, "_attempt", fail)
+        assert backup("create", folder, cluster) == backup("verify", folder) == 1
+        early = {path: path.stat().st_ino for path in folder.glob("*/*/*")}
+        before_call(patch, create.BackupRun, "_save_tail", lambda: cluster.kill_leader("plain"))
+        assert backup("create", folder, cluster) == 0
+        assert early
+        assert early == {path: path.stat().st_ino for path in early}
+
+        client.topics.delete("again")
+        client.topics.create("again", partitions=1)
+        plain, closed, unfinished = (
+            stack.enter_context(client.producer(transactional_id=name)) for name in (None, "closed", "open")
+        )
+        plain.send("again", "new").result()
+        plain.send("plain", "second backup", partition=0).result()
+        client.groups.reset("native", "plain", to={0: 30, 1: 30})
+        consumer = kafka_consumer(cluster)
+        consumer.commit(offsets=[kafka.TopicPartition("keyed", 0, 2, "note", 99)], asynchronous=False)
+        consumer.close()
+
+        def transact(value):
+            with closed.transaction() as transaction:
+                closed.send("left", value).result()
+                closed.send("right", value).result()
+                if value == "aborted":
+                    transaction.abort()
+
+        transact("aborted")
+        transact("committed")
+        stack.enter_context(unfinished.transaction())
+        unfinished.send("left", "open").result()
+        plain.send("left", "after").result()
+
+        def meanwhile():
+            plain.send("right", "tail").result()
+            transact("split")  # the backup already has the end of "left"
+
+        patch.setattr("quorumlog.backup.remote.PARALLEL", 1)
+        before_call(patch, create.BackupRun, "_save_tail", meanwhile, lambda one: one.topic.name == "right")
+        before_call(patch, create.BackupRun, "_save_tail", lambda: client.topics.delete("doomed"))
+        assert backup("create", folder, cluster) == 0
+        expected = {name: records(client, name) for name in ("plain", "keyed", "orders", "again")}
+    return SimpleNamespace(folder=folder, handle=handle, records=expected)
+
+
+@pytest.fixture(scope="module")
+def cluster(saved):
+    """The first restore is interrupted, and the second loses its node."""
+    with LocalCluster(1) as cluster, pytest.MonkeyPatch.context() as patch:
+
+        def midway(count):
+            return lambda partition, request: partition.topic.name == "plain" and request.imported >= count
+
+        patch.setattr(restore, "REQUEST_ITEMS", 2)
+        before_call(patch, Remote, "import_log", fail, midway(4))
+        assert backup("restore", saved.folder, cluster) == 1
+        with cluster.connect() as client, pytest.raises(quorumlog.QuorumlogError, match="being restored"):
+            client.offsets("plain", timeout=1)
+        before_call(patch, Remote, "import_log", lambda: cluster.restart(1), midway(8))
+        assert backup("restore", saved.folder, cluster) == 0
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster):
+    with cluster.connect() as connected:
+        yield connected
+
+
+def test_records_keep_their_offsets_and_timestamps(saved, client):
+    assert {name: records(client, name) for name in saved.records} == saved.records
+    assert [record[2] for record in saved.records["keyed"]] == [0, 1, 2, 59]
+    assert values(client, "again") == [b"new"]
+    assert client.offsets("plain", at="earliest") == {0: 7, 1: 0}
+    assert client.offsets("emptied", at="earliest") == {0: 4}
+    topics = {topic.name: topic for topic in client.topics.list()}
+    assert "doomed" not in topics
+    assert topics["plain"].configs == CONFIGS["plain"] | {"min.insync.replicas": "1"}
+
+
+def test_transactions_are_atomic_and_none_stays_open(client):
+    assert b"split" in values(client, "right", isolation="read_uncommitted")
+    assert values(client, "right") == [b"committed", b"tail"]
+    with client.producer(transactional_id="open") as producer, producer.transaction():
+        producer.send("left", "new")
+    eventually("it is visible", lambda: values(client, "left") == [b"committed", b"after", b"new"])
+
+
+def test_groups_continue(cluster, client):
+    assert values(client, "plain", group="native") == [b"second backup"]
+    consumer = kafka_consumer(cluster)
+    assert consumer.committed([kafka.TopicPartition("keyed", 0)], 30)[0].metadata == "note"
+    consumer.assign([kafka.TopicPartition("keyed", 0)])
+    assert [message.offset() for message in consumer.consume(2, 30)] == [2, 59]
+    consumer.close()
+
+
+@pytest.mark.parametrize("name", ["jobs", "billing"])
+def test_queues_keep_acks_and_dead_letters(client, name):
+    assert [record.value for record in client.queues.peek(name)] == [b"leased", b"waiting"]
+    assert client.queues.redrive(name) == 1
+    with client.worker(name) as worker:
+        assert {worker.get().value for _ in range(3)} == {b"leased", b"waiting", b"dead"}
+
+
+def test_timers_are_pending(saved, client):
+    assert [schedule.name for schedule in client.schedules.list()] == ["leap"]
+    assert client.queues.describe("jobs").delayed == 1
+    assert client.cancel(saved.handle)
+    with client.checker("shop", lambda _: True):
+        eventually("the half message is sent", lambda: values(client, "emptied") == [b"half"])
+
+
+def test_amqp_routes_as_before(cluster):
+    with pika.BlockingConnection(pika.URLParameters(cluster.amqp_urls[0])) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.basic_publish("events", "a.c", b"after")
+        messages = channel.consume("all events", inactivity_timeout=30)
+        assert [next(messages)[2] for _ in range(2)] == [b"before", b"after"]
+
+
+def test_nothing_is_overwritten(saved, cluster, tmp_path, capsys):
+    (tmp_path / "notes.txt").touch()
+    for verb, folder, cause in (
+        ("restore", saved.folder, "already has topic 'again'"),
+        ("create", saved.folder, "of another cluster"),
+        ("create", tmp_path, "neither empty nor a backup"),
+        ("restore", tmp_path, "no complete backup"),
+        ("restore", tmp_path / "nothing", "No such file"),
+    ):
+        assert backup(verb, folder, cluster) == 1
+        assert cause in capsys.readouterr().err
+    with Folder(saved.folder).locked(write=False):
+        assert backup("create", saved.folder, cluster) == 1
+    assert "another backup command" in capsys.readouterr().err
+
+
+def test_damage_to_any_file_is_found(saved, tmp_path, capsys):
+    assert not any(path.stat().st_mode & 0o077 for path in (saved.folder, *saved.folder.rglob("*")))
+    folder = shutil.copytree(saved.folder, tmp_path / "copy")
+    assert backup("verify", folder, None, "--number", "1") == 0
+    Folder(folder).prune(1)
+    for number, path in enumerate(sorted(folder.rglob("*.pb"))):
+        data = path.read_bytes()
+        path.unlink()
+        if data and number % 3:
+            path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]) * (number % 2))
+        assert backup("verify", folder) == 1
+        assert path.name in capsys.readouterr().err
+        path.write_bytes(data)
+    assert backup("verify", folder) == 0
+    for text, cause in (("{", "damaged"), ('{"format": 2}', "format 2"), ('{"format": 1, "contents": "../x"}', "name")):
+        (folder / "backup-000002.json").write_text(text)
+        assert backup("verify", folder) == 1
+        assert cause in capsys.readouterr().err
+
+
+def test_a_restored_cluster_with_users_is_restored_into_a_larger_one(
+    saved, cluster, client, tmp_path, capsys, monkeypatch
+):
+    """Must run last: it turns permissions on."""
+    assert backup("create", tmp_path, cluster) == 0
+    client.topics.delete("again")
+    client.topics.create("again")
+    client.quotas.set("reader", requests=500)
+    client.limits.set(topics=3)
+    client.users.create("reader", "reader's secret")
+    with monkeypatch.context() as login:
+        login.setenv("QUORUMLOG_PASSWORD", "root's secret")
+        assert main(["acl", "enable", "--admin", "root", "-b", cluster.bootstrap]) == 0
+        login.setenv("QUORUMLOG_PASSWORD", "reader's secret")
+        assert backup("create", tmp_path, cluster, "--user", "reader") == 1
+        capsys.readouterr()
+        login.setenv("QUORUMLOG_PASSWORD", "root's secret")
+        assert backup("create", tmp_path, cluster, "--user", "root", "--keep", "1", "--output", "json") == 0
+    output = capsys.readouterr()
+    assert "'again' was deleted and created again" in output.err
+    assert json.loads(output.out)["copied_bytes"] == 0
+
+    with LocalCluster() as larger:
+        path = max(tmp_path.glob("*/*/*"))
+        hidden = path.rename(tmp_path / "hidden")
+        assert backup("restore", tmp_path, larger) == 1
+        with larger.connect() as anonymous:
+            assert anonymous.topics.list() == []
+        hidden.rename(path)
+        assert backup("restore", tmp_path, larger, "--replicas", "3") == 0
+        with quorumlog.connect(larger.bootstrap, user="root", password="root's secret") as root:
+            assert root.acls.enabled()
+            assert [(quota.user, quota.requests) for quota in root.quotas.list()] == [("reader", 500)]
+            assert {limit.name: limit.maximum for limit in root.limits.list()}["topics"] == 3
+            assert records(root, "keyed") == saved.records["keyed"]
+            assert values(root, "right") == [b"committed", b"tail"]

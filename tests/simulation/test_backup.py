@@ -1,0 +1,123 @@
+"""A partition is exported while it is cleaned, and imported through failovers and repeated requests."""
+
+import random
+
+import pytest
+
+from quorumlog.backup.replay import Replay
+from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.node.api.backup import BackupApi
+from quorumlog.proto import backup_pb2 as bp
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import PartitionSnapshot, RestoreControl, StoreTimers, TimersSnapshot
+from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, restart, with_topic
+from tests.simulation.test_compaction import EAGER, alter, compact, keyed, offsets, put, rows_on, small  # noqa: F401
+
+
+def call(node, method, request):
+    results = []
+    getattr(BackupApi(node.api), method)(CALLER, request, results.append)
+    node.pump()
+    return results
+
+
+def ask(world, method, request):
+    request.group_id = replica_of(leader(world)).group_id
+    return answer(world, call(leader(world), method, request))
+
+
+def import_cluster(world, **step):
+    world.run(1)
+    node = next(node for node in world.nodes.values() if node.broker.cluster.takes_requests)
+    assert not answer(world, call(node, "import_cluster", bp.ImportClusterRequest(backup_id=b"b", **step))).error.code
+    world.run(1)
+
+
+def restoring(seed, configs=None):
+    world = founded(seed)
+    import_cluster(
+        world, topic=bp.ImportTopic(create=pb.CreateTopicRequest(name="t", configs=configs), topic_id=b"t" * 16)
+    )
+    return world
+
+
+def request_for(entries, imported):
+    return bp.ImportLogRequest(backup_id=b"b", imported=imported, entries=[one.SerializeToString() for one in entries])
+
+
+def import_all(world, entries, rng):
+    progress = bp.ImportLogResponse()
+    while not progress.finished:
+        request = request_for(entries[progress.imported :][:3], progress.imported)
+        if rng.random() < 0.5:
+            node = leader(world)
+            request.group_id = replica_of(node).group_id
+            call(node, "import_log", request)
+            world.run(rng.random() * 0.005)
+            restart(world, node)
+        if (response := ask(world, "import_log", request)).error.code:
+            assert response.error.retriable, response.error
+            world.run(0.1)
+        else:
+            progress = response
+    import_cluster(world, finish=bp.ImportSettings())
+
+
+def content(world):
+    return [(row.offset, row.key, row.value, row.timestamp_ms) for row in rows_on(world, leader(world))]
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_checkpoint_outlives_cleaning_and_is_imported_exactly_once(seed):
+    source, _ = with_topic(seed, configs=EAGER)
+    put(source, "abcdefgh", "ab", "ijklmnop", "ci")
+    compact(source)
+    alter(source, {"min.compaction.lag.ms": "3600000"})
+    put(source, "a", "qr", "a", "s")
+    expected, checkpoint = content(source), ask(source, "checkpoint", bp.CheckpointRequest())
+    alter(source, {"min.compaction.lag.ms": "0"})
+    compact(source)
+    read = bp.ExportLogRequest(
+        first_index=checkpoint.first_index, last_index=checkpoint.last.index, checkpoint=checkpoint.last
+    )
+    saved = bp.LogEntries.FromString(ask(source, "export_log", read).entries).entries
+    ask(source, "checkpoint", bp.CheckpointRequest(release=True))
+    source.run(1)
+    assert ask(source, "export_log", read).error.code == pb.OUT_OF_RANGE
+
+    world, replay = restoring(seed), Replay(checkpoint.state, checkpoint.last.index, checkpoint.state.timers, {})
+    import_all(world, list(replay.entries(saved)), random.Random(seed))
+    assert content(world) == expected
+    assert len({replica_of(node).partition.snapshot() for node in world.nodes.values()}) == 1
+    alter(world, EAGER)
+    compact(world)
+    assert offsets(world) == offsets(source)
+
+
+def test_a_huge_start_offset_and_a_timer_that_is_overdue():
+    world, start = restoring(1), 10**10
+    state = PartitionSnapshot(next_offset=start, log_start_offset=start)
+    entries = list(Replay(state, 0, TimersSnapshot(), {}).entries([]))
+    timer = StoreTimers(ids=[1], due_ms=[1], records=[pb.Record(value=b"due").SerializeToString()])
+    entries.insert(1, bp.LogEntry(timers=timer))
+    import_all(world, entries, random.Random(1))
+    world.run(2)
+    assert [(row.offset, row.value) for row in rows_on(world, leader(world), start)] == [(start, b"due")]
+    assert acked(world, produce(leader(world), keyed("a"))).base_offset == start + 1
+    assert ask(world, "import_log", request_for(entries, 0)).error.code == pb.TOPIC_EXISTS
+
+
+def test_clients_and_malformed_entries_are_refused_during_a_restore():
+    world, begin = restoring(1), bp.LogEntry(control=RestoreControl(begin=True))
+    assert answer(world, produce(leader(world), keyed("a"))).error.code == pb.NOT_YET_AVAILABLE
+    assert ask(world, "import_log", request_for([begin], 0)).imported == 1
+    for entry in (
+        begin,
+        bp.LogEntry(),
+        bp.LogEntry(batch=pb.RecordBatch(crc=1)),
+        bp.LogEntry(batch=pb.RecordBatch(base_offset=5)),
+        bp.LogEntry(segment=bp.Segment()),
+        bp.LogEntry(timers=StoreTimers(ids=[1])),
+        bp.LogEntry(control=RestoreControl(state=PartitionSnapshot(next_offset=9))),
+    ):
+        assert ask(world, "import_log", request_for([entry], 1)).error.code == pb.BATCH_INVALID
