@@ -3575,18 +3575,22 @@ class FinishRestore(_message.Message):
 
     BACKUP_ID_FIELD_NUMBER: _builtins.int
     QUOTAS_FIELD_NUMBER: _builtins.int
+    SECURITY_FIELD_NUMBER: _builtins.int
     backup_id: _builtins.bytes
     @_builtins.property
     def quotas(self) -> _client_pb2.QuotaSettings: ...
+    @_builtins.property
+    def security(self) -> Global___ChangeSecurity: ...
     def __init__(
         self,
         *,
         backup_id: _builtins.bytes = ...,
         quotas: _client_pb2.QuotaSettings | None = ...,
+        security: Global___ChangeSecurity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["quotas", b"quotas"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["quotas", b"quotas", "security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "quotas", b"quotas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "quotas", b"quotas", "security", b"security"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

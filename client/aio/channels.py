@@ -97,7 +97,7 @@ class Connection:
         else:
             credentials = grpc.ssl_channel_credentials(files.authorities, files.key or None, files.certificate or None)
             self.channel = aio.secure_channel(address, credentials, options=_OPTIONS)
-        calls = self.channel if login is None else cast("aio.Channel", ChannelWithLogin(self.channel, login))
+        self.calls = calls = self.channel if login is None else cast("aio.Channel", ChannelWithLogin(self.channel, login))
         self.log = pb_grpc.LogStub(calls)
         self.groups = pb_grpc.GroupsStub(calls)
         self.queues = pb_grpc.QueuesStub(calls)

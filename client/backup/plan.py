@@ -70,7 +70,16 @@ def settings(saved: ClusterSnapshot, target: ClusterSnapshot, notes: list[str]) 
     """The users, ACLs, quotas and limits to add."""
     has_quota = {one.user for one in target.quotas.quotas}
     quotas = [one for one in saved.quotas.quotas if one.user not in has_quota]
-    return ImportSettings(quotas=pb.QuotaSettings(quotas=quotas, limits=saved.quotas.limits))
+    old, existing = saved.security.put, {user.name for user in target.security.put.users}
+    notes += [f"user {user.name!r} exists, and keeps its password" for user in old.users if user.name in existing]
+    if old.enabled and not target.security.put.enabled:
+        notes.append("permissions are now on: log in as a user of the old cluster")
+    users = [user for user in old.users if user.name not in existing]
+    return ImportSettings(
+        quotas=pb.QuotaSettings(quotas=quotas, limits=saved.quotas.limits),
+        security=pb.AlterSecurityRequest(create_users=users, add_acls=old.acls, enabled=old.enabled or None),
+        secret=saved.security.secret,
+    )
 
 
 def topology(saved: ClusterSnapshot) -> pb.AmqpTopology:

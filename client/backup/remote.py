@@ -60,7 +60,7 @@ class Remote:
         """The current metadata, without internal topics."""
         request = bp.ExportClusterRequest()
         response: bp.ExportClusterResponse = await self.cluster.ask_anyone(
-            lambda to, t: BackupStub(to.channel).ExportCluster(request, timeout=t), self.timeout
+            lambda to, t: BackupStub(to.calls).ExportCluster(request, timeout=t), self.timeout
         )
         for topic in [topic for topic in response.cluster.topics if topic.internal]:
             response.cluster.topics.remove(topic)
@@ -69,7 +69,7 @@ class Remote:
     async def import_cluster(self, request: bp.ImportClusterRequest) -> None:
         """Restore a part of the metadata."""
         await self.cluster.ask_cluster_leader(
-            lambda to, t: BackupStub(to.channel).ImportCluster(request, timeout=t), self.timeout
+            lambda to, t: BackupStub(to.calls).ImportCluster(request, timeout=t), self.timeout
         )
 
     async def checkpoint(
@@ -77,15 +77,15 @@ class Remote:
     ) -> bp.CheckpointResponse:
         """Read a partition's state."""
         request = bp.CheckpointRequest(group_id=partition.group_id, terms=terms, release=release)
-        return await self._ask(partition, lambda to, t: BackupStub(to.channel).Checkpoint(request, timeout=t))
+        return await self._ask(partition, lambda to, t: BackupStub(to.calls).Checkpoint(request, timeout=t))
 
     async def export_log(self, partition: Partition, request: bp.ExportLogRequest) -> bp.ExportLogResponse:
         """Read entries."""
-        return await self._ask(partition, lambda to, t: BackupStub(to.channel).ExportLog(request, timeout=t))
+        return await self._ask(partition, lambda to, t: BackupStub(to.calls).ExportLog(request, timeout=t))
 
     async def import_log(self, partition: Partition, request: bp.ImportLogRequest) -> bp.ImportLogResponse:
         """Append entries."""
-        return await self._ask(partition, lambda to, t: BackupStub(to.channel).ImportLog(request, timeout=t))
+        return await self._ask(partition, lambda to, t: BackupStub(to.calls).ImportLog(request, timeout=t))
 
     async def ask_coordinator(self, group: str, call: Call[_T]) -> _T:
         """Ask about a consumer group."""

@@ -23,7 +23,9 @@ _OPERATIONS: Final = {
     # What these return is filtered, or addressed by a random token.
     LOGGED_IN: "kafka_request amqp_connect init_producer inbox reply change_password describe_amqp",
     ADMINISTRATOR: "init_cluster upgrade_cluster add_node remove_node drain_node reassign transfer_leadership recover "
+    "export_cluster import_cluster "
     "change_virtual_host alter_quotas alter_security export_credentials route_to_any_topic",
+    Rule("alter", "cluster"): "checkpoint export_log import_log",  # too many for the audit log
     Rule("describe", "cluster"): "status describe_security describe_quotas",
     Rule("describe", "topic"): "metadata list_offsets list_schedules list_queues describe_queue",
     Rule("describe-configs", "topic"): "describe_topic",

@@ -8,6 +8,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import PlaceTopic
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import ID_BYTES
+from quorumlog.node.security import decisions as security
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.backup_pb2 import ImportClusterRequest, ImportSettings, ImportTopic
 from quorumlog.proto.errors import make_error
@@ -36,6 +37,11 @@ def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: Plac
 
 def _finish(catalogue: CatalogueState, backup_id: bytes, settings: ImportSettings) -> Decision:
     finish = FinishRestore(backup_id=backup_id, quotas=settings.quotas)
+    if isinstance(change := security.decide(catalogue.security, settings.security), pb.Error):
+        return change
+    if change.version != catalogue.security.version:
+        change.secret = settings.secret
+        finish.security.CopyFrom(change)
     return catalogue.quotas.check(settings.quotas) or ClusterCommand(finish_restore=finish)
 
 

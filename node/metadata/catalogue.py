@@ -248,6 +248,8 @@ class Catalogue(CatalogueState):
         return CatalogueChange()
 
     def _finish_restore(self, command: internal_pb2.FinishRestore) -> Result:
+        if command.HasField("security") and isinstance(result := self._change_security(command.security), pb.Error):
+            return moved_on(result.message)
         self.quotas.apply(command.quotas)
         for topic in list(self.topics.values()):
             if topic.restoring == command.backup_id:

@@ -75,7 +75,7 @@ def fill(cluster, client):
     client.schedules.put("yearly", "again", "gone", cron="0 3 29 2 *")
     client.schedules.put("leap", "left", "report", cron="0 3 29 2 *")
     for name in ("jobs", "billing"):
-        with client.worker(name) as worker:
+        with client.worker(name, prefetch=4) as worker:
             worker.get()
             worker.get().ack()
             worker.get().reject()
@@ -210,7 +210,7 @@ def test_groups_continue(cluster, client):
 def test_queues_keep_acks_and_dead_letters(client, name):
     assert [record.value for record in client.queues.peek(name)] == [b"leased", b"waiting"]
     assert client.queues.redrive(name) == 1
-    with client.worker(name) as worker:
+    with client.worker(name, prefetch=4) as worker:
         assert {worker.get().value for _ in range(3)} == {b"leased", b"waiting", b"dead"}
 
 
@@ -257,8 +257,8 @@ def test_damage_to_any_file_is_found(saved, tmp_path, capsys):
         path.unlink()
         if data and number % 3:
             path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]) * (number % 2))
-        assert backup("verify", folder) == 1
-        assert path.name in capsys.readouterr().err
+        with pytest.raises(quorumlog.QuorumlogError, match=path.name):
+            restore.verify(Folder(folder), Folder(folder).load(), lambda *_: None)
         path.write_bytes(data)
     assert backup("verify", folder) == 0
     for text, cause in (("{", "damaged"), ('{"format": 2}', "format 2"), ('{"format": 1, "contents": "../x"}', "name")):
@@ -276,10 +276,11 @@ def test_a_restored_cluster_with_users_is_restored_into_a_larger_one(
     client.topics.create("again")
     client.quotas.set("reader", requests=500)
     client.limits.set(topics=3)
+    client.users.create("root", "root's secret")
     client.users.create("reader", "reader's secret")
     with monkeypatch.context() as login:
         login.setenv("QUORUMLOG_PASSWORD", "root's secret")
-        assert main(["acl", "enable", "--admin", "root", "-b", cluster.bootstrap]) == 0
+        assert main(["acl", "enable", "--admin", "root", "--user", "root", "-b", cluster.bootstrap]) == 0
         login.setenv("QUORUMLOG_PASSWORD", "reader's secret")
         assert backup("create", tmp_path, cluster, "--user", "reader") == 1
         capsys.readouterr()

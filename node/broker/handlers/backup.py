@@ -106,7 +106,9 @@ class BackupHandler:
             return bp.CheckpointResponse(error=self._damaged(replica, damage))
         unneeded = max(log.first_index() - 1, partition.timers.clamp(partition.compaction.clamp(unneeded)))
         self._hold(replica.group_id, self.clamp(replica.group_id, unneeded))
-        response = bp.CheckpointResponse(first_index=unneeded + 1, last=bp.LogPosition(index=last, term=log.term(last)))
+        response = bp.CheckpointResponse(
+            first_index=unneeded + 1, last=bp.LogPosition(index=last, term=log.term(last) or 0)
+        )
         response.state.MergeFromString(partition.snapshot())
         response.state.log_start_offset = replica.log_start_offset
         del response.state.producers[:]
