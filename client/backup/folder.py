@@ -18,7 +18,7 @@ from quorumlog.proto.backup_pb2 import Contents
 
 FORMAT = 1
 MANIFEST_BYTES_MAX = 1 << 16
-DAMAGED_HINT = "fetch it from another copy, choose an older backup with --number, or delete it and create a new backup"
+DAMAGED_HINT = "fetch the file from another copy, try another --number, or delete the file and create a new backup"
 
 _MANIFEST = re.compile(r"backup-([0-9]{6,})\.json")
 _DATA = re.compile(r"(?:[0-9a-f-]+/([0-9]+)-([0-9]+)-([0-9]+)-)?(?P<size>[0-9]+)-(?P<hash>[0-9a-f]{64})\.pb")
@@ -118,11 +118,11 @@ class Folder:
         try:
             with path.open("rb") as file:
                 manifest = json.loads(file.read(MANIFEST_BYTES_MAX))
-            if manifest["format"] != FORMAT:
+            if int(manifest["format"]) != FORMAT:
                 message = f"{path} has format {manifest['format']!r:.20}, and this version reads format {FORMAT}"
                 raise BackupError(message, hint="use the version of quorumlog that made it, or a newer one")
             name = str(manifest["contents"])
-        except (ValueError, KeyError, TypeError, RecursionError) as error:
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             cause = f"it lacks {error}" if isinstance(error, KeyError) else error
             raise BackupError(f"{path} is damaged: {cause}", hint=DAMAGED_HINT) from None
         try:
