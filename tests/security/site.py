@@ -5,8 +5,10 @@ from base64 import b64encode
 
 import grpc
 import pika
+from google.protobuf.message_factory import GetMessageClass
 
 import quorumlog
+from quorumlog.proto import backup_pb2
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.scram import HASHES, from_salted_password
@@ -18,7 +20,8 @@ CREDENTIALS = [
     from_salted_password(mechanism, hashlib.pbkdf2_hmac(name, PASSWORD.encode(), b"salt", 4096), b"salt", 4096)
     for mechanism, name in HASHES.items()
 ]
-METHODS = {method.name: method for service in pb.DESCRIPTOR.services_by_name.values() for method in service.methods}
+SERVICES = [*pb.DESCRIPTOR.services_by_name.values(), *backup_pb2.DESCRIPTOR.services_by_name.values()]
+METHODS = {method.name: method for service in SERVICES for method in service.methods}
 
 
 def acl_of(user, text):
@@ -62,8 +65,8 @@ class Site(KafkaCluster):
         method = METHODS[name]
         call = (self.channel.stream_stream if method.client_streaming else self.channel.unary_unary)(
             f"/{method.containing_service.full_name}/{name}",
-            lambda fields: getattr(pb, method.input_type.name)(**fields).SerializeToString(),
-            getattr(pb, method.output_type.name).FromString,
+            lambda fields: GetMessageClass(method.input_type)(**fields).SerializeToString(),
+            GetMessageClass(method.output_type).FromString,
         )
         header = ("authorization", "Basic " + b64encode(f"{user}:{password}".encode()).decode())
         return call(request, metadata=[header] if user else [], timeout=WAIT)

@@ -54,6 +54,7 @@ GRPC = {
     **dict.fromkeys(["InitCluster", "UpgradeCluster", "TransferLeadership", "Recover", "AddNode"], ({}, ADMIN)),
     **dict.fromkeys(["RemoveNode", "DrainNode", "Reassign", "AlterSecurity", "AlterQuotas"], ({}, ADMIN)),
     "ChangeVirtualHost": ({"name": "v"}, ADMIN),
+    **dict.fromkeys(["ExportCluster", "Checkpoint", "ExportLog", "ImportCluster", "ImportLog"], ({}, ADMIN)),
     "CreateQueue": ({"name": "n"} | T, "create topic n", "create topic n.dead", "read topic t", "alter topic t"),
     "AlterQueue": (
         {"name": "on-t", "policy": {"dead_letters": "q"}, "fields": ["dead_letters"]},

@@ -44,7 +44,7 @@ class PasswordLogin(grpc.aio.ServerInterceptor):
         """See grpc.aio."""
         handler, method = await continuation(details), details.method
         header = next((str(value) for key, value in details.invocation_metadata if key == "authorization"), None)
-        if header is None or handler is None or not method.startswith("/quorumlog.v1."):
+        if header is None or handler is None or not method.startswith("/quorumlog."):
             return handler
         # Credentials can be configured before the first user exists, which lets a script create that user.
         if not (self._api.access.enabled or self._api.access.state.users or method.endswith("/WhoAmI")):
