@@ -97,7 +97,8 @@ class Connection:
         else:
             credentials = grpc.ssl_channel_credentials(files.authorities, files.key or None, files.certificate or None)
             self.channel = aio.secure_channel(address, credentials, options=_OPTIONS)
-        self.calls = calls = self.channel if login is None else cast("aio.Channel", ChannelWithLogin(self.channel, login))
+        calls = self.channel if login is None else cast("aio.Channel", ChannelWithLogin(self.channel, login))
+        self.calls = calls
         self.log = pb_grpc.LogStub(calls)
         self.groups = pb_grpc.GroupsStub(calls)
         self.queues = pb_grpc.QueuesStub(calls)

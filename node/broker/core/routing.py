@@ -58,7 +58,7 @@ class Router:
         A topic that was created a moment ago through another node is found, and one that is not there is certainly not.
         """
         topic = self._topic(topic_id, topic_name)
-        if topic is not None and partition < len(topic.partitions):
+        if topic is not None and partition < len(topic.partitions) and not topic.restoring:
             state = topic.partitions[partition]
             done(Found(topic, state, self._multi.replicas.get(state.group_id)))
         else:
