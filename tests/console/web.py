@@ -93,7 +93,7 @@ def chromium():
     binary, driver = shutil.which("chromium") or shutil.which("chromium-browser"), shutil.which("chromedriver")
     if not (binary and driver):
         reason = "chromium and chromedriver are not on PATH; on Debian: apt install chromium chromium-driver"
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
+        (pytest.fail if os.environ.get("REQUIRE_BROWSER") else pytest.skip)(reason)
     from selenium import webdriver
 
     options = webdriver.ChromeOptions()
