@@ -3687,6 +3687,7 @@ class ReplicaStatus(_message.Message):
     LAST_TERM_FIELD_NUMBER: _builtins.int
     COMPACTION_FIELD_NUMBER: _builtins.int
     HIDDEN_OFFSETS_FIELD_NUMBER: _builtins.int
+    SCHEDULES_FIELD_NUMBER: _builtins.int
     group_id: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
@@ -3710,6 +3711,8 @@ class ReplicaStatus(_message.Message):
     """of the entry at `last_index`"""
     hidden_offsets: _builtins.int
     """directly below the high watermark, with nothing to read because of transactions"""
+    schedules: _builtins.int
+    """number of cron schedules"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerProgress]:
         """on a leader"""
@@ -3758,10 +3761,11 @@ class ReplicaStatus(_message.Message):
         last_term: _builtins.int = ...,
         compaction: Global___CompactionStatus | None = ...,
         hidden_offsets: _builtins.int = ...,
+        schedules: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compaction", b"compaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "compaction", b"compaction", "counting", b"counting", "damaged_entries", b"damaged_entries", "first_index", b"first_index", "group_id", b"group_id", "hidden_offsets", b"hidden_offsets", "high_watermark", b"high_watermark", "last_index", b"last_index", "last_term", b"last_term", "leader_epoch", b"leader_epoch", "leader_node_id", b"leader_node_id", "learners", b"learners", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "outgoing", b"outgoing", "partition", b"partition", "peers", b"peers", "role", b"role", "size_bytes", b"size_bytes", "topic", b"topic", "voters", b"voters", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "compaction", b"compaction", "counting", b"counting", "damaged_entries", b"damaged_entries", "first_index", b"first_index", "group_id", b"group_id", "hidden_offsets", b"hidden_offsets", "high_watermark", b"high_watermark", "last_index", b"last_index", "last_term", b"last_term", "leader_epoch", b"leader_epoch", "leader_node_id", b"leader_node_id", "learners", b"learners", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "outgoing", b"outgoing", "partition", b"partition", "peers", b"peers", "role", b"role", "schedules", b"schedules", "size_bytes", b"size_bytes", "topic", b"topic", "voters", b"voters", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -207,9 +207,11 @@ def test_a_search_stops_at_its_bound_and_can_go_on(client, http):
         for n in range(80):
             producer.send("large", "x" * (1 << 19), key=str(n))
     search = "GET /api/topics/large/records?truncate=3&key=79"
-    first = http(search)
-    assert (values(first), first["bound_reached"], first["more"]) == ([], True, True)
-    assert values(http(f"{search}&cursor={first['cursor']}")) == values(http(f"{search}&from=newest")) == ["xxx"]
+    answer = http(search)
+    assert (values(answer), answer["bound_reached"], answer["more"]) == ([], True, True)
+    while answer["more"]:
+        answer = http(f"{search}&cursor={answer['cursor']}")
+    assert values(answer) == values(http(f"{search}&from=newest")) == ["xxx"]
 
 
 def test_bad_requests_are_refused_with_their_cause(http):

@@ -168,6 +168,7 @@ class StatusHandler:
             status.log_start_offset = replica.log_start_offset
             status.high_watermark = replica.high_watermark
             status.hidden_offsets = replica.high_watermark - replica.readable_end
+            status.schedules = len(replica.partition.timers.schedules)
             status.log_end_offset = replica.log_end_offset
             self._compactor.describe(replica, status)
         for member in replica.members:

@@ -6,21 +6,27 @@ from contextlib import suppress
 from typing import Final
 
 from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.offsets import list_offsets
+from quorumlog.aio.subscription import ConsumerSettings
 from quorumlog.cli.arguments import Position
 from quorumlog.cli.formats import record_fields
 from quorumlog.cli.group import lookup_for
 from quorumlog.cli.input_formats import exported_record
+from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.core.consumer.positions import Where, to_start
 from quorumlog.errors import TimedOut
 from quorumlog.node.listeners.http.console.accounts import TIMEOUT, Account
 from quorumlog.node.listeners.http.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
 from quorumlog.node.listeners.http.console.errors import invalid
 from quorumlog.node.listeners.http.console.search import BYTES_MAX, SECONDS_MAX, Filter, NewestSearch, Search
-from quorumlog.records import Record, TopicPartition
+from quorumlog.records import Offset, Record, TopicPartition
 
 LIMIT_MAX: Final = 1000
 RESPONSE_BYTES: Final = 4 << 20
+PREFETCH_BYTES: Final = 4 << 20
+TURN_SECONDS: Final = 0.02
+"""A search lets other requests run this often."""
 PREVIEW_HEADERS: Final = 4
 PREVIEW_HEADER_BYTES: Final = 40
 
@@ -104,19 +110,23 @@ async def _scan(account: Account, name: str, search: Search) -> None:
 
 
 async def _read_pending(account: Account, name: str, search: Search, deadline: Deadline) -> None:
-    partitions = {name: {partition: search.positions[partition] for partition in search.pending}}
-    consumer = account.client.consumer(partitions=partitions, stop="latest", reset="earliest", prefetch_bytes=2 << 20)
-    async with consumer:
+    running = set(search.pending)
+    starts = {partition: Offset(search.positions[partition]) for partition in running}
+    # Shared out, so that the first response has something of every partition.
+    share = max(1, PREFETCH_BYTES // 4 // len(running))
+    fetch = FetchSettings(stop="latest", reset="earliest", prefetch_bytes=PREFETCH_BYTES, partition_bytes=share)
+    turn = Deadline(TURN_SECONDS)
+    async with Consumer[bytes](account.cluster, ConsumerSettings((), fetch, partitions={name: starts})) as consumer:
         while search.pending and not search.exhausted and not deadline.passed:
-            if records := await consumer.poll(max_records=1000, timeout=0.1):
-                search.add(records)
-                last = records[-1]
-                if last.partition not in search.pending and last.offset >= search.positions[last.partition]:
-                    consumer.pause(TopicPartition(name, last.partition))
-            else:  # transaction markers and compaction leave offsets without records
+            records = await consumer.poll(max_records=200, timeout=TURN_SECONDS)
+            search.add(records)
+            if not records:  # transaction markers and compaction leave offsets without records
                 for place, offset in consumer.positions().items():
                     search.advance(place.partition, offset)
-            await asyncio.sleep(0)
+            if turn.passed:  # not after each poll: both steps cost time for every partition
+                consumer.pause([TopicPartition(name, partition) for partition in running - search.pending])
+                await asyncio.sleep(0)
+                running, turn = set(search.pending), Deadline(TURN_SECONDS)
 
 
 async def produce(account: Account, arguments: Arguments, name: str) -> Json:

@@ -8,14 +8,15 @@ from typing import Final
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queue_calls import RemoteQueue
 from quorumlog.aio.queues import record_of
+from quorumlog.aio.schedules import CONCURRENT_CALLS
 from quorumlog.cli.doctor.queues import QueueRow
-from quorumlog.errors import NotAuthorized, QuorumlogError, UnknownTopic
+from quorumlog.errors import NotAuthorized, QuorumlogError
 from quorumlog.node.listeners.http.console.accounts import TIMEOUT, Account
 from quorumlog.node.listeners.http.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
 from quorumlog.node.listeners.http.console.messages import LIMIT_MAX, RESPONSE_BYTES, record_json
 from quorumlog.node.listeners.http.console.search import size_of
 from quorumlog.proto.queue_headers import DEAD_PREFIX, DEAD_REASON
-from quorumlog.records import Record
+from quorumlog.records import Record, Schedule
 
 _COUNTS: Final = [field.name for field in fields(QueueRow) if field.name != "queue"]
 COUNT_SECONDS: Final = 1.0
@@ -86,15 +87,24 @@ async def purge(account: Account, _: Arguments, name: str) -> Json:
 
 
 async def schedules(account: Account, arguments: Arguments) -> Json:
-    """Return the cron schedules of the topics that the user may read."""
-    client = account.client
+    """Return the cron schedules of the topics that the user may describe."""
+    # Asking a partition wakes its Raft group, so the status is used to leave out those without schedules.
+    account.monitor.invalidate()
     try:
-        found = await client.schedules.list(timeout=TIMEOUT)
+        replicas = (one.latest for one in (await account.monitor.snapshot()).sample.partitions.values())
+        places = [(one.topic, one.partition) for one in replicas if one.schedules]
     except NotAuthorized:
-        found = []
-        for topic in await client.topics.list(timeout=TIMEOUT):
-            with suppress(NotAuthorized, UnknownTopic):
-                found += await client.schedules.list(topic.name, timeout=TIMEOUT)
+        topics = await account.client.topics.list(timeout=TIMEOUT)
+        places = [(topic.name, one.partition) for topic in topics for one in topic.partitions]
+    found: list[Schedule] = []
+    deadline = Deadline(TIMEOUT)
+
+    async def ask() -> None:
+        while places:
+            with suppress(NotAuthorized):
+                found.extend(await account.client.schedules._of_partition(*places.pop(), deadline))
+
+    await asyncio.gather(*(ask() for _ in range(CONCURRENT_CALLS)))
     rows = (one._asdict() | {"next_run": one.next_run.isoformat()} for one in sorted(found))
     return {"schedules": arguments.page(rows, "name", "topic")}
 

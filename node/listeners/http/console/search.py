@@ -1,5 +1,6 @@
 """Selects records from ranges of offsets, within fixed bounds. No IO."""
 
+import bisect
 import heapq
 import math
 from collections import deque
@@ -62,6 +63,8 @@ class Search:
         self.positions = dict(starts)
         self.pending = {partition for partition, start in starts.items() if start < ends[partition]}
         self._matches = {partition: deque[Record](maxlen=limit) for partition in sorted(self.pending)}
+        self._earliest: list[float] = []
+        """The times of the best matches so far."""
         self.scanned = self._scanned_bytes = 0
         self.unread = sum(ends[partition] - starts[partition] for partition in self.pending)
         """Offsets that were not looked at."""
@@ -86,8 +89,11 @@ class Search:
     def _take(self, record: Record) -> None:
         if self._wanted.matches(record):
             self._matches[record.partition].append(record)
-            if len(self._matches[record.partition]) == self._limit:
-                self.pending.discard(record.partition)
+            bisect.insort(self._earliest, record.timestamp)
+            del self._earliest[self._limit :]
+        too_late = len(self._earliest) == self._limit and record.timestamp >= self._earliest[-1]
+        if too_late or len(self._matches[record.partition]) == self._limit:
+            self.pending.discard(record.partition)
 
     def advance(self, partition: int, offset: int) -> None:
         """Note that there are no further records below `offset`."""
