@@ -40,6 +40,7 @@ _DIAGNOSIS_SECONDS = 1.0
 # The first answer of a node may take this long on a loaded machine, whatever the patience of whoever asks first.
 _GREETING_SECONDS = 10.0
 _IDENTIFY_SECONDS = 2.0
+_HOST_AND_PORT = re.compile(r"([\w.-]+|\[[\da-fA-F:.]+\]):\d+")
 _HUNG_UP = re.compile(
     "socket closed|reset by peer|broken pipe|end of tcp|ssl|tls|handshake read|verification", re.IGNORECASE
 )
@@ -74,6 +75,14 @@ def grpcio_can_run() -> bool:
     return not PROCESS.generation and not uses_gevent()
 
 
+def produces_without_grpcio(address: str, tls: ClientTls | None) -> bool:
+    """Whether Produce streams get a connection of their own on `quorumlog.aio.http2`, which needs no thread hops.
+
+    Other calls stay with grpcio: it answers pings while a program blocks its loop, and so keeps sessions alive.
+    """
+    return tls is None and grpcio_can_run() and _HOST_AND_PORT.fullmatch(address) is not None
+
+
 class Connection:
     """One node: its channel, its stubs, and the greeting that comes before anything else.
 
@@ -81,15 +90,23 @@ class Connection:
         address: host:port.
         client_id: how this client calls itself in the node's log.
         tls: None for plain text.
+        own_transport: use `quorumlog.aio.http2` even where grpcio can run.
     """
 
-    def __init__(self, address: str, client_id: str, tls: ClientTls | None, login: Credentials | None = None) -> None:
+    def __init__(
+        self,
+        address: str,
+        client_id: str,
+        tls: ClientTls | None,
+        login: Credentials | None = None,
+        own_transport: bool = False,
+    ) -> None:
         if login is not None and tls is None:
             login.check_plain_text(address)
         self.address = address
         self._tls = tls
         self._files = files = None if tls is None else tls.files
-        if not grpcio_can_run():
+        if own_transport or not grpcio_can_run():
             channel = Channel(address, None if tls is None else tls.context, MESSAGE_BYTES_MAX)
             self.channel = cast("aio.Channel", channel)
         elif files is None:
@@ -220,11 +237,12 @@ class Pool:
         self.closed = False
         self._client_id = client_id
         self._tls = tls
-        self._connections: dict[str, Connection] = {}
+        self._connections: dict[tuple[str, bool], Connection] = {}
+        """By address and `own_transport`."""
         self._outdated: list[Connection] = []
         """Not closed before the pool is: that would cancel whoever still waits on one."""
 
-    async def get(self, address: str, timeout: float) -> Connection:
+    async def get(self, address: str, timeout: float, *, producing: bool = False) -> Connection:
         """Return the connection to `address`, greeted.
 
         Raises:
@@ -234,12 +252,15 @@ class Pool:
         if self.closed:
             raise client_closed()
         self.check_loop()
-        connection = self._connections.get(address)
+        own = producing and produces_without_grpcio(address, self._tls)
+        connection = self._connections.get((address, own))
         if connection is not None and connection.is_outdated():
             self._outdated.append(connection)
             connection = None
         if connection is None:
-            connection = self._connections[address] = Connection(address, self._client_id, self._tls, self.login)
+            connection = self._connections[address, own] = Connection(
+                address, self._client_id, self._tls, self.login, own
+            )
         try:
             await connection.greet(self.cluster_id, timeout)
         except QuorumlogError as error:
@@ -254,8 +275,8 @@ class Pool:
 
     def explain(self, address: str, error: QuorumlogError) -> None:
         """Extend the hint if the address was advertised by a node and has never answered."""
-        connection = self._connections.get(address)
-        if connection is None or connection.was_greeted or not self._bootstrap or address in self._bootstrap:
+        greeted = [one.was_greeted for one in self._connections.values() if one.address == address]
+        if not greeted or any(greeted) or not self._bootstrap or address in self._bootstrap:
             return
         if isinstance(error, (ConnectionFailed, TimedOut)) and not is_of_tls(error):
             error.hint = (

@@ -179,7 +179,7 @@ class Dispatcher:
         if stream is None:
 
             async def connect() -> Connection:
-                return await self._cluster.pool.get(address, ATTEMPT_SECONDS)
+                return await self._cluster.pool.get(address, ATTEMPT_SECONDS, producing=True)
 
             stream = self._streams[address] = ProduceStream(
                 address,

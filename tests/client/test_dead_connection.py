@@ -67,6 +67,7 @@ def test_a_producer_notices_and_takes_another_one(monkeypatch: pytest.MonkeyPatc
     options = [(name, quick.get(name, value)) for name, value in channels._OPTIONS]
     assert quick.keys() <= dict(options).keys()
     monkeypatch.setattr(channels, "_OPTIONS", options)
+    monkeypatch.setattr("quorumlog.aio.http2.connection.KEEPALIVE_SECONDS", 0.5)
     monkeypatch.setattr(dispatch, "REQUEST_SECONDS", 0.5)
     with Behind() as cluster:
         cluster.create("t", 1)
