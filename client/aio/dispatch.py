@@ -27,7 +27,8 @@ STARVED_SECONDS = 0.05
 HELD_UP_SECONDS = 1.0
 # A pass visits every partition that has records. With many of them, a pause keeps the passes from taking all the CPU.
 PAUSE_PARTITIONS_MIN = 64
-PAUSE_SECONDS_PER_PARTITION = 25e-6
+PAUSE_FACTOR = 8
+PAUSE_SECONDS_MAX = 0.2
 
 
 class Dispatcher:
@@ -106,8 +107,9 @@ class Dispatcher:
     # -- sending
 
     def _on_wake(self) -> None:
-        if (pause := self._paused_until - monotonic()) > 0:
-            self._loop.call_later(pause, self._pump)
+        if self._core.busy_partitions >= PAUSE_PARTITIONS_MIN and (now := monotonic()) < self._paused_until:
+            self.woken_at = self._paused_until
+            self._set_timer(self._paused_until, now)
         else:
             self._pump()
 
@@ -134,8 +136,9 @@ class Dispatcher:
             self._stream(address).send(attempts)
         if self._leaderless and _idle(self._refresher):
             self._refresher = asyncio.ensure_future(self._find_leaders())
-        if (partitions := core.busy_partitions) >= PAUSE_PARTITIONS_MIN:
-            self._paused_until = now + min(partitions * PAUSE_SECONDS_PER_PARTITION, STARVED_SECONDS / 2)
+        if core.busy_partitions >= PAUSE_PARTITIONS_MIN:
+            ended = monotonic()
+            self._paused_until = ended + min(PAUSE_FACTOR * (ended - now), PAUSE_SECONDS_MAX)
         self._arm(now)
 
     def _held_up(self, seconds: float) -> None:
@@ -151,7 +154,11 @@ class Dispatcher:
         if self._streams and self._core.unsettled:
             look_at = now + STALLED_SECONDS / 2  # for streams that are late
             at = look_at if at is None else min(at, look_at)
-        if at is None or self._timer_at <= (at := max(at, self._paused_until)):
+        if at is not None:
+            self._set_timer(max(at, self._paused_until), now)
+
+    def _set_timer(self, at: float, now: float) -> None:
+        if self._timer_at <= at or self._stopped:
             return  # one that comes too early looks again; arming one anew for every record would cost more
         if self._timer is not None:
             self._timer.cancel()

@@ -289,7 +289,8 @@ class Producer(Typed[SentV, SentK]):
         if follow is not None:
             follow(future._batch, future._index, 1)
         plain = not headers and timestamp is None and timing is None
-        if plain and future._index and (tracer is None or now + BURST_SECONDS < tracer.root_at):
+        repeated = future._index and future._batch.timestamps_ms[future._index - 1] == stamp
+        if plain and repeated and (tracer is None or now + BURST_SECONDS < tracer.root_at):
             burst = self._bursts.get(topic)
             if burst is None or burst.timestamp_ms != stamp:
                 burst = self._bursts[topic] = Burst(core, route, tracer, stamp)

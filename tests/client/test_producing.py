@@ -581,3 +581,10 @@ def test_records_go_over_a_link_that_is_too_slow_for_all_of_them_at_once(
     with quorumlog.connect(cluster.bootstrap) as client, client.producer(delivery_timeout=20) as producer:
         producer.send_many("orders", values)
     assert partition.values() == values
+
+
+def test_records_for_many_partitions_arrive_in_order_with_pauses_between_passes(cluster: FakeCluster) -> None:
+    cluster.create("orders", 200)
+    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+        sent = [producer.send("orders", b"v", partition=number % 200) for number in range(2000)]
+        assert [future.result(30).offset for future in sent] == [number // 200 for number in range(2000)]
