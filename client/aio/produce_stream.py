@@ -176,7 +176,7 @@ class ProduceStream:
         message = pb.ProduceRequest(
             correlation_id=request.correlation_id, timeout_ms=round(self._request_timeout * 1000)
         )
-        sent = []
+        sent: list[Attempt] = []
         for attempt in request.attempts.values():
             if attempt.batch.done:
                 continue  # given up while it waited here; its records are gone

@@ -8,19 +8,10 @@ from collections.abc import Iterable
 from typing import cast
 
 from quorumlog.proto import hpack
+from quorumlog.proto import http2 as h2
 
 KEEPALIVE_SECONDS = 10.0
 
-_DATA, _HEADERS, _, _RST_STREAM, _SETTINGS, _, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = range(10)
-_END_STREAM = _ACK = 1
-_END_HEADERS, _PADDED, _PRIORITY = 4, 8, 32
-_ENABLE_PUSH, _MAX_CONCURRENT_STREAMS, _INITIAL_WINDOW_SIZE, _MAX_FRAME_SIZE = 2, 3, 4, 5
-_CANCEL = 8
-_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_FRAME = struct.Struct(">IBI")  # length and type, flags, stream
-_SETTING = struct.Struct(">HI")
-_INT31_MAX = (1 << 31) - 1
-_DEFAULT_WINDOW_BYTES = 65535
 _WINDOW_BYTES = 16 << 20
 _FRAME_BYTES_MAX = 1 << 20
 
@@ -51,12 +42,12 @@ class Http2Connection(asyncio.Protocol):
         """Set once the server has sent its settings, or the connection has failed."""
         self.closed = asyncio.Event()
         self._streams: dict[int, Stream] = {}
-        self._whole = Stream(0, _DEFAULT_WINDOW_BYTES)  # the flow control of the connection itself
+        self._whole = Stream(0, h2.DEFAULT_WINDOW_BYTES)  # the flow control of the connection itself
         self._next_number = 1
         self._settings = {
-            _MAX_CONCURRENT_STREAMS: _INT31_MAX,
-            _INITIAL_WINDOW_SIZE: _DEFAULT_WINDOW_BYTES,
-            _MAX_FRAME_SIZE: 16384,
+            h2.MAX_CONCURRENT_STREAMS: h2.INT31_MAX,
+            h2.INITIAL_WINDOW_SIZE: h2.DEFAULT_WINDOW_BYTES,
+            h2.MAX_FRAME_SIZE: h2.DEFAULT_FRAME_BYTES,
         }
         self._capacity = asyncio.Event()
         self._decoder = hpack.Decoder()
@@ -69,22 +60,24 @@ class Http2Connection(asyncio.Protocol):
 
     async def open(self, headers: Iterable[hpack.Header]) -> Stream:
         """Start a request. Raises ConnectionError if the connection takes no more."""
-        while len(self._streams) >= self._settings[_MAX_CONCURRENT_STREAMS] and not self.failure:
+        while len(self._streams) >= self._settings[h2.MAX_CONCURRENT_STREAMS] and not self.failure:
             await self._more_capacity()
         if self.failure:
             raise ConnectionError(self.failure)
-        stream = self._streams[self._next_number] = Stream(self._next_number, self._settings[_INITIAL_WINDOW_SIZE])
+        stream = self._streams[self._next_number] = Stream(self._next_number, self._settings[h2.INITIAL_WINDOW_SIZE])
         self._next_number += 2
-        if self._next_number > _INT31_MAX:
+        if self._next_number > h2.INT31_MAX:
             self.failure = "the connection has used all stream ids"
-        self._write(_HEADERS, _END_HEADERS, stream.number, hpack.encode(headers))
+        self._write(h2.HEADERS, h2.END_HEADERS, stream.number, hpack.encode(headers))
         return stream
 
     async def send(self, stream: Stream, data: bytes, *, last: bool = False) -> None:
         """Send part of a request as flow control allows. Returns early if the stream ends."""
         rest = memoryview(data)
         while not stream.ended:
-            size = max(0, min(len(rest), stream.send_window, self._whole.send_window, self._settings[_MAX_FRAME_SIZE]))
+            size = max(
+                0, min(len(rest), stream.send_window, self._whole.send_window, self._settings[h2.MAX_FRAME_SIZE])
+            )
             if rest and not size:
                 await self._more_capacity()
                 continue
@@ -92,7 +85,7 @@ class Http2Connection(asyncio.Protocol):
             self._whole.send_window -= size
             part, rest = rest[:size], rest[size:]
             stream.sent_all = last and not rest
-            self._write(_DATA, _END_STREAM if stream.sent_all else 0, stream.number, part)
+            self._write(h2.DATA, h2.END_STREAM if stream.sent_all else 0, stream.number, part)
             if not rest:
                 return
 
@@ -116,7 +109,7 @@ class Http2Connection(asyncio.Protocol):
         if self._streams.pop(stream.number, None) is None:
             return
         if reset:
-            self._write(_RST_STREAM, 0, stream.number, _CANCEL.to_bytes(4))
+            self._write(h2.RST_STREAM, 0, stream.number, h2.CANCEL.to_bytes(4))
         stream.ended, stream.failure = True, failure
         stream.changed.set()
         self._capacity.set()
@@ -129,7 +122,7 @@ class Http2Connection(asyncio.Protocol):
 
     def _write(self, kind: int, flags: int, number: int, payload: bytes | memoryview) -> None:
         if not self._transport.is_closing():
-            self._transport.write(_FRAME.pack(len(payload) << 8 | kind, flags, number) + payload)
+            self._transport.write(h2.FRAME.pack(len(payload) << 8 | kind, flags, number) + payload)
 
     def _keep_alive(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(KEEPALIVE_SECONDS, self._keep_alive)
@@ -138,7 +131,7 @@ class Http2Connection(asyncio.Protocol):
         elif self._silent_periods == 1:
             if not self._streams:
                 return
-            self._write(_PING, 0, 0, bytes(8))
+            self._write(h2.PING, 0, 0, bytes(8))
         self._silent_periods += 1
 
     # -- asyncio.Protocol
@@ -147,10 +140,10 @@ class Http2Connection(asyncio.Protocol):
         """Send the preface."""
         self._transport = cast("asyncio.Transport", transport)
         self._socket = transport.get_extra_info("socket")
-        self._transport.write(_PREFACE)
-        settings = {_ENABLE_PUSH: 0, _INITIAL_WINDOW_SIZE: _WINDOW_BYTES, _MAX_FRAME_SIZE: _FRAME_BYTES_MAX}
-        self._write(_SETTINGS, 0, 0, b"".join(_SETTING.pack(*setting) for setting in settings.items()))
-        self._write(_WINDOW_UPDATE, 0, 0, (_WINDOW_BYTES - _DEFAULT_WINDOW_BYTES).to_bytes(4))
+        self._transport.write(h2.PREFACE)
+        settings = {h2.ENABLE_PUSH: 0, h2.INITIAL_WINDOW_SIZE: _WINDOW_BYTES, h2.MAX_FRAME_SIZE: _FRAME_BYTES_MAX}
+        self._write(h2.SETTINGS, 0, 0, b"".join(h2.SETTING.pack(*setting) for setting in settings.items()))
+        self._write(h2.WINDOW_UPDATE, 0, 0, (_WINDOW_BYTES - h2.DEFAULT_WINDOW_BYTES).to_bytes(4))
         self._keep_alive()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -164,16 +157,16 @@ class Http2Connection(asyncio.Protocol):
         self._silent_periods = 0
         self._input += data
         try:
-            while len(self._input) >= _FRAME.size:
-                first, flags, number = _FRAME.unpack_from(self._input)
+            while len(self._input) >= h2.FRAME.size:
+                first, flags, number = h2.FRAME.unpack_from(self._input)
                 if first >> 8 > _FRAME_BYTES_MAX:
                     raise ValueError("frame too large")
-                end = _FRAME.size + (first >> 8)
+                end = h2.FRAME.size + (first >> 8)
                 if len(self._input) < end:
                     return
-                payload = self._input[_FRAME.size : end]
+                payload = self._input[h2.FRAME.size : end]
                 del self._input[:end]
-                self._on_frame(first & 0xFF, flags, number & _INT31_MAX, payload)
+                self._on_frame(first & 0xFF, flags, number & h2.INT31_MAX, payload)
         except (ValueError, IndexError, struct.error) as error:
             self.close(f"socket closed after an invalid HTTP/2 response: {error}")
 
@@ -181,24 +174,24 @@ class Http2Connection(asyncio.Protocol):
 
     def _on_frame(self, kind: int, flags: int, number: int, payload: bytearray) -> None:
         stream = self._streams.get(number)
-        if kind == _DATA:
+        if kind == h2.DATA:
             self._on_data(stream, flags, payload)
-        elif kind == _HEADERS:
+        elif kind == h2.HEADERS:
             self._header_flags = flags
-            self._on_headers(stream, flags, _unpadded(flags, payload)[5 if flags & _PRIORITY else 0 :])
-        elif kind == _CONTINUATION:
+            self._on_headers(stream, flags, _unpadded(flags, payload)[5 if flags & h2.PRIORITY else 0 :])
+        elif kind == h2.CONTINUATION:
             self._on_headers(stream, flags, payload)
-        elif kind == _WINDOW_UPDATE and (target := stream if number else self._whole) is not None:
-            target.send_window += int.from_bytes(payload) & _INT31_MAX
+        elif kind == h2.WINDOW_UPDATE and (target := stream if number else self._whole) is not None:
+            target.send_window += int.from_bytes(payload) & h2.INT31_MAX
             self._capacity.set()
-        elif kind == _RST_STREAM and stream is not None:
+        elif kind == h2.RST_STREAM and stream is not None:
             self._end(stream, f"the node reset the stream (HTTP/2 error {int.from_bytes(payload)})")
-        elif kind == _PING and not flags & _ACK:
-            self._write(_PING, _ACK, 0, bytes(payload))
-        elif kind == _SETTINGS and not flags & _ACK:
+        elif kind == h2.PING and not flags & h2.ACK:
+            self._write(h2.PING, h2.ACK, 0, bytes(payload))
+        elif kind == h2.SETTINGS and not flags & h2.ACK:
             self._on_settings(payload)
-        elif kind == _GOAWAY:
-            self._on_goaway(int.from_bytes(payload[:4]) & _INT31_MAX)
+        elif kind == h2.GOAWAY:
+            self._on_goaway(int.from_bytes(payload[:4]) & h2.INT31_MAX)
 
     def _on_data(self, stream: Stream | None, flags: int, payload: bytearray) -> None:
         self._confirm(self._whole, len(payload))
@@ -206,34 +199,34 @@ class Http2Connection(asyncio.Protocol):
             self._confirm(stream, len(payload))
             stream.data += _unpadded(flags, payload)
             stream.changed.set()
-            if flags & _END_STREAM:
+            if flags & h2.END_STREAM:
                 self._end(stream, reset=not stream.sent_all)
 
     def _confirm(self, stream: Stream, size_bytes: int) -> None:
         # No back pressure is needed: a node sends only what was asked for.
         stream.unconfirmed_bytes += size_bytes
         if stream.unconfirmed_bytes >= _WINDOW_BYTES // 4:
-            self._write(_WINDOW_UPDATE, 0, stream.number, stream.unconfirmed_bytes.to_bytes(4))
+            self._write(h2.WINDOW_UPDATE, 0, stream.number, stream.unconfirmed_bytes.to_bytes(4))
             stream.unconfirmed_bytes = 0
 
     def _on_headers(self, stream: Stream | None, flags: int, fragment: bytearray) -> None:
         self._header_block += fragment
         if len(self._header_block) > _FRAME_BYTES_MAX:
             raise ValueError("headers too large")
-        if flags & _END_HEADERS:
+        if flags & h2.END_HEADERS:
             headers = self._decoder.decode(self._header_block)  # for a cancelled stream too: it updates the table
             self._header_block = b""
             if stream is not None:
                 stream.headers.update(headers)
-                if self._header_flags & _END_STREAM:
+                if self._header_flags & h2.END_STREAM:
                     self._end(stream, reset=not stream.sent_all)
 
     def _on_settings(self, payload: bytearray) -> None:
-        window = self._settings[_INITIAL_WINDOW_SIZE]
-        self._settings.update(_SETTING.iter_unpack(payload))
+        window = self._settings[h2.INITIAL_WINDOW_SIZE]
+        self._settings.update(h2.SETTING.iter_unpack(payload))
         for stream in self._streams.values():
-            stream.send_window += self._settings[_INITIAL_WINDOW_SIZE] - window
-        self._write(_SETTINGS, _ACK, 0, b"")
+            stream.send_window += self._settings[h2.INITIAL_WINDOW_SIZE] - window
+        self._write(h2.SETTINGS, h2.ACK, 0, b"")
         self.established.set()
         self._capacity.set()
 
@@ -247,4 +240,4 @@ class Http2Connection(asyncio.Protocol):
 
 
 def _unpadded(flags: int, payload: bytearray) -> bytearray:
-    return payload[1 : len(payload) - payload[0]] if flags & _PADDED else payload
+    return payload[1 : len(payload) - payload[0]] if flags & h2.PADDED else payload

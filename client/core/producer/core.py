@@ -204,7 +204,8 @@ class ProducerCore:
     ) -> tuple[PendingBatch, int, int] | None:
         """Put records (at most one batch of them) into one partition: (batch, first position, count); None if the
         buffer is full."""
-        size_bytes += headers_size_bytes(first_headers)
+        if first_headers:
+            size_bytes += headers_size_bytes(first_headers)
         if self.lock._is_owned():
             raise interrupted()
         with self.lock:

@@ -1,5 +1,6 @@
 """What users hand to a producer, checked and cut to size."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import add
 from typing import Any, NamedTuple, TypeAlias
@@ -133,13 +134,18 @@ def _chunks(
             number = partition if partition is not None else partitioner.turn()
             yield Chunk(number, values[start:stop], None if keys is None else keys[start:stop], size)
         return
-    by_partition: dict[int, list[int]] = {}
+    by_partition: defaultdict[int, list[int]] = defaultdict(list)
     for index, key in enumerate(keys):
-        number = partitioner.sticky if key is None else partitioner.for_key(key)
-        by_partition.setdefault(number, []).append(index)
+        by_partition[partitioner.sticky if key is None else partitioner.for_key(key)].append(index)
     for number, indexes in by_partition.items():
-        own_values = [values[i] for i in indexes]
-        own_keys = [keys[i] for i in indexes]
+        own_values, own_keys, size = [], [], RECORD_OVERHEAD_BYTES * len(indexes)
+        for index in indexes:
+            own_values.append(values[index])
+            own_keys.append(keys[index])
+            size += sizes[index]
+        if size <= chunk_bytes:
+            yield Chunk(number, own_values, own_keys, size)
+            continue
         for start, stop, size in _cut([sizes[i] for i in indexes], chunk_bytes):
             yield Chunk(number, own_values[start:stop], own_keys[start:stop], size)
 
