@@ -76,7 +76,7 @@ class InternalProducer:
         clock: Clock,
         timers: Timers,
     ) -> None:
-        self._is_alive = lambda node_id: node_id == router.node_id or is_alive(node_id)
+        self._is_alive: Callable[[int], bool] = lambda node_id: node_id == router.node_id or is_alive(node_id)
         self._router = router
         self._outbox = outbox
         self._producing = producing
