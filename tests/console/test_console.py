@@ -196,9 +196,12 @@ def test_fetching_pages_through_every_committed_record_once(client, http):
     assert values(http(f"{records}?from=3&partition=1&limit=1")) == [found[61]]
     assert values(http(f"{records}?key=7")) == [found[7]]
     assert values(http(f"{records}?text={quote('GRÖSSE 42')}")) == [found[42]]
-    http("POST /api/topics/wide/records", {"value_base64": "/wA="})
+    http("POST /api/topics/wide/records", {"value_base64": "/wA=", "partition": 0})
     (new,) = eventually("it follows", lambda: http(f"{records}?cursor={answer['cursor']}")["records"])
     assert new["value_base64"] == "/wA="
+    client.topics.delete_records("wide", before={1: 4})
+    for order in ("start", "newest"):
+        assert values(http(f"{records}?partition=1&cursor=1:0&from={order}")) == [found[81]]
 
 
 def test_a_search_stops_at_its_bound_and_can_go_on(client, http):

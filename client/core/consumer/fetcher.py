@@ -44,6 +44,8 @@ class FetchSettings:
     any_replica: bool = False
     new_chunk: Callable[[Cursor], Chunk] = Chunk
     read_uncommitted: bool = False
+    stop_offsets: dict[int, int] | None = None
+    """By partition, for a reader of one topic that has looked them up already."""
 
 
 @dataclass(slots=True, eq=False)
@@ -156,7 +158,7 @@ class FetchCore:
         if start == "latest" and (new_topic or new_partition):
             start = "earliest"
         cursor = Cursor(tp, topic_id, position, start)
-        cursor.stop = self.settings.stop_offset
+        cursor.stop = (self.settings.stop_offsets or {}).get(tp.partition, self.settings.stop_offset)
         self._add(cursor)
         return cursor
 

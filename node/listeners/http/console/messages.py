@@ -24,7 +24,7 @@ from quorumlog.records import Offset, Record, TopicPartition
 
 LIMIT_MAX: Final = 1000
 RESPONSE_BYTES: Final = 4 << 20
-PREFETCH_BYTES: Final = 4 << 20
+PREFETCH_BYTES: Final = 16 << 20
 TURN_SECONDS: Final = 0.02
 """A search lets other requests run this often."""
 PREVIEW_HEADERS: Final = 4
@@ -94,8 +94,11 @@ async def _ranges(
         found = await list_offsets(account.cluster, topic, partitions, to_start("from", at), deadline)
         return {partition: one.offset for partition, one in found.items()}
 
-    firsts, ends = await asyncio.gather(offsets("earliest" if cursor else lookup_for(start)), offsets("latest"))
-    return {number: max(first, cursor.get(number, start.offset or 0)) for number, first in firsts.items()}, ends
+    if cursor:  # the reader skips what was deleted since
+        ends = await offsets("latest")
+        return {number: cursor.get(number, 0) for number in ends}, ends
+    firsts, ends = await asyncio.gather(offsets(lookup_for(start)), offsets("latest"))
+    return {number: max(first, start.offset or 0) for number, first in firsts.items()}, ends
 
 
 async def _scan(account: Account, name: str, search: Search) -> None:
@@ -113,8 +116,10 @@ async def _read_pending(account: Account, name: str, search: Search, deadline: D
     running = set(search.pending)
     starts = {partition: Offset(search.positions[partition]) for partition in running}
     # Shared out, so that the first response has something of every partition.
-    share = max(1, PREFETCH_BYTES // 4 // len(running))
-    fetch = FetchSettings(stop="latest", reset="earliest", prefetch_bytes=PREFETCH_BYTES, partition_bytes=share)
+    share = min(1 << 18, PREFETCH_BYTES // 2 // len(running))
+    fetch = FetchSettings(
+        stop_offsets=search.ends, reset="earliest", prefetch_bytes=PREFETCH_BYTES, partition_bytes=share
+    )
     turn = Deadline(TURN_SECONDS)
     async with Consumer[bytes](account.cluster, ConsumerSettings((), fetch, partitions={name: starts})) as consumer:
         while search.pending and not search.exhausted and not deadline.passed:

@@ -59,7 +59,7 @@ class Search:
     """
 
     def __init__(self, starts: Mapping[int, int], ends: Mapping[int, int], wanted: Filter, limit: int) -> None:
-        self._ends, self._wanted, self._limit = dict(ends), wanted, limit
+        self.ends, self._wanted, self._limit = dict(ends), wanted, limit
         self.positions = dict(starts)
         self.pending = {partition for partition, start in starts.items() if start < ends[partition]}
         self._matches = {partition: deque[Record](maxlen=limit) for partition in sorted(self.pending)}
@@ -81,7 +81,7 @@ class Search:
             if partition not in self.pending or self.exhausted:
                 return
             self.advance(partition, record.offset + 1)
-            if record.offset < self._ends[partition]:
+            if record.offset < self.ends[partition]:
                 self.scanned += 1
                 self._scanned_bytes += size_of(record)
                 self._take(record)
@@ -98,10 +98,10 @@ class Search:
     def advance(self, partition: int, offset: int) -> None:
         """Note that there are no further records below `offset`."""
         if partition in self.pending and offset > self.positions[partition]:
-            offset = min(offset, self._ends[partition])
+            offset = min(offset, self.ends[partition])
             self.unread -= offset - self.positions[partition]
             self.positions[partition] = offset
-            if offset == self._ends[partition]:
+            if offset == self.ends[partition]:
                 self.pending.discard(partition)
 
     def next_round(self) -> None:
@@ -148,7 +148,7 @@ class NewestSearch(Search):
             start, end = self._starts[partition], self._window_starts[partition]
             if start < end and oldest > cutoff:
                 self.pending.add(partition)
-                self._ends[partition] = end
+                self.ends[partition] = end
                 self.positions[partition] = self._window_starts[partition] = max(start, end - self._window)
         self._window *= WINDOW_GROWTH
 

@@ -6,6 +6,7 @@ import { fieldsOf, showPosition } from "./forms.js";
 const PREVIEW_BYTES = 200;
 const ROWS_MAX = 500;
 const TAIL_MS = 1000;
+const TAIL_MS_PER_PARTITION = 5;
 
 const form = $("#search"); // queues have none
 const fetchRecords = (query) => api("GET", `${$("#records").dataset.url}?${new URLSearchParams(query)}`);
@@ -132,7 +133,8 @@ export async function showRecords() {
   };
   restart();
   for (;;) {
-    await sleep(TAIL_MS);
+    // Each poll costs the nodes time for every partition.
+    await sleep(Math.max(TAIL_MS, TAIL_MS_PER_PARTITION * search.cursor.split(",").length));
     if (isPressed($("#tail")) && isWatched()) await loadMore();
   }
 }
