@@ -1,7 +1,7 @@
-"""Closes connections when memory is low. The memory pools cannot bound everything: gRPC silently buffers partial
-requests without a limit, and keeps a response until it is read.
+"""Closes connections when memory is low. The memory pools cannot bound everything: a gRPC request counts only
+once it is complete, and a response stays until it is read.
 
-It is a thread, because gRPC goes on reading while the loop is busy. In the memory pools it only sets `hung_up` and
+It is a thread, because memory can run out within one iteration of the loop. In the pools it only sets `hung_up` and
 `unused_bytes`.
 """
 

@@ -10,6 +10,7 @@ from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, NodeConfig
 HELLO_SECONDS: Final = 5
 """How long a peer may take to answer who dials it."""
 
+# For grpcio, which makes the single calls that create or join a cluster.
 CHANNEL_OPTIONS: Final = (
     ("grpc.max_receive_message_length", MESSAGE_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_SIZE_BYTES_MAX),

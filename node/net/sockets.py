@@ -1,4 +1,4 @@
-"""The sockets that gRPC has accepted, as Linux tells of them: gRPC offers no way to see or to end a connection."""
+"""Inspects and resets accepted sockets through Linux, so that it needs no help from a busy event loop."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Accepted(NamedTuple):
 
 
 class Sockets:
-    """For one thread. gRPC goes on reading while this looks at thousands, so it makes few objects."""
+    """For one thread. The loop goes on reading while this looks at thousands, so it makes few objects."""
 
     def __init__(self) -> None:
         self._answer = ctypes.create_string_buffer(_TCP_INFO.size)

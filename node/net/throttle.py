@@ -1,4 +1,4 @@
-"""Keeps the turns of the loop short. gRPC hands over a request of each stream in one turn, and until that is over
+"""Keeps the turns of the loop short. Requests of all streams may be handled in one turn, and until that is over
 nobody else is answered, and nothing of a call that has ended is freed."""
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ class TlsStream:
             self.ended = True
         return b"".join(chunks)
 
-    def output(self, plain: bytes | memoryview = b"") -> bytes:
+    def output(self, plain: bytes = b"") -> bytes:
         """Return pending handshake messages and alerts, followed by `plain` encrypted."""
         chunks, view, step = [self._outgoing.read()], memoryview(plain), 1 << 14
         for start in range(0, len(view), step):  # a MemoryBIO never shrinks

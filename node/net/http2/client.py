@@ -52,7 +52,8 @@ async def open_call(address: str, method: str, tls: TlsStream | None, ping_timeo
         (b"te", b"trailers"),
         (b"content-type", b"application/grpc"),
     ]
-    connection.send_headers(call.number, hpack.encode(headers))
+    connection.queue_headers(call.number, hpack.encode(headers))
+    connection.write()
     return call
 
 
@@ -85,7 +86,7 @@ class _ClientConnection(Connection):
         """Established or failed."""
 
     def on_connected(self) -> None:
-        self._write(h2.PREFACE)
+        self.write(h2.PREFACE)
         self.send_settings({h2.ENABLE_PUSH: 0})
 
     def on_established(self) -> None:

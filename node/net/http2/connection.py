@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Final, cast
 
-from quorumlog.node.net.http2.stream import COPY_BYTES_MAX, CallRefused, Stream
+from quorumlog.node.net.http2.stream import CallRefused, Stream
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.proto import hpack
 from quorumlog.proto import http2 as h2
@@ -16,11 +16,15 @@ from quorumlog.proto import http2 as h2
 CONNECTION_WINDOW_BYTES: Final = 1 << 30
 """Only streams push back, so that one slow call does not block the others."""
 WORK_MAX: Final = 256
-"""After so much input other connections get their turn. A frame, a message, 8 KiB of data or 32 other bytes count 1."""
+"""After so much input other connections get their turn. A frame, a message, 4 KiB of data or 32 other bytes count 1."""
 UNREAD_FRAMES_MAX: Final = 4096
 """Frames outside flow control that may be queued behind a full socket."""
+PING_CHECKS: Final = 4
+"""The timeout passes in steps, so that a pause of this process is not taken for silence."""
 ALIVE_BYTES: Final = 4096
 """So much input counts as the answer to a ping, which may be waiting behind it."""
+WRITE_BYTES: Final = 1 << 20
+"""Frames are gathered into one system call up to this size."""
 FLUSH_SECONDS: Final = 0.5
 
 _HEADER_BYTES: Final = h2.FRAME.size
@@ -54,6 +58,7 @@ class Connection(asyncio.Protocol, ABC):
         self._send_window = h2.DEFAULT_WINDOW_BYTES
         self._frame_bytes = h2.DEFAULT_FRAME_BYTES
         self._blocked: dict[int, Stream] = {}
+        self._buffers: list[bytes | memoryview] = []
         self._socket_full = False
         self._unread_frames = 0
         self._table_update = _NO_HEADER_TABLE
@@ -124,21 +129,22 @@ class Connection(asyncio.Protocol, ABC):
 
     def keep_alive(self, interval_seconds: float, timeout_seconds: float) -> None:
         """Ping from now on, and close the connection if no answer comes."""
+        self._timer = self.loop.call_later(interval_seconds, self._ping, interval_seconds, timeout_seconds)
 
-        def ping() -> None:
-            self._heard_bytes = 0
-            self._timer = self.loop.call_later(timeout_seconds / 4, check, 3)
-            self.send_frame(h2.PING, 0, 0, bytes(8))
+    def _ping(self, interval: float, timeout: float) -> None:
+        self._heard_bytes = 0
+        self.send_frame(h2.PING, 0, 0, bytes(8))
+        self._check_ping(interval, timeout, PING_CHECKS)
 
-        def check(checks_left: int) -> None:  # in steps, so that a pause of this process is not taken for silence
-            if self._heard_bytes >= ALIVE_BYTES:
-                self._timer = self.loop.call_later(interval_seconds, ping)
-            elif checks_left:
-                self._timer = self.loop.call_later(timeout_seconds / 4, check, checks_left - 1)
-            else:
-                self.close("keepalive timeout")
-
-        self._timer = self.loop.call_later(interval_seconds, ping)
+    def _check_ping(self, interval: float, timeout: float, checks_left: int) -> None:
+        if self._heard_bytes >= ALIVE_BYTES:
+            self.keep_alive(interval, timeout)
+        elif checks_left:
+            self._timer = self.loop.call_later(
+                timeout / PING_CHECKS, self._check_ping, interval, timeout, checks_left - 1
+            )
+        else:
+            self.close("keepalive timeout")
 
     # -- output
 
@@ -152,25 +158,27 @@ class Connection(asyncio.Protocol, ABC):
         """Allow the other side to send more."""
         self.send_frame(h2.WINDOW_UPDATE, 0, number, increment.to_bytes(4))
 
-    def send_headers(self, number: int, block: bytes, flags: int = 0) -> None:
-        """Send an encoded header block."""
+    def queue_headers(self, number: int, block: bytes, flags: int = 0) -> None:
+        """Have an encoded header block sent with the next write."""
         block, self._table_update = self._table_update + block, b""
-        kind, size, self.has_sent = h2.HEADERS, self._frame_bytes, True
-        while len(block) > size:
-            self.send_frame(kind, flags, number, block[:size])
-            kind, flags, block = h2.CONTINUATION, 0, block[size:]
-        self.send_frame(kind, flags | h2.END_HEADERS, number, block)
+        kind, self.has_sent = h2.HEADERS, True
+        while block:
+            part, block = block[: self._frame_bytes], block[self._frame_bytes :]
+            self._buffers += (
+                h2.FRAME.pack(len(part) << 8 | kind, flags if block else flags | h2.END_HEADERS, number),
+                part,
+            )
+            self._unread_frames += self._socket_full
+            kind, flags = h2.CONTINUATION, 0
 
     def send_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         """Send a frame that is not subject to flow control."""
         self._unread_frames += self._socket_full
-        self._write(h2.FRAME.pack(len(payload) << 8 | kind, flags, number) + payload)
-        if self._unread_frames > UNREAD_FRAMES_MAX + 2 * len(self.streams):
-            self.close("the other side does not read")
+        self.write(h2.FRAME.pack(len(payload) << 8 | kind, flags, number) + payload)
 
     def flush(self, stream: Stream) -> None:
         """Send as much of a stream's output as the windows and the socket take."""
-        output = stream.output
+        output, gathered_bytes = stream.output, 0
         while output and not self._socket_full:
             size = min(len(output[0]), stream.send_window, self._send_window, self._frame_bytes)
             if size <= 0:
@@ -182,12 +190,12 @@ class Connection(asyncio.Protocol, ABC):
             stream.send_window -= size
             self._send_window -= size
             self.has_sent = True
-            header = h2.FRAME.pack(size << 8 | h2.DATA, 0, stream.number)
-            if size <= 2 * COPY_BYTES_MAX:
-                self._write(header + data)
-            else:
-                self._write(header)
-                self._write(data)
+            self._buffers += h2.FRAME.pack(size << 8 | h2.DATA, 0, stream.number), data
+            gathered_bytes += size
+            if gathered_bytes >= WRITE_BYTES:
+                gathered_bytes = 0
+                self.write()
+        self.write()
         if output or self._socket_full:
             stream.writable = False
             self._blocked[stream.number] = stream
@@ -204,9 +212,15 @@ class Connection(asyncio.Protocol, ABC):
             if self._blocked.pop(stream.number, None) is not None:
                 self.flush(stream)
 
-    def _write(self, data: bytes | memoryview) -> None:
-        if not self._transport.is_closing():
-            self._transport.write(data if self.tls is None else self.tls.output(data))
+    def write(self, *more: bytes) -> None:
+        """Hand the queued frames to the socket."""
+        buffers, self._buffers = [*self._buffers, *more], []
+        if self._transport.is_closing():
+            return
+        if self.tls is not None:
+            self._transport.write(self.tls.output(b"".join(buffers)))
+        elif buffers:
+            self._transport.writelines(buffers)
 
     def pause_writing(self) -> None:
         """See asyncio."""
@@ -238,10 +252,10 @@ class Connection(asyncio.Protocol, ABC):
         try:
             data = tls.decrypt(data)
         except ssl.SSLError as error:
-            self._write(b"")  # the alert
+            self.write()  # the alert
             self.close(f"TLS failed: {error}")
             return b""
-        self._write(b"")
+        self.write()
         if tls.ended:
             self.loop.call_soon(self.close, "socket closed")
         elif tls.established and not was_established:
@@ -257,6 +271,8 @@ class Connection(asyncio.Protocol, ABC):
                     raise ProtocolError("this port speaks gRPC over HTTP/2")
                 state.preface = state.preface[at:]
             while at < end and self.failure is None:
+                if self._unread_frames > UNREAD_FRAMES_MAX + 4 * len(self.streams):
+                    raise ProtocolError("the answers are not read")
                 if state.work > WORK_MAX:
                     self._transport.pause_reading()
                     self.schedule_resume()
@@ -265,7 +281,7 @@ class Connection(asyncio.Protocol, ABC):
                 at = self._read_data(data, at) if state.data_bytes else self._read_frame(data, at)
                 if at == start:
                     break
-                state.work += 1 + (at - start >> 13)
+                state.work += 1 + (at - start >> 12)
         except ProtocolError as error:
             self.close(f"invalid HTTP/2: {error}", h2.PROTOCOL_ERROR)
         state.rest = data[at:] if self.failure is None else b""

@@ -63,7 +63,7 @@ class ServerCall(Stream):
     def send(self, *parts: bytes) -> None:
         """See Stream."""
         if self._unsent_headers and self.failure is None:
-            self.connection.send_headers(self.number, self._unsent_headers)
+            self.connection.queue_headers(self.number, self._unsent_headers)
             self._unsent_headers = b""
         Stream.send(self, *parts)
 
@@ -98,8 +98,9 @@ class ServerCall(Stream):
         for name, value in metadata:
             encoded = value.encode() if isinstance(value, str) else base64.b64encode(value).rstrip(b"=")
             trailers.append((name.encode(), encoded))
-        self.connection.send_headers(self.number, self._unsent_headers + hpack.encode(trailers), h2.END_STREAM)
+        self.connection.queue_headers(self.number, self._unsent_headers + hpack.encode(trailers), h2.END_STREAM)
         self.connection.close_stream(self, "the call has ended", None if self.input_ended else h2.NO_ERROR)
+        self.connection.write()
 
     def on_closed(self, reason: str) -> None:
         """See Stream."""

@@ -13,11 +13,12 @@ from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from quorumlog.node.net.access import RULES, Role
+from quorumlog.node.net.access import RULES, Role, certified_node
 from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.bootstrap_calls import ask_who, descriptor_of, hand_over, identify_through
 from quorumlog.node.peer.dial_errors import failure_of
+from quorumlog.node.peer.links import STREAM_METHOD
 from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import backup_pb2, client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
@@ -145,6 +146,32 @@ def test_a_node_cannot_listen_as_another(pki: Pki, tmp_path: Path) -> None:
                     await PeerStub(to_another).Identify(peer_pb2.IdentifyRequest())
                 assert "certificate is not for that node" in failure_of(failed.value.details() or "").words
                 assert await identify_through(to_it) == await ask_who(transport, address, 30) == node.identify()
+
+    asyncio.run(story())
+
+
+def test_a_peer_stream_verifies_the_certificate_of_a_grpcio_server(pki: Pki, tmp_path: Path) -> None:
+    async def caller(_requests, context):
+        await context.write(bytes([certified_node(context)]) + await context.read())
+
+    async def story() -> None:
+        files, methods = read_tls(pki.node(1)), {"Stream": grpc.stream_stream_rpc_method_handler(caller)}
+        server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("quorumlog.peer.v1.Peer", methods)])
+        credentials = grpc.ssl_server_credentials([(files.key, files.certificate)], files.authorities, True)
+        address = f"127.0.0.1:{server.add_secure_port('127.0.0.1:0', credentials)}"
+        await server.start()
+        member, stranger = Transport(read_tls(pki.node(2))), Transport(read_tls(Pki(tmp_path / "other").node(2)))
+        try:
+            for transport, node_id, words in ((member, 3, "is not for that node"), (stranger, 1, "not signed by a CA")):
+                with pytest.raises(ConnectionError) as failed:
+                    await transport.open_call(address, node_id, STREAM_METHOD, 5)
+                assert words in failure_of(str(failed.value)).words
+            call = await member.open_call(address, 1, STREAM_METHOD, 5)
+            call.send(bytes(1 << 20))
+            assert await call.receive() == b"\2" + bytes(1 << 20)
+            call.close()
+        finally:
+            await server.stop(None)
 
     asyncio.run(story())
 
