@@ -252,7 +252,7 @@ class Connection(asyncio.Protocol, ABC):
         try:
             data = tls.decrypt(data)
         except ssl.SSLError as error:
-            self.write()  # the alert
+            # No alert is sent, as with grpcio, whose clients would report it as corruption.
             self.close(f"TLS failed: {error}")
             return b""
         self.write()
