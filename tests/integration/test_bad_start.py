@@ -129,9 +129,9 @@ def test_data_folder_of_another_cluster(member: NodeProcess) -> None:
 
 def test_data_folder_of_a_newer_format(member: NodeProcess) -> None:
     path = member.data / "identity"
-    text = b'{"format_version": 9, "oldest_version": 9}\n'
+    text = b'{"format_version": 99, "oldest_version": 99}\n'
     path.write_bytes(text + b"crc32c %08x\n" % crc32c(text))
-    assert fails_to_start(member, str(path), "format version 9", "start the newer program again") == 1
+    assert fails_to_start(member, str(path), "format version 99", "start the newer program again") == 1
 
 
 def test_data_folder_in_use(member: NodeProcess, tmp_path: Path) -> None:
