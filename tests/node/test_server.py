@@ -20,6 +20,7 @@ from quorumlog import aio
 from quorumlog.cli.doctor.examine import examine, judge
 from quorumlog.errors import NotYetAvailable
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.core.metadata_group import CATCH_UP_SECONDS
 from quorumlog.node.broker.handlers.admin import AdminHandler
 from quorumlog.node.broker.repair.quarantine_restore import RestoreJob
 from quorumlog.node.config.settings import NodeConfig
@@ -299,7 +300,8 @@ def test_a_node_that_is_long_at_its_database_says_so_and_is_not_given_up(
                 assert diagnosis.fix.startswith("wait")
                 assert [node.state for node in (await client.cluster.status()).nodes] == ["starting", "member"]
                 with pytest.raises(NotYetAvailable, match=r"node 1 is still opening .* may have newer records"):
-                    await client.cluster.recover_all(accept_loss=True, timeout=1.0)
+                    # Without a quorum, listing the internal topics first waits for the catalogue.
+                    await client.cluster.recover_all(accept_loss=True, timeout=2 * CATCH_UP_SECONDS)
                 await go_on()
                 assert await client.cluster.recover_all(accept_loss=True) == {}
                 async with await aio.connect(slow.identify().client_address) as at_it, at_it.producer() as producer:
