@@ -204,6 +204,15 @@ def test_fetching_pages_through_every_committed_record_once(client, http):
         assert values(http(f"{records}?partition=1&cursor=1:0&from={order}")) == [found[81]]
 
 
+def test_producing_follows_a_topic_that_grows_or_is_created_again(http):
+    for _ in range(2):
+        http("POST /api/topics", {"name": "again"})
+        assert http("POST /api/topics/again/records", {"value": "x"})["offset"] == 0
+        http("PATCH /api/topics/again", {"partitions": 2})
+        assert http("POST /api/topics/again/records", {"value": None, "partition": 1})["offset"] == 0
+        http("DELETE /api/topics/again")
+
+
 def test_a_search_stops_at_its_bound_and_can_go_on(client, http):
     client.topics.create("large", replicas=1)
     with client.producer(compression="zstd") as producer:

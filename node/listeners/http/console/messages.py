@@ -12,15 +12,15 @@ from quorumlog.aio.subscription import ConsumerSettings
 from quorumlog.cli.arguments import Position
 from quorumlog.cli.formats import record_fields
 from quorumlog.cli.group import lookup_for
-from quorumlog.cli.input_formats import exported_record
+from quorumlog.cli.input_formats import InputRecord, exported_record
 from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.core.consumer.positions import Where, to_start
-from quorumlog.errors import TimedOut
+from quorumlog.errors import Outcome, QuorumlogError, TimedOut
 from quorumlog.node.listeners.http.console.accounts import TIMEOUT, Account
 from quorumlog.node.listeners.http.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
 from quorumlog.node.listeners.http.console.errors import invalid
 from quorumlog.node.listeners.http.console.search import BYTES_MAX, SECONDS_MAX, Filter, NewestSearch, Search
-from quorumlog.records import Offset, Record, TopicPartition
+from quorumlog.records import Offset, Record, RecordMetadata, TopicPartition
 
 LIMIT_MAX: Final = 1000
 RESPONSE_BYTES: Final = 4 << 20
@@ -143,7 +143,17 @@ async def produce(account: Account, arguments: Arguments, name: str) -> Json:
         record = exported_record(1, fields)
     except ValueError as error:
         raise invalid(f"this is not a record: {error}", 'send {"value": "text"} or {"value_base64": "AAE="}') from None
-    await account.cluster.topic(name, TIMEOUT)  # it may have been deleted and created again
+    await account.cluster.topic(name, TIMEOUT)  # it may have more partitions by now
+    try:
+        sent = await _send(account, name, record)
+    except QuorumlogError as error:
+        if error.code != "UNKNOWN_TOPIC" or error.outcome is not Outcome.NOT_APPENDED:
+            raise
+        sent = await _send(account, name, record)  # the producer knew an earlier topic of this name
+    return {"topic": name, "partition": sent.partition, "offset": sent.offset}
+
+
+async def _send(account: Account, name: str, record: InputRecord) -> RecordMetadata:
     future = await account.producer.send(
         name,
         record.value,
@@ -153,5 +163,4 @@ async def produce(account: Account, arguments: Arguments, name: str) -> Json:
         timestamp=record.timestamp,
         timeout=TIMEOUT,
     )
-    sent = await future
-    return {"topic": name, "partition": sent.partition, "offset": sent.offset}
+    return await future
