@@ -91,6 +91,7 @@ def test_any_history_of_writes_rewrites_and_crashes_matches_a_dict(tmp_path, mon
         while not batch.written:
             with suppress(StorageBusy):
                 storage.write(batch)
+        assert storage.sequence_number() == storage._database.latest_sequence_number()
 
     def read_then_change(self, family, keys, get_many=RocksStorage.get_many):
         values = get_many(self, family, keys)
