@@ -152,6 +152,7 @@ def test_a_replica_that_takes_nothing_is_not_waited_for_though_its_node_is_heard
     world.cut.clear()
     restart(world, stuck)
     stuck.release_syncs()
+    world.run_until(lambda: find_replica(stuck) is not None, 10.0, "it does not replay its metadata")
     world.run_until(lambda: replica_of(stuck).applied == replica_of(node).applied, 10.0, "it does not catch up")
 
 
