@@ -8,6 +8,8 @@ from tests.security.site import PASSWORD, Site
 @pytest.fixture(scope="module")
 def site():
     with Site(1) as started:
+        # Never reached, but every login and request then passes through the quota code too.
+        started.native.quotas.set(None, produce_bytes=10**9, fetch_bytes=10**9, requests=10**6)
         yield started
         logs = started.logs()
         assert "Traceback" not in logs, logs[logs.find("Traceback") :][:3000]

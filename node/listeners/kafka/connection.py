@@ -255,8 +255,10 @@ class Connection:
             self._in_flight_bytes -= call.size_bytes
             call.context.reservation.close()
             if call.response is not None and not self._disconnected:
-                if (limiter := limiter_of(self.node.api, call.context.principal)) is not None:
-                    call.response = call.response | {"throttle_time_ms": throttle_time_ms(limiter, call.definition)}
+                limiter = limiter_of(self.node.api, call.context.principal)
+                # SASL responses are never throttled, and have no such field.
+                if limiter is not None and (pause_ms := throttle_time_ms(limiter, call.definition)):
+                    call.response = call.response | {"throttle_time_ms": pause_ms}
                 out += _encode(call)
             call.response = None  # a timer may keep the call alive
             if (observer := self.node.api.observer) is not None:
