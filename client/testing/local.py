@@ -8,7 +8,8 @@ from typing import Self
 
 import grpc
 
-from quorumlog.errors import InvalidRequest, TimedOut, UnknownPartition
+from quorumlog.aio.credentials import Credentials
+from quorumlog.errors import AuthenticationFailed, InvalidRequest, TimedOut, UnknownPartition
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub
 from quorumlog.sync import Client, connect
@@ -19,6 +20,7 @@ from quorumlog.util.durations import Duration, seconds
 _NODES_MAX = 9
 _POLL_SECONDS = 0.05
 _STATUS_SECONDS = 2.0
+_REFUSED = "refused"
 
 
 class LocalCluster:
@@ -35,6 +37,7 @@ class LocalCluster:
             raise InvalidRequest(f"nodes={nodes} is out of range", hint=f"use 1 to {_NODES_MAX}; failover needs 3")
         self.nodes = tuple(range(1, nodes + 1))
         self._states = dict.fromkeys(self.nodes, "running")
+        self._login: Credentials | None = None
 
     def __enter__(self) -> Self:
         self._dev = DevCluster(len(self.nodes), random.Random(), "quorumlog-test-").__enter__()
@@ -65,7 +68,13 @@ class LocalCluster:
 
     def connect(self) -> Client:
         """Return a new blocking client. The caller closes it."""
-        return connect(self.bootstrap)
+        if self._login is None:
+            return connect(self.bootstrap)
+        return connect(self.bootstrap, user=self._login.user, password=self._login.password)
+
+    def log_in(self, user: str, password: str) -> None:
+        """Use this login for `connect`, `leader` and `kill_leader`. The last two need describe on the cluster."""
+        self._login = Credentials(user, password)
 
     def log(self, node: int) -> str:
         """Return what a node has logged so far."""
@@ -80,9 +89,15 @@ class LocalCluster:
         Raises:
             UnknownPartition: no running node has a replica of the partition.
             TimedOut: there is no leader within `timeout`.
+            AuthenticationFailed: permissions are on, and `log_in` was not given a user who may see the leaders.
         """
         for _ in _attempts(timeout):
             statuses = {node: self._status(node) for node in self.nodes if self._states[node] == "running"}
+            if statuses and all(status.state == _REFUSED for status in statuses.values()):
+                raise AuthenticationFailed(
+                    "finding a leader needs a login with the describe permission on the cluster",
+                    hint="call log_in(user, password) on the cluster first",
+                )
             replicas = [(node, replica) for node, status in statuses.items() for replica in status.replicas]
             name = topic or _only_topic({replica.topic for _, replica in replicas})
             replicas = [(node, one) for node, one in replicas if (one.topic, one.partition) == (name, partition)]
@@ -121,7 +136,7 @@ class LocalCluster:
         self._dev.start_again(node)
         self._states[node] = "running"
         for _ in _attempts(timeout):
-            if self._status(node).state in ("member", "repair"):
+            if self._status(node).state in ("member", "repair", _REFUSED):  # only a member asks for a login
                 return
             if self._dev.has_ended_again(node):
                 self._states[node] = "killed"
@@ -142,11 +157,13 @@ class LocalCluster:
     def _status(self, node: int) -> pb.StatusResponse:
         """Ask one node directly, because a client would wait for the paused ones. Empty if it does not answer."""
         options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+        metadata = self._login.metadata if self._login else ()
         with grpc.insecure_channel(self._dev.nodes[node].address, options) as channel:
             try:
-                return AdminStub(channel).Status(pb.StatusRequest(), timeout=_STATUS_SECONDS)
-            except grpc.RpcError as error:  # only a member asks for a login
-                return pb.StatusResponse(state="member" if error.code() is grpc.StatusCode.UNAUTHENTICATED else "")
+                return AdminStub(channel).Status(pb.StatusRequest(), timeout=_STATUS_SECONDS, metadata=metadata)
+            except grpc.RpcError as error:
+                refused = error.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
+                return pb.StatusResponse(state=_REFUSED if refused else "")
 
 
 def _only_topic(topics: set[str]) -> str:

@@ -34,6 +34,22 @@ def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quoruml
         cluster.kill_leader("odrers")
 
 
+@pytest.mark.slow
+@pytest.mark.quorumlog(nodes=1)
+def test_leaders_are_found_with_permissions_on(quorumlog_cluster, quorumlog_client):
+    cluster = quorumlog_cluster
+    for user in "ann", "admin":
+        quorumlog_client.users.create(user, "secret")
+    quorumlog_client.acls.enable("admin")
+    for next_user in "ann", "admin":
+        with pytest.raises(quorumlog.AuthenticationFailed, match="describe permission"):
+            cluster.leader()
+        cluster.log_in(next_user, "secret")
+    cluster.restart(cluster.kill_leader())
+    with cluster.connect() as client:
+        assert client.acls.whoami() == "admin"
+
+
 USER_TESTS = """
 import pathlib, sys, pytest, quorumlog
 
