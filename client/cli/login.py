@@ -66,9 +66,14 @@ def new_password(user: str, path: str | None) -> str:
     if not sys.stdin.isatty():
         raise UsageError("there is no terminal to ask for the new password", "pass --new-password-file FILE, or -")
     password = _ask(f"New password of {printable(user)}: ")
+    confirm_password(password)
+    return password
+
+
+def confirm_password(password: str) -> None:
+    """Have a typed password typed again."""
     if _ask("Repeat it: ") != password:
         raise UsageError("the two passwords differ", "try again")
-    return password
 
 
 def _ask(prompt: str) -> str:

@@ -3,10 +3,10 @@
 import argparse
 from collections.abc import Callable, Sequence
 
-from quorumlog.aio.credentials import COMMAND_LINE
+from quorumlog.aio.credentials import COMMAND_LINE, password_from_environment
 from quorumlog.cli.arguments import add_common, open_client
 from quorumlog.cli.errors import CommandFailed, UsageError
-from quorumlog.cli.login import new_password
+from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.errors import AuthenticationFailed
 from quorumlog.proto.acls import OPERATIONS, ROLES, WILDCARD, Acl
@@ -181,6 +181,7 @@ def _remove(client: Client, arguments: argparse.Namespace) -> None:
 
 def _list_acls(client: Client, arguments: argparse.Namespace) -> None:
     acls, wanted = client.acls.list(timeout=arguments.timeout), arguments.principal
+    wanted = wanted and wanted.removeprefix("User:")
     _print_acls(client, arguments, [one for one in acls if wanted is None or one.principal in (wanted, WILDCARD)])
 
 
@@ -195,9 +196,15 @@ def _enable(client: Client, arguments: argparse.Namespace) -> None:
     if arguments.certificate:
         if (principal := client.acls.whoami(timeout=timeout)) != name:
             message = f"you are {principal or 'anonymous'}, not {name}, and could be locked out"
-            raise CommandFailed(message, "pass --tls with the administrator's certificate")
+            hint = "pass --tls with the administrator's certificate; nodes ignore it without tls_client_certificates"
+            raise CommandFailed(message, hint)
     elif name not in client.users.list(timeout=timeout):
-        password = login.password if login and login.user == name and not path else new_password(name, path)
+        if login and login.user == name and not path:
+            password = login.password
+            if not (arguments.login_file or password_from_environment()):  # a typo would lock the operator out
+                confirm_password(password)
+        else:
+            password = new_password(name, path)
         client.users.create(name, password, if_not_exists=True, timeout=timeout)
     client.acls.enable(name, timeout=timeout)
     _report(arguments, f"permissions are on; {name} is an administrator", enabled=True, admin=name)

@@ -93,10 +93,25 @@ def test_from_the_first_administrator_to_recovery(cluster, capsys):
     assert events >= {"allowed", "denied", "login_failed", "recovery_login", "security_changed"}
 
 
+@pytest.mark.quorumlog(nodes=1)
+def test_a_mistyped_first_password_locks_nobody_out(quorumlog_client, monkeypatch, capsys):
+    typed = iter(["secert", "secret", "secret", "secret", "secret"])
+    monkeypatch.setattr("getpass.getpass", lambda _: next(typed))
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    enable = ["acl", "enable", "--admin", "admin", "--user", "admin"]
+    assert main(enable) == 2
+    assert not quorumlog_client.users.list()
+    assert main(enable) == 0
+    capsys.readouterr()
+    assert main(["acl", "list", "User:admin", "--user", "admin"]) == 0
+    assert "cluster" in capsys.readouterr().out
+
+
 def test_the_manual_works_and_dev_starts_again(tmp_path):
     """The page is not marked for tests/docs, whose shared cluster must stay open."""
     text = (ROOT / "docs/security.md").read_text().replace("```sh", "```sh test").replace("```python", "```python test")
     *shell, python = (example.code for example in examples_in(text))
+    shell.insert(0, shell[0])  # the page calls it safe to repeat
     (page := tmp_path / "page.md").write_text(f"```sh test\n{''.join(shell)}```\n```python test\n{python}```\n")
     with DevCluster(1, random.Random()) as dev:
         run_page(page, {7070: dev.bootstrap, 9092: dev.kafka_bootstrap, 5672: dev.amqp_addresses[0]}, tmp_path)
