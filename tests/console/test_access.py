@@ -1,14 +1,17 @@
 """Logins, permissions and quotas in the console of a cluster with mutual TLS."""
 
+import asyncio
 import re
 import shutil
 import ssl
+from functools import partial
 
 import pytest
 
-import quorumlog
+import quorumlog.aio
 from quorumlog.node.listeners.http.console.routes import API, PAGES
 from quorumlog.proto.acls import Acl
+from quorumlog.proto.client_pb2 import WhoAmIRequest
 from tests.console.web import Http
 from tests.integration.cluster import LocalCluster, eventually, free_ports
 from tests.integration.test_cli import Program
@@ -29,15 +32,25 @@ def site(tmp_path):
             quorumlog.connect(node.client_address, tls=pki / "client-operator").close()
         with quorumlog.connect(cluster.bootstrap, tls=pki / "client-operator") as client:
             client.cluster.init({node.node_id: node.peer_address for node in cluster.nodes})
-            yield client, address, pki
+            yield cluster, client, address, pki
         assert "Traceback" not in cluster.node(1).output()
         assert "s3cret" not in cluster.node(1).output()
     finally:
         cluster.clean_up()
 
 
+def has_permissions_on(node, pki):
+    async def ask():
+        async with quorumlog.aio.connect(node.client_address, tls=pki / "client-operator") as client:
+            return await client._cluster.ask(
+                node.client_address, lambda to, t: to.security.WhoAmI(WhoAmIRequest(), timeout=t), 30
+            )
+
+    return asyncio.run(ask()).enabled
+
+
 def test_every_request_acts_as_its_own_user(site):
-    client, address, pki = site
+    cluster, client, address, pki = site
     tls = ssl.create_default_context(cafile=pki / "authority/ca.crt")
     anonymous, admin, team = (Http(address, login, tls) for login in (None, "admin:s3cret", "team:s3cret"))
     for name in ("team.orders", "payroll"):
@@ -57,6 +70,8 @@ def test_every_request_acts_as_its_own_user(site):
     client.acls.add(Acl.for_role("admin", "admin"))
     client.acls.add(acl for role in ("reader", "writer") for acl in Acl.for_role("team", role, None, "team.", True))
     client.acls.enable("operator")
+    for node in cluster.nodes:  # a follower applies it a moment later
+        eventually("permissions are on", partial(has_permissions_on, node, pki))
 
     nodes = admin("GET /api/overview", headers={"Host": "console.example"})["nodes"]
     assert [node["state"] for node in nodes] == ["member", "member"]
@@ -83,6 +98,8 @@ def test_every_request_acts_as_its_own_user(site):
     team("POST /api/topics/team.orders/records", {"value": "x" * 500_000, "partition": 0})
     fetch = "GET /api/topics/team.orders/records?partition=0"
     eventually("the quota is used up", lambda: "quota" in str(team(fetch, status=None)))
+    assert team.status == 429
+    assert int(team.headers["Retry-After"]) >= 1
     assert len(admin(fetch)["records"]) == 2
 
     anonymous("POST /api/session", {"user": "team", "password": "s3cret"})

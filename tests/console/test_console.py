@@ -83,7 +83,7 @@ def test_create_tail_configure_and_delete_a_topic(browser, visit, client):
     browser.find("pre", "7b 22 69 64")
 
     browser.click("button", "Send message")
-    browser.fill("#send", key="k", value="typed", headers="a=b=c")
+    browser.fill("#send", key="k", value="typed", headers="a = b=c ")
     browser.click("#send .primary")
     browser.find("summary", "typed")
     browser.fill("#search", **{"from": "An offset"}, offset="0", header="a=b=c\n")
@@ -92,6 +92,7 @@ def test_create_tail_configure_and_delete_a_topic(browser, visit, client):
     visit("/topics/orders/settings")
     browser.click("button", "Delete topic")
     browser.click("#confirm button", "Cancel")
+    eventually("the dialog's close event has run", lambda: not browser.texts("[aria-busy]"))
     browser.fill("main", **{"configs:retention.ms": "1h\n"})
     browser.click("#confirm .primary")
     browser.find(".badge", "changed")
@@ -126,10 +127,13 @@ def test_a_reset_applies_what_its_preview_showed(browser, visit, client, http):
 
 def test_inspect_and_redrive_a_dead_letter(browser, visit, client, http):
     client.queues.create("emails")
+    visit("/queues/emails")
+    browser.find(".empty", "delay")
     http("POST /api/topics/emails/records", {"value": "welcome"})
+    browser.find("summary", "welcome")
     with client.worker("emails") as worker:
         next(worker).reject(HTML)
-        eventually("it is dead", lambda: client.queues.peek("emails.dead"))
+        eventually("it is dead", lambda: client.queues.peek("emails.dead") and not client.queues.peek("emails"))
         visit("/queues")
         browser.click("a.badge", "1")
         browser.click("summary", HTML)
@@ -193,6 +197,7 @@ def test_fetching_pages_through_every_committed_record_once(client, http):
     assert found == [f"Größe {n}" for n in range(100)]
     assert values(http(f"{records}?from=newest&limit=5")) == found[:-6:-1]
     assert values(http(f"{records}?from=@1700000098")) == found[98:]
+    assert values(http(f"{records}?from=@2023-11-14T23:14:58+01:00")) == found[98:]
     assert values(http(f"{records}?from=3&partition=1&limit=1")) == [found[61]]
     assert values(http(f"{records}?key=7")) == [found[7]]
     assert values(http(f"{records}?text={quote('GRÖSSE 42')}")) == [found[42]]
@@ -240,6 +245,8 @@ def test_bad_requests_are_refused_with_their_cause(http):
         ("POST /api/nodes/1/drain", {"dry_run": "no"}, 400, "true or false"),
         (f"POST {records}", {"key": "k"}, 400, "no value"),
         (f"POST {records}", {"value_base64": "%"}, 400, "base64"),
+        (f"POST {records}", {"value": "x", "value_base64": "AA=="}, 400, "either"),
+        (f"POST {records}", {"value": "x", "headers": {"tries": 1}}, 400, "header 'tries'"),
         (f"POST {records}", {"value": "x", "partition": 9}, 404, "partition"),
         (f"POST {records}", {"value": "x", "timestamp_ms": (1 << 63) - 1}, 400, "timestamp"),
         (f"POST {records}", {"value": "x" * (2 << 20)}, 413, "bytes"),

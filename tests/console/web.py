@@ -48,8 +48,8 @@ class Browser:
         self.driver = driver
 
     def find(self, selector, text=""):
-        """Wait for a visible element that contains the text."""
-        script = """return [...document.querySelectorAll(arguments[0])]
+        """Wait for a visible element that contains the text, on a page whose scripts have run."""
+        script = """return document.readyState === "complete" && [...document.querySelectorAll(arguments[0])]
             .find((one) => one.checkVisibility() && one.textContent.includes(arguments[1]))"""
         return self._retry(
             f"{selector} with {text!r} appears", lambda: self.driver.execute_script(script, selector, text)

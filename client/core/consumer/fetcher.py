@@ -131,6 +131,7 @@ class FetchCore:
         self.settings = settings
         self.cursors: dict[TopicPartition, Cursor] = {}
         self.leaderless: set[str] = set()
+        self.last_retried: QuorumlogError | None = None
         self._replicas = ReplicaSelector(cache, host, rng) if settings.any_replica else None
         self._cache = cache
         self._rng = rng
@@ -492,6 +493,7 @@ class FetchCore:
         if not error.retriable and not taken_away:
             cursor.error = error
             return
+        self.last_retried = error
         cursor.failures += 1
         # The first redirect is followed at once.
         wait = 0.0 if cursor.failures == 1 and error.leader else full_jitter(cursor.failures, self._rng)

@@ -88,8 +88,10 @@ class Arguments:
 
     def position(self, name: str) -> Position:
         """Return a position, written as on the command line."""
+        text = str(self.given.get(name, "")).strip()
         try:
-            return position(str(self.given.get(name, "")).strip())
+            # In a query, the + of a time zone arrives as a space.
+            return position(re.sub(r"(:\d\d(?:\.\d+)?) (?=\d\d:?\d\d$)", r"\1+", text))
         except argparse.ArgumentTypeError as error:
             raise invalid(f"{name}: {error}") from None
 

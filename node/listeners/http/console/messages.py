@@ -15,7 +15,7 @@ from quorumlog.cli.group import lookup_for
 from quorumlog.cli.input_formats import InputRecord, exported_record
 from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.core.consumer.positions import Where, to_start
-from quorumlog.errors import Outcome, QuorumlogError, TimedOut
+from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
 from quorumlog.node.listeners.http.console.accounts import TIMEOUT, Account
 from quorumlog.node.listeners.http.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
 from quorumlog.node.listeners.http.console.errors import invalid
@@ -32,6 +32,15 @@ PREVIEW_HEADER_BYTES: Final = 40
 
 searches = asyncio.Semaphore(2)
 """Bounds the memory that records take in this process."""
+
+
+class _Reader(Consumer[bytes]):
+    async def _let_fetches_run(self) -> None:
+        """A search yields by time instead. Yielding after each partition would fetch more of it, mostly in vain."""
+
+    @property
+    def last_retried(self) -> QuorumlogError | None:
+        return self._core.last_retried
 
 
 def record_json(record: Record, truncate: int | None) -> Json:
@@ -103,16 +112,20 @@ async def _ranges(
 
 async def _scan(account: Account, name: str, search: Search) -> None:
     deadline, unread = Deadline(SECONDS_MAX), search.unread
+    retried = None
     while search.pending and not search.exhausted and not deadline.passed:
-        await _read_pending(account, name, search, deadline)
+        retried = await _read_pending(account, name, search, deadline)
         if not search.pending:
             search.next_round()
     if search.unread == unread:
-        hint = "a leader may be unavailable, or the user may be over a quota"
+        if isinstance(retried, Throttled):
+            raise retried
+        hint = "a leader may be unavailable; see quorumlog doctor"
         raise TimedOut(f"no records of {name} arrived within {SECONDS_MAX:g} s", hint=hint)
 
 
-async def _read_pending(account: Account, name: str, search: Search, deadline: Deadline) -> None:
+async def _read_pending(account: Account, name: str, search: Search, deadline: Deadline) -> QuorumlogError | None:
+    """Feed the search. Returns the last error that was retried."""
     running = set(search.pending)
     starts = {partition: Offset(search.positions[partition]) for partition in running}
     # Shared out, so that the first response has something of every partition.
@@ -121,7 +134,7 @@ async def _read_pending(account: Account, name: str, search: Search, deadline: D
         stop_offsets=search.ends, reset="earliest", prefetch_bytes=PREFETCH_BYTES, partition_bytes=share
     )
     turn = Deadline(TURN_SECONDS)
-    async with Consumer[bytes](account.cluster, ConsumerSettings((), fetch, partitions={name: starts})) as consumer:
+    async with _Reader(account.cluster, ConsumerSettings((), fetch, partitions={name: starts})) as consumer:
         while search.pending and not search.exhausted and not deadline.passed:
             records = await consumer.poll(max_records=200, timeout=TURN_SECONDS)
             search.add(records)
@@ -132,12 +145,19 @@ async def _read_pending(account: Account, name: str, search: Search, deadline: D
                 consumer.pause([TopicPartition(name, partition) for partition in running - search.pending])
                 await asyncio.sleep(0)
                 running, turn = set(search.pending), Deadline(TURN_SECONDS)
+        return consumer.last_retried
 
 
 async def produce(account: Account, arguments: Arguments, name: str) -> Json:
     """Append one record, and return where it is."""
     fields = dict(arguments.given) | {"partition": arguments.number("partition")}
+    for part in ("key", "value"):
+        if fields.get(part) is not None and fields.get(f"{part}_base64") is not None:
+            raise invalid(f"give either {part} or {part}_base64")
     if isinstance(headers := fields.get("headers"), dict):
+        for header, value in headers.items():
+            if not isinstance(value, str | None):
+                raise invalid(f"header {header!r:.40} must be a string or null")
         fields["headers"] = [{"name": header, "value": value} for header, value in headers.items()]
     try:
         record = exported_record(1, fields)

@@ -17,7 +17,7 @@ export function showPosition(select) {
 function parseHeader(line) {
   const split = line.indexOf("=");
   if (split < 1) throw new Error(`The header “${line}” is not name=value.`);
-  return { name: line.slice(0, split).trim(), value: line.slice(split + 1) };
+  return { name: line.slice(0, split).trim(), value: line.slice(split + 1).trim() };
 }
 
 export function fieldsOf(form, submitter) {

@@ -5,6 +5,7 @@ import { fieldsOf, showPosition } from "./forms.js";
 
 const PREVIEW_BYTES = 200;
 const ROWS_MAX = 500;
+const EMPTY_QUEUE_MS = 2000;
 const TAIL_MS = 1000;
 const TAIL_MS_PER_PARTITION = 5;
 
@@ -118,10 +119,22 @@ function restart() {
   loadMore();
 }
 
+/** An empty list waits for messages. One with messages holds still, so that they can be read. */
+async function showQueue() {
+  restart();
+  for (;;) {
+    await sleep(EMPTY_QUEUE_MS);
+    if (isWatched() && !$("#rows").children.length) {
+      search.cursor = "";
+      await loadMore();
+    }
+  }
+}
+
 export async function showRecords() {
   $("#more").onclick = loadMore;
   document.addEventListener("changed", form ? loadMore : restart);
-  if (!form) return restart();
+  if (!form) return showQueue();
   // The search is kept in the address, so that it can be shared.
   const query = new URLSearchParams(location.search);
   for (const input of form.elements) if (query.has(input.name)) input.value = query.get(input.name);
