@@ -227,9 +227,9 @@ def test_a_producer_that_calls_refused_whatever_it_gives_up(monkeypatch: pytest.
 def test_a_subscription_that_leaves_a_record_out(monkeypatch: pytest.MonkeyPatch) -> None:
     answer = Subscription._answer
 
-    def careless(self: Subscription, result: pb.FetchedPartition) -> None:
+    def careless(self: Subscription, result: pb.FetchedPartition, *rest) -> None:
         del result.rows.records[1:2]
-        answer(self, result)
+        answer(self, result, *rest)
 
     monkeypatch.setattr(Subscription, "_answer", careless)
     assert "is pushed where" in first_failure().message

@@ -1,5 +1,7 @@
 """Timers fire once, never early, and are never lost: through restarts, elections, snapshots and retention."""
 
+from functools import partial
+
 import pytest
 
 from quorumlog.chaos.sim.cluster.world import World
@@ -63,7 +65,8 @@ def resolve(world, **action):
 
 def checks(world, checker):
     node = leader(world)
-    response = answer(world, call(node, node.broker.scheduling.checks, pb.ChecksRequest(checker=checker)))
+    handler = partial(node.broker.scheduling.checks, allows_topic=lambda _: True)
+    response = answer(world, call(node, handler, pb.ChecksRequest(checker=checker)))
     return [record.value for record in response.records]
 
 
