@@ -1,4 +1,4 @@
-"""The transport of forked processes and gevent, against grpcio's server."""
+"""The transport of producers, forked processes and gevent, against grpcio's server."""
 
 import asyncio
 import contextlib
@@ -6,6 +6,7 @@ import random
 
 import grpc
 import pytest
+import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -66,7 +67,8 @@ def test_calls_keep_to_the_servers_limits_and_report_its_errors():
 @pytest.mark.parametrize(
     ("reply", "cause"), [(b"HTTP/1.1 400 Bad\r\n", "invalid HTTP/2"), (bytes.fromhex("000000040000000000"), "ping")]
 )
-def test_a_wrong_or_silent_server_fails_the_call(reply, cause, monkeypatch):
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_a_wrong_or_silent_server_fails_the_call(run, reply, cause, monkeypatch):
     if cause == "ping":
         monkeypatch.setattr("quorumlog.aio.http2.connection.KEEPALIVE_SECONDS", 0.02)
 
@@ -79,10 +81,10 @@ def test_a_wrong_or_silent_server_fails_the_call(reply, cause, monkeypatch):
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             channel = Channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", None, 100)
             with pytest.raises(grpc.aio.AioRpcError, match=cause):
-                await channel.unary_unary("/test/Echo", bytes, bytes)(b"")
+                await channel.unary_unary("/test/Echo", bytes, bytes)(b"", timeout=10)
             await channel.close()
 
-    asyncio.run(main())
+    run(main())
 
 
 def test_the_client_survives_a_restart_of_the_nodes(cluster, monkeypatch):

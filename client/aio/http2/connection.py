@@ -97,8 +97,9 @@ class Http2Connection(asyncio.Protocol):
         """Close the socket and fail all streams."""
         self.failure = self.failure or reason
         if not self._transport.is_closing():
-            with contextlib.suppress(OSError):  # a forked child may hold a copy, which would keep it open
-                self._socket.shutdown(socket.SHUT_RDWR)
+            # A forked child may hold a copy, which would keep it open. uvloop allows `shutdown` only on a duplicate.
+            with contextlib.suppress(OSError), self._socket.dup() as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)
             self._transport.abort()
         for stream in list(self._streams.values()):
             self._end(stream, reason)
