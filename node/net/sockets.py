@@ -6,6 +6,7 @@ import ctypes
 import socket
 import struct
 import sys
+from _socket import inet_ntop  # PySyncObj replaces the one in `socket` with one that works only on Windows
 from collections.abc import Container
 from typing import Final, NamedTuple
 
@@ -65,6 +66,6 @@ def _address(raw: bytes) -> str:
     elif raw[8:20] == _IPV4_MAPPED:
         host = socket.inet_ntoa(raw[20:24])
     else:
-        host, scope = socket.inet_ntop(socket.AF_INET6, raw[8:24]), int.from_bytes(raw[24:28], sys.byteorder)
+        host, scope = inet_ntop(socket.AF_INET6, raw[8:24]), int.from_bytes(raw[24:28], sys.byteorder)
         host = f"[{host}%{scope}]" if scope else f"[{host}]"
     return f"{host}:{int.from_bytes(raw[2:4])}"

@@ -102,6 +102,20 @@ def test_a_node_that_stays_large_passes_a_mark_once() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
+def test_an_ipv6_connection_is_found_after_pysyncobj_has_patched_the_socket_module() -> None:
+    import pysyncobj  # noqa: F401
+
+    try:
+        listener = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        pytest.skip("no IPv6 loopback")
+    port = listener.getsockname()[1]
+    with listener, socket.create_connection(("::1", port)) as caller, listener.accept()[0] as served:
+        (found,) = Sockets().accepted_at([port], range(served.fileno() + 1))
+        assert found.address == f"[::1]:{caller.getsockname()[1]}"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
 def test_a_connection_is_found_with_what_it_has_sent_and_hung_up_on() -> None:
     sockets = Sockets()
     with socket.create_server(("127.0.0.1", 0)) as listener:
