@@ -85,6 +85,22 @@ def test_children_use_an_inherited_producer_and_do_not_resend_its_buffer(app, fi
     assert app.values() == ["child", *["end"] * 3, "grandchild", "own", "own", *["parent"] * 100]
 
 
+def test_the_first_send_imports_nothing_in_the_background(app):
+    """A child that is forked during such an import would wait for the module's lock for ever."""
+    errors = app.run("""
+        import threading
+
+        def report(event, arguments):
+            if event == "import" and threading.current_thread() is not threading.main_thread():
+                print(arguments[0], file=sys.stderr)
+
+        sys.addaudithook(report)
+        producer.send(TOPIC, "v" * 10_000).result()
+        os._exit(0)
+    """)
+    assert errors == ""
+
+
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_pool_workers_deliver_without_close(app, method):
     errors = app.run(f"""

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import encodings.idna  # noqa: F401 - getaddrinfo would import it in a thread, and a child forked meanwhile would hang
 import math
 import os
 import re
