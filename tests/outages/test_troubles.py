@@ -4,14 +4,13 @@ names it with its fix. `cluster status` prints the same (tests/integration/test_
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from unittest.mock import patch
 
 from quorumlog.chaos.outages.machine import Machine
-from quorumlog.chaos.outages.process import this_process
 from quorumlog.cli.doctor.backlogs import BACKLOG_SECONDS
 from quorumlog.cli.doctor.causes import Diagnosis
 from quorumlog.cli.doctor.command import consult
+from quorumlog.node.runtime.disk_monitor import DiskMonitor
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, play
 
@@ -76,12 +75,13 @@ def test_a_node_that_the_others_do_not_reach() -> None:
 
 def test_a_full_disk() -> None:
     async def act(scene: Scene) -> None:
-        first, _, third = scene.site.machines
+        first = scene.site.machines[0]
 
-        def disk_usage(_: object) -> SimpleNamespace:
-            return SimpleNamespace(free=4096 if this_process().host == third.host else 1 << 40)
+        def look(monitor: DiskMonitor) -> int:
+            monitor.free_bytes = 4096 if monitor._node_id == 3 else 1 << 40
+            return monitor.free_bytes
 
-        with patch("quorumlog.node.runtime.disk_monitor.shutil.disk_usage", disk_usage):
+        with patch.object(DiskMonitor, "look", look):
             await asyncio.sleep(2.0)
             await the_trouble(first, "PROBLEM", "node 3", says="has 4096 bytes free", fix="free disk space")
 

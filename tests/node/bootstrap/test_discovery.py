@@ -56,7 +56,11 @@ def test_nodes_are_found_by_one_name_once_it_has_them_all(tmp_path: Path, monkey
     registered: list[tuple[str, int]] = []
     pki, request = Pki(tmp_path / "pki"), pb.InitClusterRequest(expected_nodes=3)
 
-    def resolve(host: str, *_: Any) -> list[Any]:
+    real = socket.getaddrinfo
+
+    def resolve(host: str, *rest: Any) -> list[Any]:
+        if host == "127.0.0.1":
+            return real(host, *rest)
         assert host == "nodes.example.org"
         if len(registered) < 2:
             raise socket.gaierror
