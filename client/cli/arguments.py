@@ -4,7 +4,7 @@ import argparse
 import contextlib
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal
@@ -71,6 +71,20 @@ def add_common(parser: argparse.ArgumentParser, *, waits: bool = False) -> None:
         help=f"fail after this long (default{default})",
     )
     parser.set_defaults(deadline=Deadline(None))
+
+
+ClientCommand = Callable[[Client, argparse.Namespace], None]
+
+
+def with_client(command: ClientCommand) -> Callable[[argparse.Namespace], int]:
+    """Return a subcommand's `run`, which calls `command` with an open client."""
+
+    def run(arguments: argparse.Namespace) -> int:
+        with open_client(arguments) as client:
+            command(client, arguments)
+        return 0
+
+    return run
 
 
 def open_client(arguments: argparse.Namespace) -> Client:

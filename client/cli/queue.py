@@ -7,7 +7,18 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 
-from quorumlog.cli.arguments import add_common, byte_size, duration, open_client, pair, pairs, position, positive, whole
+from quorumlog.cli.arguments import (
+    ClientCommand,
+    add_common,
+    byte_size,
+    duration,
+    pair,
+    pairs,
+    position,
+    positive,
+    whole,
+    with_client,
+)
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.formats import record_json
 from quorumlog.cli.output import Cell, counted, note, print_json, print_table
@@ -19,24 +30,17 @@ from quorumlog.sync import Client
 
 SHOWN_CHARACTERS = 60
 
-_Command = Callable[[Client, argparse.Namespace], None]
-
 
 def queue(parser: argparse.ArgumentParser) -> None:
     """Create, inspect, purge, redrive and delete work queues."""
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
-    def add(name: str, command: _Command, what: str) -> argparse.ArgumentParser:
-        def run(arguments: argparse.Namespace) -> int:
-            with open_client(arguments) as client:
-                command(client, arguments)
-            return 0
-
+    def add(name: str, command: ClientCommand, what: str) -> argparse.ArgumentParser:
         one = commands.add_parser(name, help=what, description=f"{what.capitalize()}.")
         if name != "list":
             one.add_argument("name", help="queue name")
         add_common(one)
-        one.set_defaults(run=run)
+        one.set_defaults(run=with_client(command))
         return one
 
     create = add("create", _create, "create a queue, with its own topic or attached to one")

@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Callable, Sequence
 
 from quorumlog.aio.credentials import COMMAND_LINE, password_from_environment
-from quorumlog.cli.arguments import add_common, open_client
+from quorumlog.cli.arguments import ClientCommand, add_common, with_client
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.output import note, print_json, print_table
@@ -13,7 +13,6 @@ from quorumlog.proto.acls import OPERATIONS, ROLES, WILDCARD, Acl
 from quorumlog.proto.text import printable
 from quorumlog.sync import Client
 
-_Run = Callable[[Client, argparse.Namespace], None]
 _RESOURCES = {
     "topic": "a topic",
     "queue": "a queue and its dead letters: the topics NAME and NAME.dead",
@@ -24,18 +23,13 @@ _RESOURCES = {
 }
 
 
-def _commands(parser: argparse.ArgumentParser) -> Callable[[str, str, _Run], argparse.ArgumentParser]:
+def _commands(parser: argparse.ArgumentParser) -> Callable[[str, str, ClientCommand], argparse.ArgumentParser]:
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
-    def add(name: str, what: str, action: _Run) -> argparse.ArgumentParser:
-        def run(arguments: argparse.Namespace) -> int:
-            with open_client(arguments) as client:
-                action(client, arguments)
-            return 0
-
+    def add(name: str, what: str, action: ClientCommand) -> argparse.ArgumentParser:
         one = commands.add_parser(name, help=what, description=f"{what[0].upper()}{what[1:]}.")
         add_common(one)
-        one.set_defaults(run=run)
+        one.set_defaults(run=with_client(action))
         return one
 
     return add

@@ -191,17 +191,17 @@ def test_nobody_is_killed_before_that(seen: ClusterStatus) -> None:
 def test_a_node_is_whole_since_its_last_damage_was_mended_and_that_is_certain_once_it_has_read_everything() -> None:
     whole = Wholeness("t", 1)
 
-    def look(now: float, *, damaged: int = 0, mended: int = 0, ago: float | None = None) -> tuple[float | None, bool]:
+    def look(now: float, *, damaged: int = 0, repaired: int = 0, ago: float | None = None) -> tuple[float | None, bool]:
         seen = status(replica(leads=True, damaged_entries=damaged))
-        disk = StorageDescription(0, 0, 0, 0, now, scrubbed_seconds_ago=ago, entries_mended=mended)
+        disk = StorageDescription(0, 0, 0, 0, now, scrubbed_seconds_ago=ago, entries_mended=repaired)
         whole.look(replace(seen, nodes=(replace(seen.nodes[0], storage=disk),)), now)
         return whole.since, whole.read_through
 
     assert look(1.0) == (1.0, False)
     assert look(2.0, damaged=1) == (None, False)
-    assert look(3.0, mended=1) == (3.0, False)
-    assert look(4.0, mended=2) == (4.0, False), "one was found and repaired between two looks"
-    assert look(5.0, mended=2, ago=0.1) == (4.0, True)
+    assert look(3.0, repaired=1) == (3.0, False)
+    assert look(4.0, repaired=2) == (4.0, False), "one was found and repaired between two looks"
+    assert look(5.0, repaired=2, ago=0.1) == (4.0, True)
 
 
 @pytest.mark.parametrize("api", ["send_many", "send"])
