@@ -4240,6 +4240,8 @@ class Queue(_message.Message):
     START_OFFSETS_FIELD_NUMBER: _builtins.int
     KEEPS_RESTORED_FIELD_NUMBER: _builtins.int
     MAKER_FIELD_NUMBER: _builtins.int
+    MAKER_ONLY_CREATES_FIELD_NUMBER: _builtins.int
+    CREATOR_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     GROUP_TYPE_FIELD_NUMBER: _builtins.int
     TAGS_VERSION_FIELD_NUMBER: _builtins.int
@@ -4254,7 +4256,11 @@ class Queue(_message.Message):
     keeps_restored: _builtins.bool
     """messages from a backup never expire; from level 9"""
     maker: _builtins.str
-    """who named its dead-letter queue; as in AmqpBinding"""
+    """who set its dead-letter route; as in AmqpBinding"""
+    maker_only_creates: _builtins.bool
+    """`maker` could create the dead-letter queue but not write it, and need not"""
+    creator: _builtins.str
+    """if it follows retention: whose limit it counts toward; left out like `maker`"""
     group: _builtins.str
     """the group that it belongs to, if any"""
     group_type: _builtins.str
@@ -4281,6 +4287,8 @@ class Queue(_message.Message):
         start_offsets: _abc.Iterable[_builtins.int] | None = ...,
         keeps_restored: _builtins.bool = ...,
         maker: _builtins.str = ...,
+        maker_only_creates: _builtins.bool = ...,
+        creator: _builtins.str = ...,
         group: _builtins.str = ...,
         group_type: _builtins.str = ...,
         tags_version: _builtins.int = ...,
@@ -4288,7 +4296,7 @@ class Queue(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "keeps_restored", b"keeps_restored", "maker", b"maker", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator", b"creator", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "keeps_restored", b"keeps_restored", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4326,6 +4334,8 @@ class CreateQueueRequest(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     CONFIGS_FIELD_NUMBER: _builtins.int
     MAKER_FIELD_NUMBER: _builtins.int
+    MAKER_ONLY_CREATES_FIELD_NUMBER: _builtins.int
+    CREATOR_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     GROUP_TYPE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -4335,7 +4345,9 @@ class CreateQueueRequest(_message.Message):
     """without `topic`: as in CreateTopicRequest"""
     replicas: _builtins.int
     maker: _builtins.str
-    """set by the node"""
+    """this and the next two are set by the node"""
+    maker_only_creates: _builtins.bool
+    creator: _builtins.str
     group: _builtins.str
     """needs follows_retention, and the name that the node derives; level 9"""
     group_type: _builtins.str
@@ -4359,12 +4371,14 @@ class CreateQueueRequest(_message.Message):
         replicas: _builtins.int = ...,
         configs: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         maker: _builtins.str = ...,
+        maker_only_creates: _builtins.bool = ...,
+        creator: _builtins.str = ...,
         group: _builtins.str = ...,
         group_type: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "group", b"group", "group_type", b"group_type", "maker", b"maker", "name", b"name", "partitions", b"partitions", "policy", b"policy", "replicas", b"replicas", "start_offsets", b"start_offsets", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "creator", b"creator", "group", b"group", "group_type", b"group_type", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "partitions", b"partitions", "policy", b"policy", "replicas", b"replicas", "start_offsets", b"start_offsets", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4378,9 +4392,11 @@ class AlterQueueRequest(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     FIELDS_FIELD_NUMBER: _builtins.int
     MAKER_FIELD_NUMBER: _builtins.int
+    MAKER_ONLY_CREATES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     maker: _builtins.str
-    """set by the node"""
+    """this and the next are set by the node"""
+    maker_only_creates: _builtins.bool
     @_builtins.property
     def policy(self) -> Global___QueuePolicy: ...
     @_builtins.property
@@ -4394,10 +4410,11 @@ class AlterQueueRequest(_message.Message):
         policy: Global___QueuePolicy | None = ...,
         fields: _abc.Iterable[_builtins.str] | None = ...,
         maker: _builtins.str = ...,
+        maker_only_creates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "maker", b"maker", "name", b"name", "policy", b"policy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "policy", b"policy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4366,11 +4366,14 @@ class ShareGroupRequest(_message.Message):
     TOPIC_ID_FIELD_NUMBER: _builtins.int
     START_OFFSETS_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
+    CREATOR_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     maker: _builtins.str
     topic_id: _builtins.bytes
     replaces: _builtins.int
     """a queue id; any other queue of the group on that topic stays"""
+    creator: _builtins.str
+    """with `topic_id`: as in Queue"""
     @_builtins.property
     def set(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -4387,10 +4390,11 @@ class ShareGroupRequest(_message.Message):
         topic_id: _builtins.bytes = ...,
         start_offsets: _abc.Iterable[_builtins.int] | None = ...,
         replaces: _builtins.int = ...,
+        creator: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "maker", b"maker", "replaces", b"replaces", "reset", b"reset", "set", b"set", "start_offsets", b"start_offsets", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator", b"creator", "group", b"group", "maker", b"maker", "replaces", b"replaces", "reset", b"reset", "set", b"set", "start_offsets", b"start_offsets", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

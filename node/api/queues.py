@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from quorumlog.node.api.activity.connections import DescribedConsumer
-from quorumlog.node.api.authorization import Authorizer, StreamGuard
+from quorumlog.node.api.authorization import Authorizer, Step, StreamGuard
 from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.filtering import filtered
@@ -141,6 +141,10 @@ class WorkStream:
                     workers.detach(worker)
 
 
+def _hide_users(queue: pb.Queue) -> None:
+    queue.maker, queue.maker_only_creates, queue.creator = "", False, ""
+
+
 class QueuesApi:
     """`change_queue` and `list_queues` work on any node; the rest on the leader of the partition."""
 
@@ -155,8 +159,8 @@ class QueuesApi:
             broker.parts.queue_admin.change(request, answer)
 
         def answer(response: pb.QueueResponse) -> None:
-            if response.queue.maker:
-                response.queue.maker = ""
+            if response.HasField("queue"):
+                _hide_users(response.queue)
             reply(response)
 
         self._with_queues(context, change, lambda error: reply(pb.QueueResponse(error=error)))
@@ -182,19 +186,32 @@ class QueuesApi:
             raise RequestRejected(make_error(pb.QUEUE_EXISTS, f"queue {name!r} already exists"))
         else:
             steps = [("join_group", request.group) if request.group else ("create_queue", name)]
+            request.creator = access.maker(context) if request.policy.follows_retention else ""
             if request.topic:
                 steps.append(("consume", request.topic))
                 if not request.policy.follows_retention or rejects_when_full(request.policy):
                     steps.append(("attach_queue", request.topic))  # it can fill the disk, or refuse producers
-        request.maker = ""
+        access.check_all(context, steps + self._prepare_route(context, request, broker))
+
+    def _prepare_route(
+        self, context: RequestContext, request: pb.CreateQueueRequest | pb.AlterQueueRequest, broker: Broker
+    ) -> list[Step]:
+        """Record who sets the dead-letter route, and return the permissions that this needs."""
+        access, name, queues = self._api.access, request.name, broker.catalogue.queues
+        request.maker, request.maker_only_creates = "", False
         sets_route = isinstance(request, pb.CreateQueueRequest) or "dead_letters" in request.fields
-        if sets_route and (dead := with_defaults(name, request.policy).dead_letters):
-            if named := dead != name + DEAD_SUFFIX:
-                steps += access.queue_steps(context, "consume", name)
-            if (named or request.policy.follows_retention) and access.allows(context, "produce", dead):
-                request.maker = access.maker(context)
-            steps += access.queue_steps(context, "produce" if dead in broker.catalogue.queues else "create_queue", dead)
-        access.check_all(context, steps)
+        if not (sets_route and (dead := with_defaults(name, request.policy).dead_letters)):
+            return []
+        if isinstance(request, pb.CreateQueueRequest):
+            attached, steps = bool(request.topic), []
+        else:
+            attached = name in queues and not queues[name].owns_topic
+            steps = access.queue_steps(context, "consume", name)[-1:] if attached else []  # the topic
+        if named := dead != name + DEAD_SUFFIX:
+            steps = access.queue_steps(context, "consume", name)
+        if (named or attached) and (maker := access.maker(context)):
+            request.maker, request.maker_only_creates = maker, not access.allows(context, "produce", dead)
+        return steps + access.queue_steps(context, "produce" if dead in queues else "create_queue", dead)
 
     def list_queues(
         self, context: RequestContext, request: pb.ListQueuesRequest, reply: Reply[pb.ListQueuesResponse]
@@ -203,7 +220,7 @@ class QueuesApi:
 
         def answer(response: pb.ListQueuesResponse) -> None:
             for queue in response.queues:
-                queue.maker = ""
+                _hide_users(queue)
             reply(response)
 
         with self._api.serving(context, "list_queues", *filter(None, [request.name])) as broker:

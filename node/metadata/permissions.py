@@ -10,6 +10,7 @@ from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD, Acl, AmqpResource, acl_command, amqp_resource
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.names import DEAD_SUFFIX
 from quorumlog.proto.queue_headers import DEAD_QUEUE
 
 
@@ -72,16 +73,38 @@ def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Ne
 
 
 def dead_letter_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
-    """Why a queue may no longer write to the dead-letter queue that a user has named for it."""
-    if not queue.maker:
+    """Why a queue's dead letters must wait. A former reader of its topic must not go on getting records that way."""
+    if not catalogue.security.enabled or (queue.owns_topic and not queue.maker):
         return None
-    source = topic_need(catalogue, "read", queue.topic if queue.group else queue.name)
-    needs = [topic_need(catalogue, "write", name) for name in queue_names(catalogue, queue.policy.dead_letters)]
-    # Or a former reader of the topic would go on getting its records, as dead letters.
-    needs.insert(0, topic_need(catalogue, "read", queue.topic) if queue.policy.follows_retention else source)
-    if route_is_permitted(catalogue, queue.maker, needs, [source]):
+    error = _makers_refusal(catalogue, queue) if queue.maker else _owners_refusal(catalogue, queue)
+    if error is not None:
+        error.hint += f"; or set a new route: quorumlog queue alter {queue.name} --dead-letters QUEUE"
+    return error
+
+
+def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
+    source, dead = topic_need(catalogue, "read", queue.name), queue.policy.dead_letters
+    targets = [topic_need(catalogue, "write", name) for name in queue_names(catalogue, dead)]
+    needs = [topic_need(catalogue, "read", queue.topic)]
+    if not queue.group and dead != queue.name + DEAD_SUFFIX:
+        needs.append(source)
+    if not queue.maker_only_creates:
+        needs += targets
+    # A maker who has lost an attached queue may still read its dead letters.
+    ends = [source] if queue.owns_topic else [source, *targets]
+    return None if route_is_permitted(catalogue, queue.maker, needs, ends) else refusal(catalogue, queue.maker, needs)
+
+
+def _owners_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
+    """Without a maker, letters wait only if the queue's team can read them, and nobody in it can read the topic."""
+    read, dead = topic_need(catalogue, "read", queue.topic), queue.policy.dead_letters
+    team = [queue.creator] if is_known(catalogue, queue.creator) else []
+    for name in queue.name, queue.name + DEAD_SUFFIX:
+        team += catalogue.security.policy.owners("topic", name, False)
+    if any(permits(catalogue, user, read) for user in team):
         return None
-    return refusal(catalogue, queue.maker, needs)
+    letters = topic_need(catalogue, "read", queue_names(catalogue, dead)[-1])
+    return next((refusal(catalogue, user, [read]) for user in team if permits(catalogue, user, letters)), None)
 
 
 def _dead_letter_topic(catalogue: CatalogueState, name: str) -> bytes | None:

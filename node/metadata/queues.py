@@ -11,6 +11,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
 from quorumlog.proto import client_pb2 as pb
@@ -24,6 +25,8 @@ LEASE_MS_MIN: Final = 100
 DURATION_MS_MAX: Final = 366 * 24 * 3600 * 1000
 TAGS_MAX: Final = 64
 QUEUES_PER_TOPIC_MAX: Final = 64
+QUEUES_PER_READER_MAX: Final = 16
+"""On one topic, for a user who may not alter it."""
 GROUP_TYPES: Final = ("share", "rocketmq")
 GROUP_CHARACTERS_MAX: Final = 1024
 _FIXED: Final = ("max_priority", "ordered_by_key", "quorum_priorities", "follows_retention")
@@ -87,7 +90,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version, put=[current])
     policy = change.put[0].policy
     if "dead_letters" in request.fields:
-        change.put[0].maker = request.maker
+        change.put[0].maker, change.put[0].maker_only_creates = request.maker, request.maker_only_creates
     for name in request.fields:
         policy.ClearField(name)  # type: ignore[arg-type] # checked above
     given = [field.name for field, _ in request.policy.ListFields() if field.name in request.fields]
@@ -171,6 +174,8 @@ def _add(
         policy=with_defaults(name, request.policy),
         start_offsets=request.start_offsets,
         maker=request.maker,
+        maker_only_creates=request.maker_only_creates,
+        creator=request.creator,
         group=request.group,
         group_type=request.group_type,
     )
@@ -211,7 +216,16 @@ def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueR
     if kinds.count(queue.policy.follows_retention) >= QUEUES_PER_TOPIC_MAX:  # so readers cannot take all places
         return _invalid(f"topic {topic.name!r} already has {QUEUES_PER_TOPIC_MAX} queues", "delete one first")
     queue.topic_id = topic.topic_id
-    return None
+    return _check_readers_limit(catalogue, queue) if queue.creator else None
+
+
+def _check_readers_limit(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
+    user, alter = queue.creator, topic_need(catalogue, "alter", queue.topic)
+    count = sum(other.creator == user for other in catalogue.queues_of(queue.topic_id))
+    if count < QUEUES_PER_READER_MAX or permits(catalogue, user, alter):
+        return None
+    message = f"user {user!r} already has {count} queues on topic {queue.topic!r}, and more need the alter permission"
+    return _invalid(message, f"delete an unused queue or group, or {refusal(catalogue, user, [alter]).hint}")
 
 
 def _add_dead_letters(catalogue: CatalogueState, change: ChangeQueues, place: PlaceTopic) -> pb.Error | None:

@@ -153,6 +153,7 @@ def _start(catalogue: CatalogueState, request: ShareGroupRequest, place: queues.
         start_offsets=request.start_offsets,
         policy=_policy(catalogue, configs, topic.topic_id),
         maker=configs.maker,
+        creator=request.creator,
     )
     return queues.create_queue(catalogue, create, place)
 

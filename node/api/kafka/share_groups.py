@@ -35,7 +35,8 @@ class ShareGroupsApi(KafkaGroupsApi):
             if (too_old := shares.require_share_groups(broker.catalogue)) is not None:
                 reply(HeartbeatResult(GroupError.UNSUPPORTED_VERSION, f"{too_old.message}; {too_old.hint}"))
             else:
-                broker.parts.share_groups.heartbeat(at, group, replace(beat, sees=self._sees), reads, reply)
+                user = self.api.access.maker(self.context)
+                broker.parts.share_groups.heartbeat(at, group, replace(beat, sees=self._sees), user, reads, reply)
 
         self._run("heartbeat", group, reply, HeartbeatResult, run, described=beat.topic_names or ())
 
@@ -56,7 +57,8 @@ class ShareGroupsApi(KafkaGroupsApi):
     def reset(self, group: str, offsets: Mapping[str, Mapping[int, int]], reply: Reply[Failure]) -> None:
         """Set where an empty group starts, by topic and partition."""
         handler, moved = self._broker.parts.share_groups, {topic: some for topic, some in offsets.items() if some}
-        self._change("commit_offsets", group, offsets, reply, lambda at: handler.reset(at, group, moved, reply))
+        user = self.api.access.maker(self.context)
+        self._change("commit_offsets", group, offsets, reply, lambda at: handler.reset(at, group, moved, user, reply))
 
     def forget(self, group: str, topics: Collection[str], reply: Reply[Failure]) -> None:
         """Delete an empty group's state in these topics."""

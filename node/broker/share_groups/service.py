@@ -66,16 +66,16 @@ class ShareGroupsHandler(Service):
         self._sweep_at = 0.0
 
     def heartbeat(
-        self, at: KafkaCoordinator, group: str, beat: Heartbeat, reads: Callable[[str], bool], reply: Reply
+        self, at: KafkaCoordinator, group: str, beat: Heartbeat, user: str, reads: Callable[[str], bool], reply: Reply
     ) -> None:
-        """Answer with all partitions of the member's topics. `reads` tells whether it may read a topic."""
+        """Answer with all partitions of the member's topics. `reads` tells whether `user` may read a topic."""
 
         def answer(result: HeartbeatResult) -> None:
             if result.error or result.member_epoch < 0:
                 reply(result)
             else:
                 names = at.state.groups[group].members[beat.sender.member_id].topics
-                reply(self._assign(group, list(filter(beat.sees, names)), reads, result))
+                reply(self._assign(group, list(filter(beat.sees, names)), user, reads, result))
 
         if group in self._closed:
             reply(HeartbeatResult(GroupError.COORDINATOR_LOAD_IN_PROGRESS, "the group is being reset or deleted"))
@@ -84,7 +84,7 @@ class ShareGroupsHandler(Service):
             at.consumer_heartbeat(group, replace(beat, share_timeout_ms=timeout_ms), answer, self._context.clock.now())
 
     def _assign(
-        self, group: str, names: Sequence[str], reads: Callable[[str], bool], result: HeartbeatResult
+        self, group: str, names: Sequence[str], user: str, reads: Callable[[str], bool], result: HeartbeatResult
     ) -> HeartbeatResult:
         topics, missing, assigned = self._open_topics(names), [], list[TopicPartition]()
         for topic in topics:
@@ -98,7 +98,7 @@ class ShareGroupsHandler(Service):
                 missing.append(topic)
         if missing and group not in self._creating:
             self._creating.add(group)
-            self._run(self._create(group, missing), lambda _: self._creating.remove(group))
+            self._run(self._create(group, missing, user), lambda _: self._creating.remove(group))
         interval_ms = int(shares.config_of(self._catalogue, group, shares.HEARTBEAT_MS))
         if missing or len(topics) < len(names):
             interval_ms = RECONCILING_INTERVAL_MS if missing else INTERVAL_MS
@@ -107,16 +107,18 @@ class ShareGroupsHandler(Service):
     def _open_topics(self, names: Iterable[str]) -> list[Topic]:
         return [one for one in map(self._catalogue.topic, names) if one and not (one.internal or one.restoring)]
 
-    async def _create(self, group: str, topics: Sequence[Topic]) -> None:
+    async def _create(self, group: str, topics: Sequence[Topic], user: str) -> None:
         await self._catch_up()  # its configs may have been set through another node just now
         for topic in topics:
             try:
-                await self._start(group, topic, {}, None)
+                await self._start(group, topic, {}, None, user)
             except _Failed as failed:
                 if not failed.error.retriable and failed.error.code not in (pb.UNKNOWN_TOPIC, pb.TIMED_OUT):
                     self._refusals[group, topic.name] = failed.error
 
-    async def _start(self, group: str, topic: Topic, offsets: Mapping[int, int], replaced: pb.Queue | None) -> None:
+    async def _start(
+        self, group: str, topic: Topic, offsets: Mapping[int, int], replaced: pb.Queue | None, user: str
+    ) -> None:
         """Partitions that are not in `offsets` start where the replaced queue is, or by the group's config."""
         starts = [offsets.get(number, 0) for number in range(len(topic.partitions))]
         others = [number for number in range(len(starts)) if number not in offsets]
@@ -131,7 +133,9 @@ class ShareGroupsHandler(Service):
             starts[number] = found.offset
         replaces = replaced.queue_id if replaced else 0
         await self._change(
-            ShareGroupRequest(group=group, topic_id=topic.topic_id, start_offsets=starts, replaces=replaces)
+            ShareGroupRequest(
+                group=group, topic_id=topic.topic_id, start_offsets=starts, replaces=replaces, creator=user
+            )
         )
 
     def _start_queries(self, group: str, topic: Topic, partitions: Iterable[int]) -> dict[int, PositionQuery]:
@@ -192,14 +196,17 @@ class ShareGroupsHandler(Service):
 
         self._groups.describe_group(request, on_described)
 
-    def reset(self, at: KafkaCoordinator, group: str, offsets: Mapping[str, Mapping[int, int]], done: Done) -> None:
+    def reset(
+        self, at: KafkaCoordinator, group: str, offsets: Mapping[str, Mapping[int, int]], user: str, done: Done
+    ) -> None:
         """Move an empty group to these offsets, by topic and partition. It is created if need be."""
 
         async def reset() -> None:
             for name, starts in offsets.items():
                 if not (topics := self._open_topics([name])):
                     raise _Failed(self._catalogue.no_topic(name))
-                await self._start(group, topics[0], starts, shares.queue_of(self._catalogue, group, topics[0].topic_id))
+                replaced = shares.queue_of(self._catalogue, group, topics[0].topic_id)
+                await self._start(group, topics[0], starts, replaced, user)
 
         self._while_empty(at, group, reset, done)
 

@@ -1,0 +1,105 @@
+"""A queue on another team's topic gives no way around that topic's ACLs, and cannot crowd other readers out."""
+
+import grpc
+import pytest
+
+from quorumlog import NotAuthorized
+from quorumlog.proto.names import group_queue_name
+from tests.kafka.cluster import fresh, until
+from tests.security.site import acl_of
+from tests.security.test_teams import client, send, team  # noqa: F401
+
+
+def group_queue(site, user, group, topic, **policy):
+    name, policy = group_queue_name("rocketmq", group, topic), {"follows_retention": True, "dead_letters": ""} | policy
+    return site.rpc("CreateQueue", user, name=name, topic=topic, group=group, group_type="rocketmq", policy=policy)
+
+
+def refusal_of_next_letter(site, name):
+    queues = site.native.queues
+    queue = queues.describe(name)
+    send(site.native, queue.topic)
+    until(lambda: queues.describe(name).problems or queues.peek(queue.dead_letters))
+    assert not queues.peek(queue.dead_letters)
+    return queues.describe(name).problems[0]
+
+
+def test_no_route_brings_a_former_reader_new_records(site, client):  # noqa: F811
+    topic, own, admin = site.topic(), fresh(), site.native
+    team(site, topic, "write topic *")  # the topic's owner inherits no route
+    user = team(site, own, grant := f"all topic {topic}", f"!write topic {own}.closed*")
+    shop, attached = client(user).queues, {"topic": topic, "ttl": "1ms"}
+    shop.create(f"{own}.closed", follow_retention=True, **attached)
+    shop.create(f"{own}.back", follow_retention=True, dead_letters=None, **attached)
+    shop.alter(f"{own}.back", dead_letters=True)
+    shop.create(f"{own}.holding", **attached)
+    shop.create(f"{own}.named", dead_letters=f"{own}.failed", **attached)
+    shop.create(f"{own}.left", **attached)
+    team(site, f"{own}.left", f"read topic {topic}")
+    admin.acls.add(acl_of(user, f"!all topic {own}.left"))
+    admin.queues.create(f"{own}.unrecorded", **attached)  # stored as release 0.2 does
+    group_queue(site, user, own, topic, ttl_ms=1, dead_letters=f"{own}.group")
+    routes = {one.name: one.dead_letters for one in admin.queues.list() if one.topic == topic}
+    assert len(routes) == 7
+
+    admin.acls.remove(acl_of(user, grant))
+    send(admin, topic)
+    until(lambda: all(admin.queues.describe(name).problems or shop.peek(dead) for name, dead in routes.items()))
+    assert [name for name, dead in routes.items() if shop.peek(dead)] == []
+    assert all(f"acl add {user}" in admin.queues.describe(name).problems[0] for name in routes)
+    admin.acls.add(acl_of(user, grant))
+    until(lambda: all(len(shop.peek(dead)) == 1 for dead in routes.values()))
+
+
+def test_only_a_reader_can_take_over_a_refused_route(site, client):  # noqa: F811
+    topic, own = site.topic(), fresh()
+    first, second = (team(site, own, f"all topic {topic}") for _ in range(2))
+    client(first).queues.create(own, topic=topic, ttl="1ms")
+    site.native.acls.add(acl_of(first, f"!read topic {topic}"))
+    with pytest.raises(NotAuthorized, match="no read permission"):
+        client(first).queues.alter(own, dead_letters=True)
+    assert f"queue alter {own}" in refusal_of_next_letter(site, own)
+    client(second).queues.alter(own, dead_letters=f"{own}.new")
+    until(lambda: site.native.queues.peek(f"{own}.new"))
+
+
+def test_a_deleted_users_route_serves_only_a_team_that_reads_the_topic(site):
+    topic, own = site.topic(), fresh()
+    maker, heir = team(site, own, f"read topic {topic}"), site.user(f"all topic {own}*")
+    name = group_queue(site, maker, own, topic, ttl_ms=1, dead_letters=own).queue.name
+    site.native.users.delete(maker)
+    refusal_of_next_letter(site, name)
+    site.native.acls.add(acl_of(heir, f"read topic {topic}"))
+    until(lambda: site.native.queues.peek(own))
+
+
+def test_a_reader_leaves_room_for_the_queues_of_others(site):
+    def share_group(group):
+        topics = [{"topic_name": topic, "partitions": [{"partition_index": 0, "start_offset": 0}]}]
+        return str(wire.call("AlterShareGroupOffsets", 0, group_id=group, topics=topics))
+
+    def join(group):
+        member = {"group_id": group, "member_id": "m", "member_epoch": 0, "subscribed_topic_names": [topic]}
+        return str(wire.call("ShareGroupHeartbeat", 1, **member))
+
+    def count():
+        return sum(one.topic == topic for one in site.native.queues.list())
+
+    topic, own = site.topic(), fresh()
+    user, other = (team(site, own, f"read topic {topic}") for _ in range(2))
+    for number in range(14):
+        assert not group_queue(site, user, f"{own}{number}", topic).error.code
+    with site.kafka_login(user) as wire:
+        until(lambda: share_group(f"{own}.reset") and count() == 15)
+        until(lambda: join(f"{own}.joined") and count() == 16)
+        with pytest.raises(grpc.RpcError, match="16 queues"):
+            group_queue(site, user, own, topic)
+        until(lambda: "16 queues" in share_group(f"{own}.a"))
+        until(lambda: "16 queues" in join(f"{own}.b"))
+    native = {"name": own, "topic": topic, "policy": {"follows_retention": True}, "creator": other}
+    with pytest.raises(grpc.RpcError, match=f"acl add {user}"):
+        site.rpc("CreateQueue", user, **native)
+    assert not group_queue(site, other, own, topic).error.code
+    assert user not in str(site.rpc("ListQueues", other))
+    site.native.acls.add(acl_of(user, f"alter topic {topic}"))
+    assert not site.rpc("CreateQueue", user, **native).error.code
