@@ -1247,6 +1247,11 @@ class QueuesStub(object):
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.PublishAmqpRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.AmqpResult.FromString,
                 )
+        self.WatchQueue = channel.unary_unary(
+                '/quorumlog.v1.Queues/WatchQueue',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.WatchQueueRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.WatchQueueResponse.FromString,
+                )
         self.Work = channel.stream_stream(
                 '/quorumlog.v1.Queues/Work',
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.WorkRequest.SerializeToString,
@@ -1337,6 +1342,13 @@ class QueuesServicer(object):
 
     def PublishAmqp(self, request, context):
         """Publishes to an exchange, and answers after the commit. A repetition publishes again.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WatchQueue(self, request, context):
+        """Waits until a partition that this node leads has messages for Receive. Leases nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1433,6 +1445,11 @@ def add_QueuesServicer_to_server(servicer, server):
                     servicer.PublishAmqp,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.PublishAmqpRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.AmqpResult.SerializeToString,
+            ),
+            'WatchQueue': grpc.unary_unary_rpc_method_handler(
+                    servicer.WatchQueue,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.WatchQueueRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.WatchQueueResponse.SerializeToString,
             ),
             'Work': grpc.stream_stream_rpc_method_handler(
                     servicer.Work,
@@ -1615,6 +1632,23 @@ class Queues(object):
         return grpc.experimental.unary_unary(request, target, '/quorumlog.v1.Queues/PublishAmqp',
             quorumlog_dot_proto_dot_client__pb2.PublishAmqpRequest.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.AmqpResult.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def WatchQueue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorumlog.v1.Queues/WatchQueue',
+            quorumlog_dot_proto_dot_client__pb2.WatchQueueRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.WatchQueueResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -497,6 +497,8 @@ class QueuesStub:
     """Does what the AMQP method of that name does, or sets a policy. Safe to repeat."""
     PublishAmqp: _grpc.UnaryUnaryMultiCallable[_client_pb2.PublishAmqpRequest, _client_pb2.AmqpResult]
     """Publishes to an exchange, and answers after the commit. A repetition publishes again."""
+    WatchQueue: _grpc.UnaryUnaryMultiCallable[_client_pb2.WatchQueueRequest, _client_pb2.WatchQueueResponse]
+    """Waits until a partition that this node leads has messages for Receive. Leases nothing."""
     Work: _grpc.StreamStreamMultiCallable[_client_pb2.WorkRequest, _client_pb2.WorkResponse]
     """The calls below go to the leader of a partition of the queue's topic.
     A worker's stream. When it ends, each message that it still holds counts as a failed attempt.
@@ -532,6 +534,8 @@ class QueuesAsyncStub(QueuesStub):
     """Does what the AMQP method of that name does, or sets a policy. Safe to repeat."""
     PublishAmqp: _aio.UnaryUnaryMultiCallable[_client_pb2.PublishAmqpRequest, _client_pb2.AmqpResult]  # type: ignore[assignment]
     """Publishes to an exchange, and answers after the commit. A repetition publishes again."""
+    WatchQueue: _aio.UnaryUnaryMultiCallable[_client_pb2.WatchQueueRequest, _client_pb2.WatchQueueResponse]  # type: ignore[assignment]
+    """Waits until a partition that this node leads has messages for Receive. Leases nothing."""
     Work: _aio.StreamStreamMultiCallable[_client_pb2.WorkRequest, _client_pb2.WorkResponse]  # type: ignore[assignment]
     """The calls below go to the leader of a partition of the queue's topic.
     A worker's stream. When it ends, each message that it still holds counts as a failed attempt.
@@ -612,6 +616,14 @@ class QueuesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.AmqpResult, _abc.Awaitable[_client_pb2.AmqpResult]]:
         """Publishes to an exchange, and answers after the commit. A repetition publishes again."""
+
+    @_abc_1.abstractmethod
+    def WatchQueue(
+        self,
+        request: _client_pb2.WatchQueueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.WatchQueueResponse, _abc.Awaitable[_client_pb2.WatchQueueResponse]]:
+        """Waits until a partition that this node leads has messages for Receive. Leases nothing."""
 
     @_abc_1.abstractmethod
     def Work(

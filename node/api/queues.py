@@ -146,7 +146,7 @@ def _hide_users(queue: pb.Queue) -> None:
 
 
 class QueuesApi:
-    """`change_queue` and `list_queues` work on any node; the rest on the leader of the partition."""
+    """`change_queue`, `list_queues` and `watch_queue` work on any node; the rest on the partition's leader."""
 
     def __init__(self, api: ClientApi) -> None:
         self._api = api
@@ -276,6 +276,32 @@ class QueuesApi:
         if memory is not None:
             context.reservation.on_close = poll.release_memory
         return cancel
+
+    def watch_queue(
+        self, context: RequestContext, request: pb.WatchQueueRequest, reply: Reply[pb.WatchQueueResponse]
+    ) -> Cancel | None:
+        """Wait until a led partition has messages. The wait ends when its permission does."""
+
+        def refuse(error: pb.Error) -> None:
+            reply(pb.WatchQueueResponse(error=error))
+
+        check = partial(self._api.access.check_queue, context, "watch_queue", request.queue)
+        with self._api.serving(context, "watch_queue") as broker:
+            check()
+            if (watch := broker.parts.queues.find_watch(request, refuse)) is None:
+                return None
+
+            def cancel() -> None:
+                guard.close()
+                watch.cancel(answer)
+
+            def answer(response: pb.WatchQueueResponse) -> None:
+                cancel()
+                reply(response)
+
+            guard = StreamGuard(self._api.access, check, lambda error: answer(pb.WatchQueueResponse(error=error)))
+            watch.wait(min(request.max_wait_ms, calls.WAIT_MS_MAX) / 1000, answer)
+            return cancel
 
     def settle(self, context: RequestContext, request: pb.SettleRequest, reply: Reply[pb.WorkResponse]) -> None:
         """Acknowledge or return messages."""

@@ -34,7 +34,7 @@ _OPERATIONS: Final = {
     Rule("describe-configs", "group"): "describe_group_configs",
     Rule("alter-configs", "group", audited=True): "alter_group_configs",
     Rule("describe-configs", "topic"): "describe_topic",
-    Rule("read", "topic"): "describe_producers fetch subscribe consume work receive settle peek_queue",
+    Rule("read", "topic"): "describe_producers fetch subscribe consume work receive settle peek_queue watch_queue",
     Rule("write", "topic"): "produce resolve checks",
     Rule("alter", "topic"): "handle_any_timer",
     Rule("read", "topic", audited=True): "purge_queue",
@@ -64,7 +64,7 @@ ALTERNATIVES: Final = {
 }
 """The permission of another operation that is enough too, unless an ACL denies the usual one."""
 GROUP_QUEUE_RULES: Final = {
-    **dict.fromkeys(("work", "receive", "settle", "peek_queue", "alter_queue_tags"), ("read", "read")),
+    **dict.fromkeys(("work", "receive", "settle", "peek_queue", "watch_queue", "alter_queue_tags"), ("read", "read")),
     **dict.fromkeys(("list_queues", "describe_queue"), ("describe", "describe")),
     "delete_queue": ("delete", "describe"),
 }

@@ -29,6 +29,7 @@ from quorumlog.node.queues.message import NO_TTL, Message, Status
 from quorumlog.node.queues.removals import Removals
 from quorumlog.node.queues.state import QueueState
 from quorumlog.node.queues.table import MessageTable
+from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.queues.workers import Worker, Workers
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2 as pb
@@ -90,6 +91,9 @@ class Dispatcher:
         timers: Timers,
         rng: random.Random,
         usage: NodeUsage | None = None,
+        *,
+        watch: QueueWatch | None = None,
+        partition: int = 0,
     ) -> None:
         self.queue = queue
         self.log = log
@@ -103,7 +107,9 @@ class Dispatcher:
         """Unanswered calls: how to fail each, and its next step if it waits for records."""
         self.mover = DeadLetterMover(self.table, log, clock, self.wake)
         self._state = state
-        self._reported_open = 0
+        self._watch = watch or QueueWatch(clock, timers)
+        self._partition = partition
+        self._reported_open = self._reported_available = 0
         self.clock = clock
         self._timers = timers
         self._timer: Timer | None = None
@@ -150,6 +156,7 @@ class Dispatcher:
             self.table.drops[Drop.QUEUE_DELETED] += len(self.table.open) + waiting + delayed
         self.closed = True
         self._report_open()
+        self._report_available()
         if self._timer is not None:
             self._timer.cancel()
         self.workers.close(error)
@@ -242,6 +249,7 @@ class Dispatcher:
         if not (self.workers.waiting and self._window_full):  # waiting for our own commit must not expire a message
             self._seen_end = self.log.end
         self._report_open()
+        self._report_available()
         self._commit()
 
     def _load(self) -> bool:
@@ -265,6 +273,16 @@ class Dispatcher:
         count = 0 if self.closed else len(self.table.open)
         self._usage.open += count - self._reported_open
         self._reported_open = count
+
+    def _report_available(self) -> None:
+        unopened = self.backlogs.count + self.log.end - self.backlogs.scanned
+        if unopened and self.table_full:
+            unopened = 0
+            self.wake(FULL_RETRY_SECONDS)
+        available = 0 if self.closed else unopened + self.table.counts[Status.READY]
+        if available != self._reported_available:
+            self._reported_available = available
+            self._watch.report(self._partition, available)
 
     def _scan(self) -> None:
         if self.backlogs.tags_version != self._state.tags_version:
@@ -341,10 +359,11 @@ class Dispatcher:
                     table.take(message)
                     table.kill(message, "expired")
                     continue
-                if self.backlogs.taken >= taken_max:
+                worker = self.workers.next_for(message)
+                if self.backlogs.taken >= taken_max and not (worker is not None and worker.waits_for_commit):
                     self._commit_at = -inf
                     return False
-                if (worker := self.workers.next_for(message)) is None:
+                if worker is None:
                     return True
                 record, _ = self.log.read(message.offset)
                 if not table.take(message):
@@ -370,7 +389,7 @@ class Dispatcher:
         self, worker: Worker, backlog: Backlog, room: int, messages: list[Message], records: list[pb.Record]
     ) -> int:
         """Give a worker the messages that follow its last one, and return their number. Raises NotLoaded."""
-        if backlog.returned or not worker.wants_more:
+        if room <= 0 or backlog.returned or not worker.wants_more:
             return 0
         bytes_max = min(SMALL_BYTES, worker.unwritten_bytes_max - worker.unwritten_bytes)
         run, rows, size_bytes = self.backlogs.take_run(backlog, min(room, worker.credit), bytes_max)
@@ -498,8 +517,8 @@ class Dispatcher:
 
     @property
     def worker_count(self) -> int:
-        """The consumers of a RocketMQ group poll without a name, so together they count as one."""
-        return len(self.workers.streams) + (self.queue.group_type == "rocketmq" and self.workers.is_polled)
+        """Callers of WatchQueue, such as a RocketMQ group, have no names, so together they count as one."""
+        return len(self.workers.streams) + self._watch.is_watched
 
     def stats(self) -> pb.QueueStats:
         """Counts as of now; records that are not scanned yet count as ready."""

@@ -28,8 +28,6 @@ POLL_MEMORY_SECONDS: Final = 10.0
 """A poll waits this long for memory, and then gets one message anyway: "empty" would be untrue."""
 POLLING_SECONDS: Final = 2.0
 """After a Receive call that got nothing, its caller counts as idle for this long."""
-POLLED_SECONDS: Final = 60.0
-"""Those who call Receive count as present for this long."""
 HANDOVER_STEP_MAX: Final = 8192
 """Leases that change hands before the event loop gets its turn."""
 WANTED_MAX: Final = 1 << 16
@@ -88,6 +86,11 @@ class Worker:
         return self.credit > 0 and self.unwritten_bytes < self.unwritten_bytes_max and self.registered and not paused
 
     @property
+    def waits_for_commit(self) -> bool:
+        """Whether its deliveries are committed before they are sent. Nobody would claim them from the next leader."""
+        return not self.worker_id and self.lease_ms > 0
+
+    @property
     def may_have_unread(self) -> bool:
         """Whether its deliveries may still be in memory. A consumer without acks shows it by withdrawing its credit."""
         return bool(self.unwritten_bytes or self.holder.held or (self.served and not self.credit))
@@ -138,7 +141,7 @@ class Workers:
         """Of the streams that are not paused."""
         self._credit = 0
         self._has_priorities = False
-        self._polling_until = self._polled_at = -inf
+        self._polling_until = -inf
         self._polls: dict[Worker, Timer] = {}
         self._poll_deadlines = Timers()
         self._table = table
@@ -348,14 +351,8 @@ class Workers:
         worker.closed = True
         self._review(worker)
 
-    @property
-    def is_polled(self) -> bool:
-        """Whether a Receive call began lately."""
-        return self._clock.now() - self._polled_at < POLLED_SECONDS
-
     def poll(self, count: int, wait_seconds: float, reply: Send, memory: DeliveryMemory | None = None) -> Worker:
         """Begin a Receive call. Release its memory once the reply has left the node."""
-        self._polled_at = self._clock.now()
         worker = Worker(0, self.polled, reply)
         worker.credit, worker.registered, worker.memory = count, True, memory
         self._polls[worker] = self._poll_deadlines.at(self._clock.now() + wait_seconds, partial(self._end_poll, worker))
@@ -395,7 +392,7 @@ class Workers:
         for worker, response in responses:
             if worker.worker_id:
                 worker.send(response)
-            elif worker.lease_ms:  # nobody would claim these from the next leader
+            elif worker.waits_for_commit:
                 worker.credit = 0
                 self._review(worker)
                 if worker in self._polls:

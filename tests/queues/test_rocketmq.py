@@ -247,7 +247,7 @@ def test_consumers_with_different_tags_on_two_bridges(bridge, client, monkeypatc
         subscriptions, deadline = Subscriptions(native._cluster, background := Background()), Deadline(WAIT)
         try:
             known = await subscriptions.get(client.name, client.name, [tag], deadline)
-            got = await known.receive([tag], 16, 600_000, deadline, deadline)
+            got = await known.receive([tag], 16, 600_000, WAIT, deadline)
             while background._tasks:
                 await asyncio.wait(background._tasks)
             return [row.value for row in got.values()]

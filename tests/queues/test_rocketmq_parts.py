@@ -6,14 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorumlog.aio.cluster import Deadline
 from quorumlog.cli.main import main
 from quorumlog.cli.rocketmq import sessions
 from quorumlog.cli.rocketmq.background import Background
 from quorumlog.cli.rocketmq.filters import Demand
 from quorumlog.cli.rocketmq.handles import Receipt
 from quorumlog.cli.rocketmq.logins import UsersFile, verify
-from quorumlog.cli.rocketmq.polling import POLLS_MAX, Poller
+from quorumlog.cli.rocketmq.polling import Poller
 from quorumlog.cli.rocketmq.status import Refused, status_of
 from quorumlog.errors import InvalidRequest, NotAuthorized, Outcome
 from quorumlog.proto import client_pb2 as pb
@@ -81,21 +80,3 @@ def test_a_tag_stays_while_it_is_asked_for_or_another_bridge_may_take_it(old):
     assert [is_unwanted(0, now) for now in (0, 49, 50)] == [False, False, True]
     assert [is_unwanted(1, now) for now in (100, 129, 130)] == [False, False, True]
     assert demand.tags() == ["a"]
-
-
-def test_many_consumers_keep_few_calls_open_on_idle_partitions():
-    async def receive(partition, *_, **__):
-        if partition:
-            idle.append(partition)
-            await asyncio.Event().wait()
-        return pb.Deliveries(records=[{}], attempts=[1])
-
-    async def consume():
-        poller = Poller(SimpleNamespace(receive=receive, partitions=4), background := Background())
-        got = await asyncio.gather(*(poller.poll(1, 1000, Deadline(600), Deadline(600)) for _ in range(100)))
-        await background.close()
-        return [len(deliveries.records) for _, deliveries in got]
-
-    idle = []
-    assert asyncio.run(consume()) == [1] * 100
-    assert len(idle) <= 3 * POLLS_MAX

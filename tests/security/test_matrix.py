@@ -74,6 +74,7 @@ GRPC = {
     **dict.fromkeys(
         ["Receive", "Settle", "PeekQueue"], ({"source": {"queue": "on-t"}}, "read topic on-t", "read topic t")
     ),
+    "WatchQueue": ({"queue": "on-t"}, "read topic on-t", "read topic t"),
     "DescribeQueue": (Q, "describe topic q"),
     "PurgeQueue": (Q, "read topic q"),
     "RedriveQueue": (Q | {"to": "t"}, "read topic q", "read topic q.dead", "write topic t"),

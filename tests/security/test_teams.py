@@ -502,6 +502,7 @@ def test_the_queue_of_a_group_needs_read_on_group_and_topic_and_cannot_burden_th
     for method, fields in (
         ("CreateQueue", create | {"policy": policy}),
         ("Receive", {"source": {"queue": name}}),
+        ("WatchQueue", {"queue": name}),
         ("AlterQueue", {"name": name, "fields": ["tags"]}),
     ):
         assert [allowed(method, user, **fields) for user in (*strangers, member)] == [False, False, True]

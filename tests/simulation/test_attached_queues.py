@@ -4,6 +4,8 @@ import random
 from functools import partial
 
 from quorumlog.backup.replay import Replay
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.cleanup import compaction
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
@@ -143,3 +145,28 @@ def test_refusals():
         code(pb.ReceiveRequest(source=SOURCE, lease_ms=500), "receive"),
         code(pb.SettleRequest(source=SOURCE, settlements=[renewal]), "settle"),
     } == {pb.UNSUPPORTED_VERSION}
+
+
+def test_a_watch_follows_the_leader_and_ends_with_its_queue():
+    def watch(nodes):
+        replies, request = [], pb.WatchQueueRequest(queue="t", max_wait_ms=60_000)
+        for node in nodes:
+            QueuesApi(node.api).watch_queue(RequestContext("grpc"), request, replies.append)
+        world.run(1)
+        return replies
+
+    world = with_queue(with_topic()[0], topic="t")
+    replies = watch(world.nodes.values())
+    assert replies == []
+    put(world, record(b"job"))
+    assert counts(world) == (1, 0, 0)
+    assert [one.available for one in replies] == [{0: 1}]
+    (old := leader(world)).crash()
+    world.run(5)
+    assert [one.available for one in replies] == [{0: 1}] * 2
+    ask(world, "change_queue", pb.DeleteQueueRequest(name="t"))
+    world.run(1)
+    assert replies[2:] == [pb.WatchQueueResponse()]
+    assert [one.error.code for one in watch(one for one in world.nodes.values() if one is not old)] == [
+        pb.UNKNOWN_QUEUE
+    ] * 2

@@ -1,11 +1,11 @@
 """Looking a queue up, and unary calls to the leaders of its partitions."""
 
 import asyncio
-import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Self, TypeVar
 
-from quorumlog.aio.cluster import Call, Cluster, Deadline
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.queues.settings import queue_name
 from quorumlog.proto import client_pb2 as pb
@@ -57,18 +57,29 @@ class RemoteQueue:
         source = self.source(partition)
         return (await self._ask(partition, lambda to, t: to.queues.PurgeQueue(source, timeout=t), deadline)).purged
 
-    async def receive(
-        self, partition: int, count: int, deadline: Deadline, *, lease_ms: int = 0, wait_ms: int = 0
-    ) -> pb.Deliveries:
-        """Lease messages that are ready within `wait_ms`; by default for the queue's lease."""
+    async def receive(self, partition: int, count: int, deadline: Deadline) -> pb.Deliveries:
+        """Lease messages that are ready."""
+        request = pb.ReceiveRequest(source=self.source(partition), max_messages=count)
+        return (await self._ask(partition, lambda to, t: to.queues.Receive(request, timeout=t), deadline)).deliveries
+
+    async def watch(self, address: str, seconds: float) -> Mapping[int, int]:
+        """Wait until a node has messages to deliver. Returns their number by partition, or nothing after that time."""
+        request = pb.WatchQueueRequest(
+            queue=self.queue.name, queue_id=self.queue.queue_id, max_wait_ms=round(seconds * 1000)
+        )
+        response = await self.cluster.ask(
+            address, lambda to, t: to.queues.WatchQueue(request, timeout=t), seconds + ATTEMPT_SECONDS, awaited=False
+        )
+        return response.available
+
+    async def receive_at(self, address: str, partition: int, count: int, lease_ms: int) -> pb.Deliveries:
+        """Lease messages from the node where `watch` found them, without a retry."""
         request = pb.ReceiveRequest(source=self.source(partition), max_messages=count, lease_ms=lease_ms)
-        wait = Deadline(wait_ms / 1000)
-
-        async def call(connection: Connection, seconds: float) -> pb.WorkResponse:
-            request.max_wait_ms = math.ceil(wait.remaining(seconds) * 1000)  # a new leader gets only the rest
-            return await connection.queues.Receive(request, timeout=seconds)
-
-        return (await self._ask(partition, call, deadline)).deliveries
+        response = await self.cluster.ask(address, lambda to, t: to.queues.Receive(request, timeout=t), ATTEMPT_SECONDS)
+        if response.deliveries.records:  # their acks should not try an earlier leader first
+            leader = pb.Leader(address=address, leader_epoch=response.deliveries.leader_epoch)
+            self.cluster.cache.learn_leader(self.queue.topic, partition, leader)
+        return response.deliveries
 
     async def settle(self, partition: int, settlements: list[pb.Settlement], deadline: Deadline) -> list[int]:
         """End or renew leases. Returns the offsets of those that were lost."""

@@ -2,22 +2,25 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import Final
 
-from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.queue_calls import RemoteQueue, list_queues
 from quorumlog.cli.rocketmq import fields
 from quorumlog.cli.rocketmq.accounts import Caller
 from quorumlog.cli.rocketmq.handles import Receipt
 from quorumlog.cli.rocketmq.messages import to_message
-from quorumlog.cli.rocketmq.polling import Poller
+from quorumlog.cli.rocketmq.polling import Leased, Poller
 from quorumlog.cli.rocketmq.sessions import PUSH_LEASE_MS, PUSH_WAIT_MS, Held
 from quorumlog.cli.rocketmq.status import OK, Refused, overall, status_of
-from quorumlog.cli.rocketmq.subscriptions import Leased, queue_of
+from quorumlog.cli.rocketmq.subscriptions import queue_of
 from quorumlog.core.queues.job import headers_of
 from quorumlog.errors import NotAuthorized, QuorumlogError, UnknownPartition, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.util.clock import monotonic, wall_ms
+
+WAIT_MS_MIN: Final = 500
+"""The nodes need time to say where messages are. RocketMQ also lengthens short polls."""
 
 
 async def receive(
@@ -62,11 +65,11 @@ async def _poll(caller: Caller, request: mq.ReceiveRequest, lease_ms: int) -> tu
         raise Refused(mq.ILLEGAL_POLLING_TIME, "the polling time is negative", "use 0 or more")
     if request.auto_renew and not wait_ms:  # it would ask again without a pause
         wait_ms = PUSH_WAIT_MS
-    wait = Deadline(caller.deadline.remaining(wait_ms / 1000))
+    seconds = max(wait_ms, WAIT_MS_MIN) / 1000
 
     async def poll() -> tuple[Poller, Leased]:
         known = await subscriptions.get(group, topic, tags, caller.deadline)
-        return known.poller, await known.receive(tags, count, lease_ms, wait, caller.deadline)
+        return known.poller, await known.receive(tags, count, lease_ms, seconds, caller.deadline)
 
     try:
         return await poll()

@@ -2,6 +2,8 @@
 
 import struct
 import zlib
+from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple, Self
 
@@ -53,6 +55,14 @@ def receipts_of(queue_id: int, partition: int, deliveries: pb.Deliveries) -> lis
         Receipt(queue_id, partition, record.offset, deliveries.leader_epoch, serial, attempt, expires_ms=0)
         for serial, (record, attempt) in rows
     ]
+
+
+def by_partition(receipts: Iterable[Receipt]) -> dict[int, list[Receipt]]:
+    """Group them for Settle calls."""
+    groups = defaultdict(list)
+    for receipt in receipts:
+        groups[receipt.partition].append(receipt)
+    return groups
 
 
 def recall_handle(timer: str, message_id: str) -> str:

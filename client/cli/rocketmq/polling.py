@@ -1,139 +1,144 @@
-"""One long poll over all partitions of a queue.
+"""One long poll over all partitions of a queue. It leases only from those that have messages.
 
-Cancelling a Receive call could lose its answer, and those messages would stay invisible and lose an attempt. So the
-calls that are left over run on. The next poll takes them over, or else their messages are released.
+Cancelling a Receive call could lose its answer, and those messages would stay invisible and lose an attempt. So a call
+that its poll no longer needs runs on, and its messages are released.
 """
 
 import asyncio
-import math
 from collections.abc import Collection, Iterable
-from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
-from quorumlog.aio.cluster import ATTEMPT_SECONDS, Deadline
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Deadline
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.handles import Receipt, receipts_of
+from quorumlog.cli.rocketmq.handles import Receipt, by_partition, receipts_of
+from quorumlog.cli.rocketmq.watching import Place, Watcher
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.util.timeouts import within
+from quorumlog.util.clock import monotonic
 
-WAIT_SECONDS_MAX: Final = 10.0
-"""Of one Receive call."""
-POLLS_MAX: Final = 2
-"""Further ones wait in line. Many idle consumers would otherwise use up the calls that a node allows a connection."""
-HEAD_START_SECONDS: Final = 0.05
-"""One partition is asked first, so that a backlog is not leased from all of them and released again."""
+PARTITIONS_MAX: Final = 16
+"""That one poll asks at once."""
+CALLS_MAX: Final = 64
+"""With so many Receive calls open, each further poll asks one partition."""
+HOLD_SHARE: Final = 0.1
+"""How much of their lease the first messages may spend waiting for the rest of the batch."""
+SLOWEST_DECAY: Final = 0.9
 
-_Call: TypeAlias = asyncio.Task[pb.Deliveries]
-
-
-class _Request(NamedTuple):
-    partition: int
-    messages: int
-    lease_ms: int
+Leased: TypeAlias = dict[Receipt, pb.Record]
+_Call: TypeAlias = asyncio.Task[Leased]
 
 
 class Poller:
-    """Receives from one queue. Replace `remote` when its partitions or settings change."""
+    """Receives from one queue. Replace `remote` when its settings change."""
 
     def __init__(self, remote: RemoteQueue, background: Background) -> None:
         self.remote = remote
         self._background = background
-        self._spare: dict[_Request, set[_Call]] = {}
-        self._turn = 0
-        self._slots = asyncio.Semaphore(POLLS_MAX)
+        self._watcher = Watcher(remote, background)
+        self._open_calls = 0
+        self._slowest_seconds = 0.0
 
-    async def poll(self, count: int, lease_ms: int, wait: Deadline, deadline: Deadline) -> tuple[int, pb.Deliveries]:
-        """Return a partition and messages from it, or none after `wait`. Late answers are awaited until `deadline`."""
-        if wait.passed:
-            return await self._poll(count, lease_ms, wait, deadline)
+    @property
+    def _stalled_seconds(self) -> float:
+        """When other partitions are tried. It follows recent calls, or a slow cluster would get extra work."""
+        return min(max(STALLED_SECONDS, 2 * self._slowest_seconds), ATTEMPT_SECONDS / 2)
+
+    async def poll(self, count: int, lease_ms: int, wait: Deadline, deadline: Deadline) -> Leased:
+        """Return up to `count` messages, or none after `wait`. Late answers are awaited until `deadline`."""
+        calls: set[_Call] = set()
+        latest: set[_Call] = set()
+        stalled, throttled = Deadline(0), None
         try:
-            async with within(wait.left()):
-                await self._slots.acquire()
-        except TimeoutError:
-            return 0, pb.Deliveries()
-        try:
-            return await self._poll(count, lease_ms, wait, deadline)
+            while not any(map(_messages_of, calls)):
+                throttled = _remove_ended(calls) or throttled
+                if wait.passed and (deadline.passed or not calls):
+                    if failure := throttled or self._watcher.failure:
+                        raise failure.with_traceback(None)
+                    return {}
+                if wait.passed:
+                    await _first(calls, deadline.left())
+                elif latest & calls and not stalled.passed:
+                    await _first(calls, deadline.remaining(stalled.left() or 0))
+                else:
+                    latest = await self._ask_more(count, lease_ms, calls, wait)
+                    stalled = Deadline(self._stalled_seconds)
+            if running := [call for call in latest or calls if not call.done()]:
+                await asyncio.wait(running, timeout=deadline.remaining(stalled.remaining(HOLD_SHARE * lease_ms / 1000)))
+            return _remove_messages(calls, count)
         finally:
-            self._slots.release()
+            for call in calls:
+                call.add_done_callback(lambda late: self.release(_messages_of(late)))
 
-    async def _poll(self, count: int, lease_ms: int, wait: Deadline, deadline: Deadline) -> tuple[int, pb.Deliveries]:
-        calls: dict[_Call, _Request] = {}
-        asked: set[_Call] = set()
-        self._turn += 1
-        first_round = True
-        failures: dict[int, QuorumlogError] = {}
+    async def _start(self, count: int, lease_ms: int, calls: set[_Call]) -> set[_Call]:
+        """Wait for partitions with messages, and add a call for each. Returns the added ones."""
+        await self._watcher.wait()
+        shares = self._watcher.take(count, max(1, min(PARTITIONS_MAX, CALLS_MAX - self._open_calls)))
+        self._open_calls += len(shares)
+        added = {self._background.start(self._receive(place, share, lease_ms)) for place, share in shares.items()}
+        calls.update(added)
+        return added
+
+    async def _ask_more(self, count: int, lease_ms: int, calls: set[_Call], wait: Deadline) -> set[_Call]:
+        """`_start`, unless one of the calls or the wait ends first."""
+        starting = self._background.start(self._start(count, lease_ms, calls))
         try:
-            while first_round or not wait.passed or (asked & calls.keys() and not deadline.passed):
-                if first_round or not wait.passed:
-                    for request in self._take_spare(calls, count, lease_ms):
-                        calls[call := self._start(request, wait)] = request
-                        asked.add(call)
-                        if len(asked) == 1 and len(calls) < self.remote.partitions:
-                            await _first(calls, HEAD_START_SECONDS)
-                            if any(map(_has_messages, calls)):
-                                break
-                first_round = False
-                for call in await _first(calls, wait.left() or deadline.left()):
-                    partition = calls.pop(call).partition
-                    failures.pop(partition, None)
-                    try:
-                        if call.result().records:
-                            return partition, call.result()
-                    except QuorumlogError as error:
-                        if not error.may_pass:
-                            raise
-                        failures[partition] = error  # the other partitions may still deliver
+            await _first([starting, *calls], wait.left())
+            return starting.result() if starting.done() else set()
         finally:
-            for call, request in calls.items():
-                self._spare.setdefault(request, set()).add(call)
-                call.add_done_callback(partial(self._on_spare_done, request))
-        if failures:
-            raise failures.popitem()[1]
-        return 0, pb.Deliveries()
+            starting.cancel()
 
-    def _take_spare(self, calls: dict[_Call, _Request], count: int, lease_ms: int) -> list[_Request]:
-        """Add spare calls for the partitions that have no call. Returns the requests that are still missing."""
-        partitions, covered, missing = self.remote.partitions, set(calls.values()), []
-        for step in range(partitions):
-            if (request := _Request((self._turn + step) % partitions, count, lease_ms)) in covered:
-                continue
-            if spare := self._spare.get(request):
-                calls[spare.pop()] = request
-            else:
-                missing.append(request)
-        return missing
-
-    def _start(self, request: _Request, wait: Deadline) -> _Call:
-        seconds = wait.remaining(WAIT_SECONDS_MAX)
-        deadline, wait_ms = Deadline(seconds + ATTEMPT_SECONDS), math.ceil(seconds * 1000)
-        return self._background.start(
-            self.remote.receive(
-                request.partition, request.messages, deadline, lease_ms=request.lease_ms, wait_ms=wait_ms
-            )
-        )
-
-    def _on_spare_done(self, request: _Request, call: _Call) -> None:
-        spare = self._spare.get(request, set())
-        if call in spare and _has_messages(call):
-            self.release(receipts_of(self.remote.queue.queue_id, request.partition, call.result()))
-        spare.discard(call)
-        if not spare:
-            self._spare.pop(request, None)
+    async def _receive(self, place: Place, count: int, lease_ms: int) -> Leased:
+        began = monotonic()
+        alarm = asyncio.get_running_loop().call_later(self._stalled_seconds, self._watcher.on_stalled, place)
+        try:
+            deliveries = await self.remote.receive_at(place.address, place.partition, count, lease_ms)
+        except QuorumlogError:
+            self._watcher.on_failed(place)
+            raise
+        finally:
+            alarm.cancel()
+            self._open_calls -= 1
+        self._watcher.on_received(place, len(deliveries.records))
+        self._slowest_seconds = max(monotonic() - began, SLOWEST_DECAY * self._slowest_seconds)
+        receipts = receipts_of(self.remote.queue.queue_id, place.partition, deliveries)
+        return dict(zip(receipts, deliveries.records, strict=True))
 
     def release(self, receipts: Collection[Receipt]) -> None:
-        """Give messages of one partition back in the background. They lose no attempt."""
-        if not receipts:
-            return
-        partition = next(iter(receipts)).partition
-        settlements = [pb.Settlement(lease=one.lease, action=pb.Settlement.RELEASE) for one in receipts]
-        self._background.start(self.remote.settle(partition, settlements, Deadline(ATTEMPT_SECONDS)))
+        """Give messages back in the background. They lose no attempt."""
+        for partition, some in by_partition(receipts).items():
+            settlements = [pb.Settlement(lease=one.lease, action=pb.Settlement.RELEASE) for one in some]
+            self._background.start(self.remote.settle(partition, settlements, Deadline(ATTEMPT_SECONDS)))
 
 
-async def _first(calls: Iterable[_Call], seconds: float | None) -> set[_Call]:
-    return (await asyncio.wait(calls, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]
+async def _first(tasks: Iterable[asyncio.Task[Any]], seconds: float | None) -> None:
+    await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
 
 
-def _has_messages(call: _Call) -> bool:
-    return call.done() and not call.cancelled() and call.exception() is None and bool(call.result().records)
+def _messages_of(call: _Call) -> Leased:
+    return call.result() if call.done() and not call.cancelled() and call.exception() is None else {}
+
+
+def _remove_ended(calls: set[_Call]) -> QuorumlogError | None:
+    """Raise a lasting error, and return a quota's refusal. After other errors, a node names the partition again."""
+    throttled = None
+    for call in [call for call in calls if call.done()]:
+        calls.remove(call)
+        try:
+            call.result()
+        except QuorumlogError as error:
+            if not error.may_pass:
+                raise
+            if error.code == "THROTTLED":
+                throttled = error
+    return throttled
+
+
+def _remove_messages(calls: set[_Call], count: int) -> Leased:
+    """Take the answers that fit into one batch."""
+    leased: Leased = {}
+    for call in list(calls):
+        if 0 < len(messages := _messages_of(call)) <= count - len(leased):
+            calls.remove(call)
+            leased |= messages
+    return leased

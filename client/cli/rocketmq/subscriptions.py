@@ -12,8 +12,8 @@ from quorumlog.aio.queues import Queues
 from quorumlog.cli.rocketmq.background import Background
 from quorumlog.cli.rocketmq.fields import dead_letters_of
 from quorumlog.cli.rocketmq.filters import Demand, Tags, covers, matches, union
-from quorumlog.cli.rocketmq.handles import Receipt, receipts_of
-from quorumlog.cli.rocketmq.polling import Poller
+from quorumlog.cli.rocketmq.handles import by_partition
+from quorumlog.cli.rocketmq.polling import Leased, Poller
 from quorumlog.cli.rocketmq.status import Refused
 from quorumlog.errors import NotAuthorized, QueueExists, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
@@ -30,9 +30,6 @@ ALTER_SECONDS: Final = 1.0
 """Consumers that keep changing their tags must not flood the metadata log."""
 RETURN_SECONDS: Final = 0.2
 """A message that reached the wrong consumer stays leased this long, so that the consumer gets those behind it."""
-
-Leased = dict[Receipt, pb.Record]
-"""Messages of one partition."""
 
 _log = logging.getLogger("quorumlog")
 
@@ -57,9 +54,9 @@ class Subscription:
     def _tags(self) -> Tags:
         return self.poller.remote.queue.policy.tags
 
-    async def receive(self, tags: Tags, count: int, lease_ms: int, wait: Deadline, deadline: Deadline) -> Leased:
-        """Return messages with these tags, or none after `wait`."""
-        self._demand.on_receive(tags, monotonic(), wait.left() or 0)
+    async def receive(self, tags: Tags, count: int, lease_ms: int, seconds: float, deadline: Deadline) -> Leased:
+        """Return messages with these tags, or none after so many seconds."""
+        self._demand.on_receive(tags, monotonic(), deadline.remaining(seconds))
         if monotonic() - self.refreshed_at > REFRESH_SECONDS:
             self.refreshed_at = monotonic()
             self._background.start(self._refresh())  # receiving must go on while the metadata has no leader
@@ -67,24 +64,23 @@ class Subscription:
             async with self._altering:
                 await self._refresh()
                 await self._alter(union(self._tags, tags), deadline)
+        wait = Deadline(deadline.remaining(seconds))
         own: Leased = {}
         while not own:
-            partition, deliveries = await self.poller.poll(count, lease_ms, wait, deadline)
-            receipts = receipts_of(self.poller.remote.queue.queue_id, partition, deliveries)
             others: Leased = {}
-            for receipt, row in zip(receipts, deliveries.records, strict=True):
+            for receipt, row in (await self.poller.poll(count, lease_ms, wait, deadline)).items():
                 # A retry whose tag was removed goes to anybody, since work on it has begun.
                 is_own = matches(tags, row) or (receipt.attempt > 1 and not matches(self._tags, row))
                 (own if is_own else others)[receipt] = row
             if others:
-                self._background.start(self._give_back(partition, others, min(RETURN_SECONDS, lease_ms / 4000)))
+                self._background.start(self._give_back(others, min(RETURN_SECONDS, lease_ms / 4000)))
             if wait.passed:
                 break
         return own
 
-    async def _give_back(self, partition: int, messages: Leased, after_seconds: float) -> None:
+    async def _give_back(self, messages: Leased, after_seconds: float) -> None:
         """Release messages for other consumers, or skip those that the group no longer wants."""
-        unwanted = [row for row in messages.values() if self._demand.on_return(partition, row, monotonic())]
+        unwanted = [row for one, row in messages.items() if self._demand.on_return(one.partition, row, monotonic())]
         try:
             if unwanted or not all(matches(self._tags, row) for row in messages.values()):
                 async with self._altering:
@@ -92,10 +88,12 @@ class Subscription:
                     if any(matches(self._tags, row) for row in unwanted):
                         await self._alter(self._demand.tags(), Deadline(ATTEMPT_SECONDS))
                 wanted = union(self._tags, self._demand.tags())
-                if skipped := {one for one, row in messages.items() if one.attempt == 1 and not matches(wanted, row)}:
-                    acks = [pb.Settlement(lease=one.lease, strict=True) for one in skipped]
+                skipped = [one for one, row in messages.items() if one.attempt == 1 and not matches(wanted, row)]
+                for partition, receipts in by_partition(skipped).items():
+                    acks = [pb.Settlement(lease=one.lease, strict=True) for one in receipts]
                     await self.poller.remote.settle(partition, acks, Deadline(ATTEMPT_SECONDS))
-                    messages = {one: row for one, row in messages.items() if one not in skipped}
+                    for receipt in receipts:
+                        del messages[receipt]
             await asyncio.sleep(after_seconds)
         finally:
             self.poller.release(messages)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,6 +31,7 @@ from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage
 from quorumlog.node.queues.limits import rejects_when_full
 from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.queues.message import Message
+from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -69,6 +71,8 @@ class QueuesHandler(Service):
         self.memory = DeliveryMemory(budgets_of(context.config).clients_bytes)
         self._cache = RecordCache()
         self._led: dict[int, _LedPartition] = {}
+        self._watches: defaultdict[int, QueueWatch] = defaultdict(partial(QueueWatch, self._clock, self._timers))
+        """By queue id."""
         self._generation = 0
         self._changed: set[int] = set()
         """Led Raft groups whose queues have changed in this event-loop iteration."""
@@ -81,6 +85,8 @@ class QueuesHandler(Service):
         """Note created, altered and deleted queues."""
         self._changed |= self._ahead
         for queue in change.queues:
+            if queue.queue_id in self._watches and not self._catalogue.has_queue(queue):
+                self._watches.pop(queue.queue_id).answer_all()
             if queue.name not in self._catalogue.queues:
                 self.usage.outcomes.pop(queue.name, None)
             if (topic := self._catalogue.topic_by_id(queue.topic_id)) is not None:
@@ -93,6 +99,8 @@ class QueuesHandler(Service):
             self._changed.update(self._serving)
             for name in self.usage.outcomes.keys() - self._catalogue.queues.keys():
                 del self.usage.outcomes[name]
+            for queue_id in sorted(self._watches.keys() - {one.queue_id for one in self._catalogue.queues.values()}):
+                self._watches.pop(queue_id).answer_all()
         if self._changed:
             changed, self._changed = sorted(self._changed), set()
             self.on_progress([self._serving[group_id].replica for group_id in changed if group_id in self._serving])
@@ -183,7 +191,16 @@ class QueuesHandler(Service):
             elif (dispatcher := led.dispatchers.get(queue_id)) is None:
                 route = self.route_for(queue, partition)
                 led.dispatchers[queue_id] = Dispatcher(
-                    queue, route, state, led.log, self._clock, self._timers, self._rng, self.usage
+                    queue,
+                    route,
+                    state,
+                    led.log,
+                    self._clock,
+                    self._timers,
+                    self._rng,
+                    self.usage,
+                    watch=self._watches[queue_id],
+                    partition=partition,
                 )
             elif dispatcher.queue is not queue:
                 dispatcher.configure(queue, self.route_for(queue, partition))
@@ -207,20 +224,29 @@ class QueuesHandler(Service):
             return _not_ready(queue.name)
         return self._router.not_leader(found, pb.OUTCOME_UNKNOWN)
 
-    def find(self, source: pb.QueuePartition, fail: Callable[[pb.Error], None]) -> Dispatcher | None:
-        """The dispatcher, ready for requests. Otherwise `fail` is called, now or once the catalogue has caught up."""
-
+    def _find_queue(self, name: str, queue_id: int, fail: Callable[[pb.Error], None]) -> pb.Queue | None:
         def look_up() -> pb.Queue | None:
-            queue = self._catalogue.queues.get(source.queue)
-            return queue if queue is not None and source.queue_id in (0, queue.queue_id) else None
+            queue = self._catalogue.queues.get(name)
+            return queue if queue is not None and queue_id in (0, queue.queue_id) else None
 
         def on_caught_up(up_to_date: bool) -> None:
             unknown = up_to_date and look_up() is None
-            fail(no_queue(self._catalogue, source.queue, source.queue_id) if unknown else _not_ready(source.queue))
+            fail(no_queue(self._catalogue, name, queue_id) if unknown else _not_ready(name))
 
         if (queue := look_up()) is None:
             self._catch_up(on_caught_up)
-        elif isinstance(found := self._router.find(queue.topic_id, "", source.partition), pb.Error):
+        return queue
+
+    def find_watch(self, request: pb.WatchQueueRequest, fail: Callable[[pb.Error], None]) -> QueueWatch | None:
+        """The queue's watch. Otherwise `fail` is called, as in `find`."""
+        queue = self._find_queue(request.queue, request.queue_id, fail)
+        return None if queue is None else self._watches[queue.queue_id]
+
+    def find(self, source: pb.QueuePartition, fail: Callable[[pb.Error], None]) -> Dispatcher | None:
+        """The dispatcher, ready for requests. Otherwise `fail` is called, now or once the catalogue has caught up."""
+        if (queue := self._find_queue(source.queue, source.queue_id, fail)) is None:
+            return None
+        if isinstance(found := self._router.find(queue.topic_id, "", source.partition), pb.Error):
             self._router.look_up(
                 queue.topic_id,
                 "",

@@ -70,6 +70,10 @@ class QueuesService(ClientService, QueuesServicer):
         """Lease messages."""
         return await self.unary(request, context, self._queues.receive)
 
+    async def WatchQueue(self, request: pb.WatchQueueRequest, context: Context) -> pb.WatchQueueResponse:
+        """Wait for messages."""
+        return await self.unary(request, context, self._queues.watch_queue)
+
     async def Settle(self, request: pb.SettleRequest, context: Context) -> pb.WorkResponse:
         """Acknowledge or return messages."""
         return await self.unary(request, context, self._queues.settle)

@@ -7,6 +7,7 @@ import pytest
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.queues import backlog, calls, dispatcher, removals, state
 from quorumlog.node.queues.log import MemoryLog, NotLoaded
+from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from tests.node.queues.test_dispatcher import Queue
@@ -48,6 +49,7 @@ class Attached(Queue):
         super().__init__(**policy)
         self.definition, self.log = self.dispatcher.queue, Log()
         self.log.state.follows_retention = self.definition.policy.follows_retention
+        self.watch = QueueWatch(self.clock, self.timers)
         self.fail_over()
 
     def fail_over(self):
@@ -56,9 +58,15 @@ class Attached(Queue):
         log.state = state.PartitionQueues(internal_pb2.QueuesSnapshot(queues=[log.state.stored()])).by_id[0]
         log.term, log.held = log.term + 1, None
         self.dispatcher = dispatcher.Dispatcher(
-            self.definition, self.route, log.state, log, clock, self.timers, random.Random(1)
+            self.definition, self.route, log.state, log, clock, self.timers, random.Random(1), watch=self.watch
         )
         self.run()
+
+    def available(self):
+        replies = []
+        self.watch.wait(0, replies.append)
+        self.run()
+        return replies[0].available[0]
 
     def retag(self, tags):
         if not self.definition.tags_version:
@@ -90,7 +98,10 @@ def check_random_history(rng, alters_tags):
     def work(count, share):
         log.reads_max = float("inf")
         queue.send()
-        for value in (values := queue.receive(count)):
+        available, values = queue.available(), queue.receive(count)
+        assert len(values) <= available
+        assert len(values) == count or not queue.available()
+        for value in values:
             assert int(value) in log._records.keys() - acked
             if rng.random() < share:
                 assert not queue.settle(value, "ACK", strict=True).refused
@@ -229,3 +240,47 @@ def test_a_new_leader_writes_off_what_a_cursor_passed_before_it_was_counted(monk
     queue.fail_over()
     queue.run(5)
     assert (queue.dispatcher.stats().ready, queue.log.state.totals["missed"]) == (1, state.BLOCK_OFFSETS - 1)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_committed_leases_need_no_window_and_other_deliveries_stay_within_it(seed):
+    def on_reply(response):
+        for record, again in zip(response.deliveries.records, response.deliveries.redelivered, strict=True):
+            assert again or record.offset not in seen
+            seen.add(record.offset)
+
+    def commit_one():
+        update, done = queue.log.held.pop()
+        queue.log.state.apply(update)
+        done()
+
+    rng, queue, seen = random.Random(seed), Attached(ordered_by_key=bool(seed % 2)), set()
+    for number in range(1500):
+        queue.log.append(pb.Record(key=b"%d" % (number // 2)), 0)
+    queue.log.held = []
+    calls.receive(queue.dispatcher, pb.ReceiveRequest(max_messages=5, lease_ms=10**6), on_reply)
+    queue.run()
+    commit_one()
+    assert len(seen) == 5
+    for _ in range(60):
+        if (step := rng.randrange(8)) < 4:
+            request = pb.ReceiveRequest(max_messages=rng.choice((1, 60)), lease_ms=rng.choice((0, 100, 10**6)))
+            calls.receive(queue.dispatcher, request, on_reply)
+        elif step == 4:
+            queue.fail_over()
+            queue.log.held = []
+        elif queue.log.held:
+            commit_one()
+        queue.run(rng.random() / 5)
+
+
+def test_a_watch_is_told_when_another_queue_makes_room(monkeypatch):
+    monkeypatch.setattr(dispatcher, "OPEN_RESERVED", 0)
+    usage = (queue := Attached()).dispatcher._usage
+    usage.open = usage.open_max
+    queue.send(b"a")
+    queue.run(5)
+    assert not queue.available()
+    usage.open = 0
+    queue.run(5)
+    assert queue.available() == 1

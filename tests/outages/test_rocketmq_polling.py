@@ -1,0 +1,149 @@
+"""How the RocketMQ bridge reads many partitions, on whole servers under virtual time."""
+
+import asyncio
+from collections import Counter
+from contextlib import asynccontextmanager
+
+import pytest
+
+from quorumlog.aio.cluster import Deadline
+from quorumlog.chaos.outages.sites import CLIENTS
+from quorumlog.cli.rocketmq.background import Background
+from quorumlog.cli.rocketmq.subscriptions import Subscriptions
+from quorumlog.errors import UnknownQueue
+from quorumlog.node.api.queues import QueuesApi
+from tests.outages.scenes import SOON_SECONDS, broker_of, play
+
+PARTITIONS = 24
+
+
+@pytest.fixture
+def served(monkeypatch):
+    """Counts the calls that the nodes serve."""
+
+    def count(name, method):
+        def counting(*arguments):
+            counts[name] += 1
+            return method(*arguments)
+
+        monkeypatch.setattr(QueuesApi, name, counting)
+
+    counts = Counter()
+    for name in "watch_queue", "receive", "settle":
+        count(name, getattr(QueuesApi, name))
+    return counts
+
+
+class Group:
+    def __init__(self, subscription, producer):
+        self.subscription, self.producer = subscription, producer
+        self.queue = subscription.poller.remote.queue
+
+    async def send(self, partitions):
+        for partition in partitions:
+            await self.producer.send("wide", b"x", partition=partition)
+        await self.producer.flush()
+
+    async def poll(self, count=8, seconds=SOON_SECONDS):
+        got = await self.subscription.receive([], count, 600_000, seconds, Deadline(seconds + 3))
+        assert len(got) <= count
+        assert all(one.attempt == 1 for one in got)
+        return [one.partition for one in got]
+
+    async def take(self, total):
+        got = []
+        while len(got) < total:
+            got += (batch := await self.poll())
+            assert batch
+        return sorted(got)
+
+
+@asynccontextmanager
+async def group_in(scene):
+    await scene.client.topics.create("wide", partitions=PARTITIONS)
+    subscriptions = Subscriptions(scene.client._cluster, background := Background())
+    async with scene.client.producer() as producer:
+        yield Group(await subscriptions.get("g", "wide", [], Deadline(SOON_SECONDS)), producer)
+    await background.close()
+
+
+def test_calls_grow_with_messages_and_not_with_partitions_or_consumers(served):
+    async def act(scene):
+        async with group_in(scene) as group:
+            polls = asyncio.gather(*(group.poll(seconds=3) for _ in range(50)))
+            await asyncio.sleep(2)
+            assert served == {"watch_queue": 3}
+            await group.send([7])
+            assert list(filter(None, await polls)) == [[7]]
+            assert served["receive"] <= 2
+
+            served.clear()
+            await group.send(range(PARTITIONS))
+            sizes = []
+            while batch := await group.poll(seconds=0.5):
+                sizes.append(len(batch))
+            assert (sum(sizes), max(sizes)) == (PARTITIONS, 8)
+            assert (served["settle"], served["receive"] <= 1.5 * PARTITIONS) == (0, True)
+
+            waiting = asyncio.ensure_future(group.poll())
+            await scene.client.queues.delete(group.queue.name)
+            with pytest.raises(UnknownQueue):
+                await waiting
+
+    play(act)
+
+
+def test_a_backlog_does_not_hold_up_other_partitions():
+    async def act(scene):
+        async with group_in(scene) as group:
+            await group.send([0] * 2000)
+            await group.poll()
+            await group.send(range(1, PARTITIONS))
+            await asyncio.sleep(0.5)
+            assert set(await group.take(100)) == set(range(PARTITIONS))
+
+    play(act)
+
+
+def test_slow_answers_do_not_cause_leases_that_are_given_back(served):
+    async def act(scene):
+        async with group_in(scene) as group:
+            await group.send(sent := [*range(PARTITIONS)] * 4)
+            for machine in scene.site.machines:
+                scene.site.network.delays[CLIENTS, machine.host] = lambda: 0.35
+            got = await group.take(32)
+            served.clear()
+            assert sorted(got + await group.take(len(sent) - len(got))) == sorted(sent)
+            assert not served["settle"]
+
+    play(act)
+
+
+@pytest.mark.parametrize("fault", ["blocked", "powerless"])
+def test_a_silent_node_costs_no_message(fault):
+    async def act(scene):
+        async with group_in(scene) as group:
+            await group.send(sent := [*range(PARTITIONS)] * 2)
+            got = await group.take(16)
+            with scene.fault(fault, scene.leader("wide")):
+                assert sorted(got + await group.take(len(sent) - len(got))) == sorted(sent)
+
+    play(act)
+
+
+def test_a_stuck_partition_is_skipped_without_a_busy_loop(served, monkeypatch):
+    async def act(scene):
+        async with group_in(scene) as group:
+            await group.send(range(PARTITIONS))
+            broker = broker_of(scene.leader("wide"))
+            stuck = broker.parts.queues.find(group.subscription.poller.remote.source(0), pytest.fail)
+            monkeypatch.setattr(stuck, "_deliver", lambda _: False)
+            assert await group.take(PARTITIONS - 1) == [*range(1, PARTITIONS)]
+            served.clear()
+            assert await group.poll(seconds=2) == []
+            assert served.total() < 20
+            monkeypatch.delattr(stuck, "_deliver")
+            stuck.wake()
+            assert await group.poll() == [0]
+
+    play(act)
