@@ -64,7 +64,9 @@ API: Final = (
     Endpoint("POST", "/api/groups/{name:text}/reset", groups.reset, "topic to partition offsets dry_run"),
     Endpoint("DELETE", "/api/groups/{name:text}", groups.delete),
     Endpoint("GET", "/api/queues", queues.list_all, f"vhost {_LIST}"),
-    Endpoint("POST", "/api/queues", queues.create, f"name topic partitions priorities {queues.SETTINGS}"),
+    Endpoint(
+        "POST", "/api/queues", queues.create, f"name topic partitions priorities follow_retention {queues.SETTINGS}"
+    ),
     Endpoint("GET", f"{_QUEUE}/records", queue_messages.peek, f"vhost {_SEARCH}"),
     Endpoint("GET", _QUEUE, queues.describe, "vhost"),
     Endpoint("PATCH", _QUEUE, queues.alter, f"vhost {queues.SETTINGS}"),

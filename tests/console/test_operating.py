@@ -171,6 +171,16 @@ def test_edit_a_queue_and_take_single_dead_letters(browser, visit, client, http,
     assert [[one.value for one in client.queues.peek(name)] for name in ("mail", "mail.dead")] == [[b"b"], [b"a", b"d"]]
 
 
+def test_attach_a_following_queue_and_edit_its_tags(client, http):
+    client.topics.create("tagged", partitions=1)
+    http("POST /api/queues", {"name": "europe", "topic": "tagged", "tags": "de, fr", "follow_retention": True})
+    assert ((queue := client.queues.describe("europe")).tags, queue.follow_retention) == (("de", "fr"), True)
+    for tags in ["a,b"], ["none"], None:
+        assert http("PATCH /api/queues/europe", {"tags": tags})["tags"] == (tags or [])
+    for tags in "a,,b", [1], {"a": 1}:
+        http("PATCH /api/queues/europe", {"tags": tags}, 400)
+
+
 def test_delayed_messages_and_schedules(browser, visit, client, http, cli):
     client.topics.create("later", partitions=3)
     with client.producer() as producer:

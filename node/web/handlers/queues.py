@@ -22,7 +22,7 @@ from quorumlog.node.web.handlers import amqp, connections
 from quorumlog.node.web.queue_rates import Rates
 from quorumlog.util.clock import monotonic, wall_ms
 
-SETTINGS: Final = "lease max_attempts backoff dead_letters ttl max_length max_bytes overflow"
+SETTINGS: Final = "lease max_attempts backoff dead_letters ttl max_length max_bytes overflow tags"
 COUNT_SECONDS: Final = 1.0
 
 
@@ -133,10 +133,14 @@ def _settings(arguments: Arguments) -> dict[str, Any]:
     for name in SETTINGS.split():
         value = arguments.given.get(name, "")
         text = ",".join(map(str, value)) if isinstance(value, list) else str(value).strip()
-        if text.lower() == "none" or value is False:
+        if name == "tags" and isinstance(value, list):
+            settings[name] = value
+        elif text.lower() == "none" or value is False:
             settings[name] = None
         elif text and name in ("max_attempts", "max_length"):
             settings[name] = whole_number(name, text, 1)
+        elif text and name == "tags":
+            settings[name] = [tag.strip() for tag in arguments.text(name).split(",")]
         elif name == "dead_letters" and value is True:
             settings[name] = True
         elif text:
@@ -151,6 +155,7 @@ async def create(account: Account, arguments: Arguments) -> Json:
         topic=arguments.text("topic", "").strip() or None,
         partitions=arguments.number("partitions", 1),
         priorities=arguments.number("priorities") or 0,
+        follow_retention=arguments.flag("follow_retention"),
         timeout=TIMEOUT,
         **_settings(arguments),
     )
