@@ -3163,6 +3163,7 @@ class QueueTags(_message.Message):
     TAGS_VERSION_FIELD_NUMBER: _builtins.int
     CATALOGUE_VERSION_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    EARLIER_FIELD_NUMBER: _builtins.int
     tags_version: _builtins.int
     catalogue_version: _builtins.int
     """as in ConfigureQueues"""
@@ -3170,20 +3171,51 @@ class QueueTags(_message.Message):
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """a new leader takes over the window by these, whatever the policy has by then"""
 
+    @_builtins.property
+    def earlier(self) -> _containers.RepeatedCompositeFieldContainer[Global___EarlierTags]:
+        """by ascending `end`; for the total `skipped`"""
+
     def __init__(
         self,
         *,
         tags_version: _builtins.int = ...,
         catalogue_version: _builtins.int = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
+        earlier: _abc.Iterable[Global___EarlierTags] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "tags", b"tags", "tags_version", b"tags_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalogue_version", b"catalogue_version", "earlier", b"earlier", "tags", b"tags", "tags_version", b"tags_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___QueueTags: _TypeAlias = QueueTags  # noqa: Y015
+
+@_typing.final
+class EarlierTags(_message.Message):
+    """The tags under which records were waiting, until they are scanned again."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    END_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    end: _builtins.int
+    """for the offsets from the previous `end` up to this one"""
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        end: _builtins.int = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "tags", b"tags"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EarlierTags: _TypeAlias = EarlierTags  # noqa: Y015
 
 @_typing.final
 class QueuesSnapshot(_message.Message):

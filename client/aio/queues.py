@@ -143,7 +143,7 @@ class Queues:
         """Change `lease`, `max_attempts`, `backoff`, `dead_letters`, `ttl`, `max_length`, `max_bytes` or `overflow`.
 
         An attached queue also takes `tags`. They apply to the records that its workers have not reached yet, so
-        waiting messages with a removed tag are skipped. They leave no dead letter, and do not count as `missed`.
+        waiting messages with a removed tag are skipped. They leave no dead letter, and count in the total `skipped`.
         """
         deadline, (policy, fields) = _deadline(timeout), to_policy(changes)
         request = pb.AlterQueueRequest(name=queue_name(name), policy=policy, fields=fields)

@@ -23,6 +23,8 @@ from quorumlog.proto.queue_headers import PRIORITY, TAG, TTL
 
 _EMPTY: Final = 0, 0
 DIGITS_MAX: Final = 18
+EARLIER_TAGS_MAX: Final = 16
+"""Each change of tags adds up to two ranges, which end as the scan passes them. Further ones are not counted."""
 QUORUM_NORMAL_MAX: Final = 4
 QUORUM_HIGH_IN_A_ROW: Final = 2
 """Then a normal message has its turn, as in RabbitMQ's quorum queues."""
@@ -92,8 +94,12 @@ class Backlogs:
         self.missed = 0
         """Messages that the log has lost since the last update."""
         self.tags_version = state.tags_version
-        self._new_tags: list[str] | None = None
+        self.skipped = 0
+        """Waiting messages that new tags have excluded since the last update."""
+        self._policy = policy
+        self._has_new_tags = False
         """Since the last update."""
+        self._earlier = deque(map(self._with_reader, state.earlier_tags))
         furthest = max((backlog.cursor for backlog in state.backlogs.values()), default=self.scanned)
         self.reached = furthest if state.reached is None else state.reached
         """No message from this offset on has left a backlog."""
@@ -175,6 +181,8 @@ class Backlogs:
             if (offset := self.scanned) >= end:
                 return
             message = self.message_at(offset)
+            if message is None and self._earlier and self._was_waiting(offset):
+                self.skipped += 1
             self.scanned = offset + 1
             if index is not None:
                 index.note(offset, None if message is None else message.priority)
@@ -196,6 +204,15 @@ class Backlogs:
             self._count(backlog, block, 1, message.size_bytes)
             if self.in_runs:
                 count_max -= self._scan_run(backlog, block, min(end, self.scanned + count_max))
+
+    def _was_waiting(self, offset: int) -> bool:
+        """Whether a record was a waiting message before the tags changed. Raises NotLoaded."""
+        while self._earlier and self._earlier[0][0].end <= offset:
+            self._earlier.popleft()
+        record, _ = self._log.read(offset)
+        if not self._earlier or record is NO_RECORD or (options := self._earlier[0][1].read(record)) is None:
+            return False
+        return (backlog := self.by_priority.get(options[0])) is None or offset >= backlog.cursor
 
     def _scan_run(self, backlog: Backlog, block: int, stop: int) -> int:
         offsets, rows = self._log.read_run(self.scanned, min(stop, (block + 1) * BLOCK_OFFSETS))
@@ -295,8 +312,9 @@ class Backlogs:
 
     def retag(self, queue: pb.Queue) -> None:
         """Go back to the first record that was not reached. Scan only once that is committed, and holds the log."""
-        self._options = OptionReader(queue.policy)
-        self.tags_version, self._new_tags = queue.tags_version, queue.policy.tags[:]
+        self._remember_tags()
+        self._policy, self._options = copy(queue.policy), OptionReader(queue.policy)
+        self.tags_version, self._has_new_tags = queue.tags_version, True
         self._index = self._index and PriorityIndex(BLOCK_OFFSETS)
         for backlog in self.by_priority.values():
             self._empty(backlog, min(self._position(backlog), self.reached))
@@ -304,6 +322,17 @@ class Backlogs:
             backlog.new_blocks.clear()
         cursors = (backlog.cursor for backlog in self.by_priority.values())
         self.scanned = min(self.scanned, max(self._log.start, min(cursors, default=self.reached)))
+
+    def _remember_tags(self) -> None:
+        """The present tags apply to all records, except those that were not scanned since an earlier change."""
+        ranges = [internal_pb2.EarlierTags(end=self.scanned, tags=self._policy.tags)]
+        ranges += [one for one, _ in self._earlier if one.end > self.scanned]
+        if ranges[-1].end < self._log.end:
+            ranges.append(internal_pb2.EarlierTags(end=self._log.end, tags=self._policy.tags))
+        self._earlier = deque(map(self._with_reader, ranges[:EARLIER_TAGS_MAX]))
+
+    def _with_reader(self, earlier: internal_pb2.EarlierTags) -> tuple[internal_pb2.EarlierTags, OptionReader]:
+        return earlier, OptionReader(pb.QueuePolicy(tags=earlier.tags, max_priority=self._policy.max_priority))
 
     def _empty(self, backlog: Backlog, cursor: int) -> None:
         self.count -= backlog.count
@@ -328,9 +357,10 @@ class Backlogs:
     def write_changes(self, update: internal_pb2.QueueUpdate) -> None:
         """Move what has changed into an update."""
         update.scanned = self.scanned
-        if self._new_tags is not None:
-            update.new_tags.tags.extend(self._new_tags)
-            update.new_tags.tags_version, self._new_tags = self.tags_version, None
+        if self._has_new_tags:
+            update.new_tags.tags.extend(self._policy.tags)
+            update.new_tags.earlier.extend(one for one, _ in self._earlier)
+            update.new_tags.tags_version, self._has_new_tags = self.tags_version, False
         for one in self._changed.values():
             stored = update.backlogs.add(
                 priority=one.priority,

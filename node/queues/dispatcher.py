@@ -294,7 +294,8 @@ class Dispatcher:
     @property
     def _must_scan(self) -> bool:
         far_enough = self.backlogs.in_runs and self.ready and self.backlogs.count > SCAN_AHEAD
-        return self.backlogs.scanned < self.log.end and not far_enough
+        # Compaction leaves no trace of what it removes, so records must be counted before it comes.
+        return self.backlogs.scanned < self.log.end and (not far_enough or self.log.compacts)
 
     def _inherit(self) -> bool:
         """Open every message that the previous leader may have delivered. False if more must be scanned first."""
@@ -473,6 +474,9 @@ class Dispatcher:
         if self.backlogs.missed:
             self.table.totals["missed"] += self.backlogs.missed
             self.backlogs.missed = 0
+        if self.backlogs.skipped:
+            self.table.totals["skipped"] += self.backlogs.skipped
+            self.backlogs.skipped = 0
         counted = self._removals.counted_passes != self._state.counted_passes
         if counted or self.backlogs.scanned != self._state.scanned or self.backlogs.taken != self._committed_taken:
             self._commit_at = min(self._commit_at, now + LAZY_COMMIT_SECONDS)

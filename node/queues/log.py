@@ -23,6 +23,8 @@ class QueueLog(Protocol):
     term: int
     problem: str
     """Why a record cannot be read; usually empty."""
+    compacts: bool
+    """Whether compaction may remove records."""
 
     @property
     def start(self) -> int:
@@ -83,6 +85,7 @@ class MemoryLog:
         self.term = 1
         self.problem = ""
         self.writable = True
+        self.compacts = False
         self.start = self.end = self.restored_end = self.delayed = self.feature_level = 0
         self.passes = self.compacted_end = self._swept = 0
         self._records: dict[int, tuple[pb.Record, int]] = {}

@@ -27,6 +27,7 @@ class QueueState:
         self.reached: int | None = None
         self.tags_version = self.counted_passes = 0
         self.tags: list[str] = []
+        self.earlier_tags: list[internal_pb2.EarlierTags] = []
         self.scanned = start_offset
         self.window = 0
         self.backlogs: dict[int, internal_pb2.QueueBacklog] = {}
@@ -63,6 +64,9 @@ class QueueState:
         self.counted_passes = update.counted_passes
         if update.HasField("new_tags"):
             self.tags_version, self.tags, self.backlogs = update.new_tags.tags_version, update.new_tags.tags[:], {}
+            self.earlier_tags = update.new_tags.earlier[:]
+        while self.earlier_tags and self.earlier_tags[0].end <= self.scanned:
+            del self.earlier_tags[0]
         for changed in update.backlogs:
             backlog = self.backlogs.setdefault(changed.priority, internal_pb2.QueueBacklog(priority=changed.priority))
             backlog.cursor, backlog.count, backlog.size_bytes = changed.cursor, changed.count, changed.size_bytes
@@ -85,6 +89,7 @@ class QueueState:
     def stored(self) -> internal_pb2.QueueUpdate:
         """The update that leads from an empty state to this one."""
         offsets, tags = sorted(self.open), internal_pb2.QueueTags(tags_version=self.tags_version, tags=self.tags)
+        tags.earlier.extend(self.earlier_tags)
         return internal_pb2.QueueUpdate(
             queue_id=self.queue_id,
             scanned=self.scanned,

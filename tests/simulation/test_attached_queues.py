@@ -3,12 +3,16 @@
 import random
 from functools import partial
 
+import pytest
+
 from quorumlog.backup.replay import Replay
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.cleanup import compaction
+from quorumlog.node.queues import dispatcher
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.names import group_queue_name
 from quorumlog.proto.queue_headers import TAG
 from quorumlog.raft import EntryKind
 from tests.simulation import test_backup as backup
@@ -68,6 +72,7 @@ def test_a_following_queue_keeps_its_counts_tags_and_leases_through_restarts_and
 
     world = restored(source, queue)
     assert counts(world) == (6, 1, 3)
+    assert ask(world, "describe_queue", SOURCE).totals["skipped"] == 10
     delete_records(world, 15)
     ack = pb.Settlement(lease={"offset": 7, "leader_epoch": got.leader_epoch, "serial": got.first_serial}, strict=True)
     assert not ask(world, "settle", pb.SettleRequest(source=SOURCE, settlements=[ack])).refused
@@ -86,6 +91,24 @@ def test_compaction_passes_a_following_queue():
     left = [one.offset for one in by_key.rows_on(world, leader(world))]
     assert counts(world, "u") == (len(left), 0, 11 - len(left))
     assert [one.offset for one in peek(world, "u")] == left
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+def test_a_share_group_counts_what_compaction_removes_far_ahead_of_it(keyed, monkeypatch):
+    monkeypatch.setattr(dispatcher, "SCAN_AHEAD", 2)
+    world, name = with_topic()[0] if keyed else holding(), group_queue_name("share", "g", "t")
+    group = {"group": "g", "group_type": "share", "policy": {"follows_retention": True}}
+    ask(world, "change_queue", pb.CreateQueueRequest(name=name, topic="t", **group))
+    counts(world, name)
+    if keyed:
+        by_key.put(world, "a", *"b" * 10)
+        by_key.alter(world, {"cleanup.policy": "compact", "max.compaction.lag.ms": "2000"})
+        by_key.compact(world)
+    else:
+        churn(world)
+        freed(world)
+    left = len(by_key.rows_on(world, leader(world)))
+    assert counts(world, name) == (left, 0, 11 - left)
 
 
 def test_a_pass_that_chose_by_earlier_tags_does_not_count(monkeypatch):

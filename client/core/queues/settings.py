@@ -61,8 +61,8 @@ class QueueDescription(QueueInfo):
 
     `delayed` messages are not due yet. `dead` ones are in the dead-letter queue or on their way. `oldest_age` is that
     of the oldest unsettled message. `totals` counts since creation: acked, retried, rejected, max_attempts, expired,
-    overflow, purged, redriven and missed. `problems` says what keeps messages from moving. `missed` messages were
-    removed from the topic before a queue with `follow_retention` had settled them.
+    overflow, purged, redriven, skipped and missed. `problems` says what keeps messages from moving. `missed` messages
+    were removed from the topic before a queue with `follow_retention` had settled them.
     """
 
     partitions: int

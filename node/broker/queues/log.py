@@ -43,6 +43,7 @@ class ReplicaQueueLog:
         self.replica = leader.replica
         self.term = leader.term
         self.problem = ""
+        self.compacts = False
         self._router = context.router
         self._cold = context.cold
         self._cache = PartitionCache(cache)

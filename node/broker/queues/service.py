@@ -23,6 +23,7 @@ from quorumlog.node.broker.queues.log import ReplicaQueueLog
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.changes import CatalogueChange
+from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
@@ -82,8 +83,10 @@ class QueuesHandler(Service):
         context.registry.dead_letter_routes.append(self._route_to_queue)
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Note created, altered and deleted queues."""
+        """Note created, altered and deleted queues, and topics that may have become compacted."""
         self._changed |= self._ahead
+        if change.topic is not None and not change.removed and is_compacted(change.topic.configs):
+            self._changed.update(partition.group_id for partition in change.topic.partitions)
         for queue in change.queues:
             if queue.queue_id in self._watches and not self._catalogue.has_queue(queue):
                 self._watches.pop(queue.queue_id).answer_all()
@@ -169,6 +172,8 @@ class QueuesHandler(Service):
         states, partition = replica.partition.queues, replica.descriptor.partition
         wanted = {queue.queue_id: queue for queue in self._catalogue.queues_of(replica.descriptor.topic_id)}
         led.catalogue_version = version
+        if (topic := self._catalogue.topic_by_id(replica.descriptor.topic_id)) is not None:
+            led.log.compacts = is_compacted(topic.configs) or any(queue.owns_topic for queue in wanted.values())
         for queue_id in sorted(led.dispatchers.keys() - wanted.keys()):
             gone = led.dispatchers.pop(queue_id)
             gone.close(self._ended(gone.queue, replica), deleted=True)

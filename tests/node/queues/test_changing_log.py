@@ -170,6 +170,34 @@ def test_new_tags_begin_after_the_last_message_that_was_handed_out():
     queue.retag(["b"])
     queue.settle(b"a1", "RELEASE")
     assert queue.receive() == [b"a1", b"b2", b"b4"]
+    assert queue.log.state.totals["skipped"] == 1
+
+
+@pytest.mark.parametrize("kind", [{}, {"max_priority": 2}, {"ordered_by_key": True, "follows_retention": True}])
+def test_every_message_of_a_removed_tag_is_delivered_or_counted_as_skipped(kind):
+    def work(count):
+        log.reads_max = float("inf")
+        queue.send()
+        return [queue.settle(value, "ACK") for value in queue.receive(count)]
+
+    for rng in map(random.Random, range(15)):
+        tags, sent = list("abcde"), rng.choices("abcdex", k=80)
+        log = (queue := Attached(tags=tags, **kind)).log
+        log.reads_max = rng.randrange(200)
+        for tag in sent:
+            queue.send(b"%d" % log.end, tag=tag.encode(), priority=b"%d" % rng.randrange(3))
+        while len(tags) > 1:
+            log.reads_max, step = log.reads + rng.randrange(40), rng.randrange(5)
+            if step == 0:
+                work(rng.randint(1, 8))
+            elif step == 1:
+                queue.fail_over()
+            else:
+                queue.retag(tags := tags[1:])
+            queue.run(rng.choice((0.01, 2)))
+        while work(80):
+            pass
+        assert log.state.totals["acked"] + log.state.totals["skipped"] == len(sent) - sent.count("x")
 
 
 @pytest.mark.parametrize("fails_over", [False, True])
