@@ -115,6 +115,8 @@ class ShareGroupsHandler(Service):
             except _Failed as failed:
                 if not failed.error.retriable and failed.error.code not in (pb.UNKNOWN_TOPIC, pb.TIMED_OUT):
                     self._refusals[group, topic.name] = failed.error
+                    # librdkafka shows only the error's code.
+                    log.warning("share group %r cannot read topic %s: %s", group, topic.name, failed.error.message)
 
     async def _start(
         self, group: str, topic: Topic, offsets: Mapping[int, int], replaced: pb.Queue | None, user: str
