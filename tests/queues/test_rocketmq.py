@@ -21,6 +21,7 @@ from quorumlog.cli.main import main
 from quorumlog.cli.rocketmq import filters
 from quorumlog.cli.rocketmq.background import Background
 from quorumlog.cli.rocketmq.fields import from_ms
+from quorumlog.cli.rocketmq.messages import to_record
 from quorumlog.cli.rocketmq.service import METHODS, SERVICE
 from quorumlog.cli.rocketmq.subscriptions import Subscriptions, queue_of
 from quorumlog.proto import rocketmq_pb2 as mq
@@ -200,6 +201,12 @@ def test_bad_requests_get_their_codes_and_store_nothing(client):
     assert {client.code("RecallMessage", handle=one) for one in (handle, "x")} == {mq.BAD_REQUEST}
 
 
+def test_tags_that_rocketmq_allows(client):
+    tags = "t" * 300, "wide\u3000space"
+    assert [client.send(tag=tag).status.code for tag in (*tags, " ")] == [mq.OK, mq.OK, mq.ILLEGAL_MESSAGE_TAG]
+    assert [one.envelope.tag for one in client.take(filter={"text": f"{tags[1]} || *"})] == [tags[1]]
+
+
 def test_logins_and_acls(bridge, client):
     for login in ("admin", "wrong"), ("nobody", ""), ("", ""), ("stranger", PASSWORD):
         assert Client(bridge, client.name, *login).send().status.code == mq.UNAUTHORIZED
@@ -306,3 +313,11 @@ def test_another_producer_decides_an_orphaned_transaction(bridge, client):
     codes = [other.code("EndTransaction", transaction=check.transaction, decision=one) for one in decisions]
     assert codes == [mq.OK, mq.OK, mq.OK, mq.INVALID_TRANSACTION_ID]
     assert check.message.body == client.take()[0].body == b"half"
+    assert check.message.properties["TRANSACTION_CHECK_TIMES"] == "1"
+
+
+@pytest.mark.parametrize(("seconds", "expected_ms"), [("60", 60_000), ("0", 6000), ("-1", 6000), ("soon", 6000)])
+def test_a_property_delays_the_first_check_back(seconds, expected_ms):
+    message = mq.Message(topic={"text": "t"}, body=b"x", envelope={"id": "id", "kind": "TRANSACTION"})
+    message.properties["CHECK_IMMUNITY_TIME_IN_SECONDS"] = seconds
+    assert to_record(message, 0).check_after_ms == expected_ms

@@ -1,7 +1,7 @@
 """One connection to the cluster for each user, so that the cluster applies that user's ACLs and quotas."""
 
 import asyncio
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -12,7 +12,7 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.timers import Checker
 from quorumlog.cli.rocketmq.background import Background
 from quorumlog.cli.rocketmq.logins import UsersFile, verify
-from quorumlog.cli.rocketmq.messages import to_message
+from quorumlog.cli.rocketmq.messages import CHECKS_PROPERTY, to_message
 from quorumlog.cli.rocketmq.sessions import Session
 from quorumlog.cli.rocketmq.status import Refused
 from quorumlog.cli.rocketmq.subscriptions import Subscriptions
@@ -24,6 +24,7 @@ from quorumlog.util.clock import monotonic, wall_ms, wall_seconds
 
 DELIVERY_SECONDS: Final = 10.0
 SESSIONS_MAX: Final = 10_000
+CHECK_COUNTS_MAX: Final = 10_000
 
 Login = tuple[str, str] | tuple[None, None]
 """User and password; None for the bridge's own login."""
@@ -45,6 +46,7 @@ class Account:
         self.subscriptions = Subscriptions(self.cluster, self._background)
         self._sessions: dict[str, Session] = {}
         self._checkers: dict[str, Checker] = {}
+        self._check_counts: OrderedDict[str, int] = OrderedDict()
 
     def session(self, client_id: str) -> Session:
         """Return the session of a client that was heard just now."""
@@ -78,10 +80,16 @@ class Account:
         asked = [one for one in self._producers() if half.topic == topic and topic in one.topics]
         if able := [one for one in asked if one.sent_half_message]:
             asked = [self.cluster.rng.choice(able)]
+        # Checkers give up at some count, so one that is too low after a restart does no harm.
+        count = self._check_counts.pop(half.id, 0) + 1
+        self._check_counts[half.id] = count
+        if len(self._check_counts) > CHECK_COUNTS_MAX:
+            self._check_counts.popitem(last=False)
         for session in asked:
             if session.commands is not None and not session.commands.full():  # otherwise the node asks again
                 name = session.topics[topic]
                 message = to_message(name, half.key, half.value or b"", half.headers, wall_ms(), half.id)
+                message.properties[CHECKS_PROPERTY] = str(count)
                 session.commands.put_nowait(mq.Command(check=mq.Command.Check(message=message, transaction=half.id)))
 
     async def close(self) -> None:

@@ -1,5 +1,6 @@
 """Reads the names, tag expressions, times and counts of requests. Bad ones raise Refused."""
 
+import re
 from typing import Final
 
 from quorumlog.cli.rocketmq.status import Refused
@@ -11,6 +12,7 @@ BATCH_MAX: Final = 1024
 TAGS_MAX: Final = 64
 YEAR_MS: Final = 365 * 24 * 3600 * 1000
 LEASE_MS_MIN: Final = 100
+_NOT_IN_TAGS: Final = re.compile(r"[|\x00-\x1f\x7f-\x9f]")
 _TIME_MS_MAX: Final = 253_402_300_799_000
 """The end of the year 9999. Java's client throws on later times."""
 
@@ -49,8 +51,8 @@ def dead_letters_of(group: str) -> str:
 
 
 def is_tag(text: str) -> bool:
-    """Whether a tag expression can name it."""
-    return 0 < len(text) <= NAME_CHARACTERS_MAX and text.isprintable() and "|" not in text
+    """Whether RocketMQ allows it on a message."""
+    return bool(text.strip()) and not _NOT_IN_TAGS.search(text)
 
 
 def tags_of(given: mq.Filter) -> list[str]:
@@ -60,8 +62,9 @@ def tags_of(given: mq.Filter) -> list[str]:
     if given.text.strip() in ("", "*"):
         return []
     tags = {part.strip() for part in given.text.split("||", TAGS_MAX - 1)} - {""}
-    if not tags or "*" in tags or not all(map(is_tag, tags)):
-        hint = f"use '*' alone, or up to {TAGS_MAX} tags as in 'a || b'"
+    # As in RocketMQ, a `*` among other tags is a plain tag.
+    if tags <= {"*"} or not all(is_tag(tag) and len(tag) <= NAME_CHARACTERS_MAX for tag in tags):
+        hint = f"use '*' alone, or up to {TAGS_MAX} tags of up to {NAME_CHARACTERS_MAX} characters, as in 'a || b'"
         raise Refused(mq.ILLEGAL_FILTER_EXPRESSION, f"{given.text[:100]!r} is not a tag expression", hint)
     return sorted(tags)
 

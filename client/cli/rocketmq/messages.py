@@ -11,7 +11,6 @@ from quorumlog.proto.amqp_headers import ENVELOPE, plain_headers
 from quorumlog.proto.columns import RecordHeaders
 from quorumlog.proto.compression import inflate
 from quorumlog.proto.invalid import BatchInvalid
-from quorumlog.proto.names import NAME_CHARACTERS_MAX
 from quorumlog.proto.queue_headers import TAG
 
 BODY_BYTES_MAX: Final = 4 << 20
@@ -20,6 +19,8 @@ RECORD_BYTES_MAX: Final = BODY_BYTES_MAX + 4 * PROPERTIES_BYTES_MAX
 PROPERTIES_MAX: Final = 1024
 KINDS: Final = (mq.NORMAL, mq.FIFO, mq.DELAY, mq.TRANSACTION)
 CHECK_AFTER_MS: Final = 6000
+CHECK_AFTER_PROPERTY: Final = "CHECK_IMMUNITY_TIME_IN_SECONDS"
+CHECKS_PROPERTY: Final = "TRANSACTION_CHECK_TIMES"
 
 ID: Final = "rocketmq-id"
 KEY: Final = "rocketmq-key"
@@ -60,7 +61,7 @@ def to_record(message: mq.Message, now_ms: int) -> Outgoing:
     ]
     headers = [(name, str(value).encode()) for name, value in fields if value]
     headers += [(name, value.encode()) for name, value in sorted(message.properties.items())]
-    check_after_ms = (to_ms(envelope.check_after) or CHECK_AFTER_MS) if half else 0
+    check_after_ms = _check_after_ms(message) if half else 0
     key = envelope.group.encode() or None
     return Outgoing(topic_of(message.topic), envelope.id, key, _body(message), tuple(headers), due_ms, check_after_ms)
 
@@ -73,7 +74,7 @@ def _check(message: mq.Message, now_ms: int) -> None:
     if not envelope.id:
         raise Refused(mq.ILLEGAL_MESSAGE_ID, "the message has no id", "give each message one")
     if envelope.tag and not is_tag(envelope.tag):
-        hint = f"use up to {NAME_CHARACTERS_MAX} printable characters other than |"
+        hint = "use text that is not blank, without | or control characters"
         raise Refused(mq.ILLEGAL_MESSAGE_TAG, f"{envelope.tag[:100]!r} is not a tag", hint)
     too_many = len(properties) + len(envelope.keys) > PROPERTIES_MAX
     if too_many or message.ByteSize() - len(message.body) > PROPERTIES_BYTES_MAX:
@@ -88,6 +89,16 @@ def _check(message: mq.Message, now_ms: int) -> None:
     if due_ms and envelope.kind == mq.TRANSACTION:
         hint = "leave out its delivery time"
         raise Refused(mq.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, "a transactional message cannot be delayed", hint)
+
+
+def _check_after_ms(message: mq.Message) -> int:
+    """Python's and Java's clients can set only the property. Like RocketMQ, ignore one that is no number."""
+    text = message.properties.get(CHECK_AFTER_PROPERTY, "")
+    return to_ms(message.envelope.check_after) or (int(text) * 1000 if _is_number(text) else 0) or CHECK_AFTER_MS
+
+
+def _is_number(text: str) -> bool:
+    return text.isdecimal() and len(text) < 20
 
 
 def _is_property(name: str) -> bool:
@@ -144,7 +155,7 @@ def _text(data: bytes) -> str:
 
 
 def _time(text: str) -> mq.Time | None:
-    return from_ms(int(text)) if text.isdecimal() and len(text) < 20 else None
+    return from_ms(int(text)) if _is_number(text) else None
 
 
 def _digest(data: bytes) -> str:
