@@ -9,6 +9,7 @@ from typing import NamedTuple
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.leases import Holder
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
 
 
 class Run(NamedTuple):
@@ -19,13 +20,16 @@ class Run(NamedTuple):
     action: pb.Settlement.Action.ValueType
 
 
-def settle_runs(dispatcher: Dispatcher, holder: Holder, runs: Sequence[Run]) -> int | None:
-    """Apply runs that do not overlap, or return an offset that the holder lacks. Those below the floor are skipped."""
+def settle_runs(dispatcher: Dispatcher, holder: Holder, runs: Sequence[Run]) -> pb.WorkResponse | None:
+    """Apply runs that do not overlap, or return their refusal. Offsets below the floor are skipped."""
     if _first_missing(holder, runs) is not None:
         floor = dispatcher.stats().floor_offset
         runs = [run._replace(start=max(run.start, floor)) for run in runs]
         if (missing := _first_missing(holder, runs)) is not None:
-            return missing
+            last = next(run.stop - 1 for run in runs if missing < run.stop)
+            if floor < dispatcher.backlogs.reached <= last:  # Kafka tells this apart only while records are in flight
+                return pb.WorkResponse(error=make_error(pb.INVALID_REQUEST, f"offset {last} has not been delivered"))
+            return pb.WorkResponse(refused=[missing])
     for start, stop, action in runs:
         if action == pb.Settlement.ACK:
             dispatcher.leases.ack_run(holder, range(start, stop))

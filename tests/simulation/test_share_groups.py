@@ -68,14 +68,14 @@ def alter_queue(client, **policy):
 def test_only_the_holder_settles_and_a_refused_request_changes_nothing():
     _, admin, a, b = started()
     assert (a.fetch(max_records=4), b.fetch(max_bytes=1)) == ([(0, 3, 1)], [(4, 4, 1)])
-    for acks in ([(0, 4, ACCEPT)], [(0, 0, REJECT), (5, 5, ACCEPT)], [(0, (1 << 63) - 1, ACCEPT)]):
-        assert a.ack(*acks) == Code.INVALID_RECORD_STATE
+    assert a.ack((0, 4, ACCEPT)) == a.ack((4, 4, GAP)) == Code.INVALID_RECORD_STATE
+    for acks in ([(0, 0, REJECT), (5, 5, ACCEPT)], [(0, (1 << 63) - 1, ACCEPT)], [(0, 1 << 62, GAP)]):
+        assert a.ack(*acks) == Code.INVALID_REQUEST
     for acks in ([(1, 0, 1)], [(0, 1, 1), (1, 2, 1)], [(0, 2, 1, 1)], [(0, 0)], [(0, 0, 9)], [(0, 0, RENEW)]):
         assert a.ack(*acks) == Code.INVALID_REQUEST
     for epoch in (0, 1, 99, -2):
         assert a.ack((0, 3, ACCEPT), share_session_epoch=epoch) == Code.INVALID_SHARE_SESSION_EPOCH
     assert admin.ack((0, 3, ACCEPT), share_session_epoch=1) == Code.SHARE_SESSION_NOT_FOUND
-    assert not a.ack((0, 1 << 62, GAP))
     assert admin.offsets() == [(0, 6)]
     assert a.fetch((0, 3, ACCEPT, RELEASE, REJECT, RELEASE)) == [(1, 1, 2), (3, 3, 2), (5, 5, 1)]
     assert not a.ack((1, 1, ACCEPT), share_session_epoch=-1)
@@ -88,6 +88,12 @@ def test_only_the_holder_settles_and_a_refused_request_changes_nothing():
         client.close()
     a.world.run(0.1)
     assert (a.node.api.pool.held_bytes, a.broker.parts.queues.memory.sent_bytes) == (0, 0)
+
+
+def test_a_gap_settles_its_offset():
+    _, admin, a, _ = started()
+    assert (a.fetch(max_records=2), a.ack((0, 1, GAP, ACCEPT)), admin.offsets()) == ([(0, 1, 1)], 0, [(2, 4)])
+    assert a.ack((2, 2, ACCEPT)) == Code.INVALID_RECORD_STATE  # nothing is in flight
 
 
 def test_only_renew_extends_a_lock():

@@ -94,7 +94,7 @@ class ShareSession:
     def settle(
         self, context: RequestContext, key: TopicPartition, runs: Sequence[Run], reply: Reply[pb.WorkResponse]
     ) -> None:
-        """Settle all these records and reply after the commit, or none and name one in `refused`."""
+        """Settle all these records and reply after the commit, or none. `refused` names one that it does not hold."""
 
         def on_result(response: pb.WorkResponse) -> None:
             if response.error.code:
@@ -104,8 +104,8 @@ class ShareSession:
         with self._api.working(context):
             if not isinstance(stream := self._stream(context, key), _Stream):
                 reply(pb.WorkResponse(error=stream or make_error(pb.NOT_YET_AVAILABLE, "the queue is not loaded")))
-            elif (refused := settle_runs(stream.dispatcher, stream.worker.holder, runs)) is not None:
-                reply(pb.WorkResponse(refused=[refused]))
+            elif (refusal := settle_runs(stream.dispatcher, stream.worker.holder, runs)) is not None:
+                reply(refusal)
             else:
                 call = calls.Call(stream.dispatcher, pb.WorkResponse(), on_result)
                 call.after_commit(call.answer)

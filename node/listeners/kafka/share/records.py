@@ -14,10 +14,13 @@ from quorumlog.node.queues.ranges import Run
 from quorumlog.proto import client_pb2 as pb
 
 DELIVERY_COUNT_MAX: Final = (1 << 15) - 1
-_GAP: Final = 0
-"""For an offset without a record. None of those is ever acquired here."""
-_ACTIONS: Final = {1: pb.Settlement.ACK, 2: pb.Settlement.NACK, 3: pb.Settlement.REJECT, 4: pb.Settlement.RENEW}
-"""Kafka's RELEASE (2) counts as a delivery, and ours does not."""
+_ACTIONS: Final = {
+    0: pb.Settlement.ACK,  # GAP: the client found no record there
+    1: pb.Settlement.ACK,
+    2: pb.Settlement.NACK,  # Kafka's RELEASE counts as a delivery, and ours does not
+    3: pb.Settlement.REJECT,
+    4: pb.Settlement.RENEW,
+}
 
 
 def parse_acks(batches: Sequence[Message], *, renews: bool) -> list[Run]:
@@ -31,10 +34,9 @@ def parse_acks(batches: Sequence[Message], *, renews: bool) -> list[Run]:
             raise ValueError("a range needs one acknowledge type, or one for each offset")
         for kind, same in groupby(types):
             end = stop if len(types) == 1 else start + len(list(same))
-            if kind != _GAP:
-                if kind not in _ACTIONS or (_ACTIONS[kind] == pb.Settlement.RENEW and not renews):
-                    raise ValueError(f"acknowledge type {kind} is not valid in this request")
-                runs.append(Run(start, end, _ACTIONS[kind]))
+            if kind not in _ACTIONS or (_ACTIONS[kind] == pb.Settlement.RENEW and not renews):
+                raise ValueError(f"acknowledge type {kind} is not valid in this request")
+            runs.append(Run(start, end, _ACTIONS[kind]))
             start = end
     return runs
 
