@@ -6,16 +6,17 @@ from collections import defaultdict
 
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.drops import Drop
+from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.telemetry.metrics import Metric, Names, Sample
 
 
 def survey_queues(broker: Broker, sample: Sample) -> None:
     """Counts by queue. What a dead-letter queue holds is also `dead` for each queue that feeds it."""
-    names, sources = Names(), defaultdict(list)
+    names, subscriptions, sources = Names(), Names(), defaultdict(list)
     is_delay_queue = broker.catalogue.amqp.is_delay_queue
     for queue in broker.catalogue.queues.values():
         sources[queue.policy.dead_letters].append(queue.name)
-    for _, stats in broker.parts.queues.stats():
+    for replica, stats in broker.parts.queues.stats():
         name = stats.source.queue
         (label,) = names.labels(name)
         counts = {"ready": stats.ready, "leased": stats.leased, "delayed": stats.delayed}
@@ -28,6 +29,10 @@ def survey_queues(broker: Broker, sample: Sample) -> None:
         role = "dead_letters" if name in sources else "work"
         sample.raise_to(Metric.QUEUE_AGE, stats.oldest_age_ms / 1000, label, role)
         sample.raise_to(Metric.QUEUE_WORKERS, stats.workers, label)
+        if (found := broker.catalogue.queues.get(name)) is not None and found.group_type == SHARE:
+            assert replica.partition is not None
+            lag = sum(counts.values()) - replica.partition.timers.delayed
+            sample.add(Metric.LAG_RECORDS, lag, *subscriptions.labels(found.group, found.topic))
     for name, outcomes in broker.parts.queues.usage.outcomes.items():
         for outcome, count in outcomes.items():
             due = outcome == "expired" and is_delay_queue(name)

@@ -16,6 +16,8 @@ from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.telemetry.metrics import Metric, Sample
+from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.backup_pb2 import ImportClusterRequest
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, ShareGroupRequest
@@ -94,6 +96,15 @@ def test_a_gap_settles_its_offset():
     _, admin, a, _ = started()
     assert (a.fetch(max_records=2), a.ack((0, 1, GAP, ACCEPT)), admin.offsets()) == ([(0, 1, 1)], 0, [(2, 4)])
     assert a.ack((2, 2, ACCEPT)) == Code.INVALID_RECORD_STATE  # nothing is in flight
+
+
+def test_an_abandoned_backlog_shows_in_the_metrics():
+    world, _, a, _ = started()
+    assert (a.fetch(max_records=2), a.ack((0, 1, ACCEPT), share_session_epoch=-1)) == ([(0, 1, 1)], 0)
+    world.run(2)
+    survey_queues(a.broker, sample := Sample())
+    assert sample.numbers[Metric.LAG_RECORDS] == {(GROUP, "t"): 4}
+    assert min(sample.numbers[Metric.QUEUE_AGE].values()) > 2
 
 
 def test_only_renew_extends_a_lock():
