@@ -49,6 +49,8 @@ STEP_MAX: Final = 2048
 """Messages that one step handles before the event loop gets its turn."""
 SCAN_AHEAD: Final = 2 * STEP_MAX
 """A queue that works in runs counts no further, so a backlog is decoded only once, and an idle group costs nothing."""
+NODE_SCAN_AHEAD: Final = 4 * SCAN_AHEAD
+"""Shared by all those of a node that have more to scan, so that what they have decoded stays in the cache."""
 WINDOW_MIN: Final = 32
 WINDOW_MAX: Final = 8192
 RECONNECT_SECONDS: Final = 2.0
@@ -74,6 +76,8 @@ class NodeUsage:
         self.open = 0
         self.open_max = open_bytes_max // OPEN_MESSAGE_BYTES
         """Beyond it no new messages are delivered."""
+        self.scanning: set[Dispatcher] = set()
+        """Those that share NODE_SCAN_AHEAD."""
         self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The `totals` that were counted on this node, by queue name."""
 
@@ -155,6 +159,7 @@ class Dispatcher:
             delayed = self.log.delayed if self.queue.owns_topic else 0
             self.table.drops[Drop.QUEUE_DELETED] += len(self.table.open) + waiting + delayed
         self.closed = True
+        self._usage.scanning.discard(self)
         self._report_open()
         self._report_available()
         if self._timer is not None:
@@ -203,9 +208,14 @@ class Dispatcher:
                 self._timer.cancel()
             self._timer = self._timers.at(due, self._run)
 
+    @property
+    def has_messages(self) -> bool:
+        """Whether there may be something to deliver."""
+        return bool(self.table.length) or self.backlogs.scanned < self.log.end
+
     def deliver_now(self) -> None:
         """Run at once, if there may be something to deliver. Not for callbacks of a dispatcher."""
-        if not self.closed and (self.table.length or self.backlogs.scanned < self.log.end):
+        if not self.closed and self.has_messages:
             self._run()
 
     def _run(self) -> None:
@@ -287,15 +297,31 @@ class Dispatcher:
     def _scan(self) -> None:
         if self.backlogs.tags_version != self._state.tags_version:
             return
-        self.backlogs.scan(2 * STEP_MAX if self._must_scan else 0)
-        if self._must_scan:
+        count_max = 2 * STEP_MAX
+        if self.backlogs.scanned < self.log.end and self._scans_on_demand:
+            self._usage.scanning.add(self)
+            count_max = max(self._scan_ahead - self.backlogs.count, 0 if self.ready else min(self._window, count_max))
+        self.backlogs.scan(count_max)
+        if self.backlogs.scanned >= self.log.end:
+            self._usage.scanning.discard(self)
+        elif self._must_scan:
             self.wake()
 
     @property
+    def _scans_on_demand(self) -> bool:
+        """Compaction leaves no trace of what it removes, so records must be counted before it comes."""
+        return self.backlogs.in_runs and not self.log.compacts
+
+    @property
+    def _scan_ahead(self) -> int:
+        share = NODE_SCAN_AHEAD // max(1, len(self._usage.scanning))
+        return min(SCAN_AHEAD, 1 + max(share, self.workers.usable_credit))
+
+    @property
     def _must_scan(self) -> bool:
-        far_enough = self.backlogs.in_runs and self.ready and self.backlogs.count > SCAN_AHEAD
-        # Compaction leaves no trace of what it removes, so records must be counted before it comes.
-        return self.backlogs.scanned < self.log.end and (not far_enough or self.log.compacts)
+        if self.backlogs.scanned >= self.log.end:
+            return False
+        return not (self._scans_on_demand and self.ready and self.backlogs.count >= self._scan_ahead)
 
     def _inherit(self) -> bool:
         """Open every message that the previous leader may have delivered. False if more must be scanned first."""
@@ -326,6 +352,8 @@ class Dispatcher:
     def _deliver(self, now_ms: int) -> bool:
         """Hand out messages. False if a worker waits for one that will be available shortly."""
         self.workers.short_of_memory = False
+        if self.workers.parked and self.has_messages:
+            self.workers.unpark()
         if not self.workers.waiting:
             return True
         unscanned = self._must_scan
@@ -360,12 +388,11 @@ class Dispatcher:
                     table.take(message)
                     table.kill(message, "expired")
                     continue
-                worker = self.workers.next_for(message)
-                if self.backlogs.taken >= taken_max and not (worker is not None and worker.waits_for_commit):
+                if (worker := self.workers.next_for(message)) is None:
+                    return True
+                if self.backlogs.taken >= taken_max and worker.needs_window:
                     self._commit_at = -inf
                     return False
-                if worker is None:
-                    return True
                 record, _ = self.log.read(message.offset)
                 if not table.take(message):
                     continue
@@ -378,7 +405,8 @@ class Dispatcher:
                 records.append(record)
                 self.workers.on_chosen(worker, message, record.ByteSize())
                 if in_runs:
-                    room = min(STEP_MAX - steps, open_max - len(table.open), taken_max - self.backlogs.taken)
+                    window = taken_max - self.backlogs.taken if worker.needs_window else STEP_MAX
+                    room = min(STEP_MAX - steps, open_max - len(table.open), window)
                     steps += self._add_run(worker, backlog, room, messages, records)
                 elif takes_turns and self.backlogs.ends_turn(backlog):
                     break

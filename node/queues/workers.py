@@ -49,10 +49,10 @@ class Worker:
         self.credit = 0
         self.spare = 0
         """Credit that will follow without any ack."""
-        self.usual_credit = 0
-        """What it last asked for, if it has credit only while it waits. The window stays open for that."""
-        self.served = False
-        """It has had a delivery."""
+        self.reclaims = True
+        """False if it neither claims leases from the next leader, nor is told what may be a redelivery."""
+        self.served_at = -inf
+        """Of its latest delivery."""
         self.isolates = False
         """It cannot report starts, so it gets nothing more while it has a suspect on its last attempt."""
         self.alone: Message | None = None
@@ -91,9 +91,14 @@ class Worker:
         return not self.worker_id and self.lease_ms > 0
 
     @property
+    def needs_window(self) -> bool:
+        """Whether the next leader must know that it may have got uncommitted deliveries."""
+        return self.reclaims and not self.waits_for_commit
+
+    @property
     def may_have_unread(self) -> bool:
         """Whether its deliveries may still be in memory. A consumer without acks shows it by withdrawing its credit."""
-        return bool(self.unwritten_bytes or self.holder.held or (self.served and not self.credit))
+        return bool(self.unwritten_bytes or self.holder.held or (self.served_at > -inf and not self.credit))
 
     def has_memory_for(self, message: Message) -> bool:
         """Whether its node can hold the message until it is read."""
@@ -130,6 +135,8 @@ class Workers:
         """Workers of the previous leader that have not reconnected yet."""
         self.waiting: OrderedDict[Worker, None] = OrderedDict()
         """Those that want messages, in round-robin order."""
+        self.parked: dict[Worker, Callable[[], None]] = {}
+        """Streams that give credit only when told that there are messages, and how to tell them."""
         self.polled = Holder()
         self._absent: dict[int, Holder] = {}
         """The stored leases of earlier leaders' streams, by worker id."""
@@ -216,7 +223,7 @@ class Workers:
         credit = 0 if worker.closed else worker.credit
         paused = worker.closed or worker.silent or worker.throttled
         usable = credit + worker.spare if worker.worker_id and not paused else 0
-        credit = 0 if paused and worker.usual_credit else max(credit, worker.usual_credit)
+        credit = credit if worker.reclaims else 0
         self._credit += credit - worker.counted[0]
         self.usable_credit += usable - worker.counted[1]
         worker.counted = credit, usable
@@ -315,10 +322,15 @@ class Workers:
     def set_credit(self, worker: Worker, credit: int, size_bytes: int) -> None:
         """Replace a stream's credit, which also ends after so many more bytes. This wakes no dispatcher."""
         if credit > worker.credit:
-            worker.usual_credit, worker.silent = credit, False
+            worker.silent = False
         worker.credit = credit
         worker.unwritten_bytes_max = min(UNWRITTEN_BYTES_MAX, worker.unwritten_bytes + size_bytes)
         self._line_up(worker)
+
+    def unpark(self) -> None:
+        """There are messages. Those who have gone without for longest line up first."""
+        for worker in sorted(self.parked, key=attrgetter("served_at")):
+            self.parked.pop(worker)()
 
     def on_written(self, worker: Worker) -> None:
         """The oldest unwritten response with deliveries has left the node."""
@@ -336,6 +348,7 @@ class Workers:
         """End a stream or a Receive call. What a stream still holds is taken back."""
         if self.streams.get(worker.worker_id) is worker:
             del self.streams[worker.worker_id]
+            self.parked.pop(worker, None)
             if not worker.transient:
                 self.changes[worker.worker_id] = False
             self._hand_over(self._leases.take_back_all(worker.holder))
@@ -377,7 +390,7 @@ class Workers:
         """Send one response to each worker. All leases come first, because a send may call back."""
         responses = []
         for worker, (messages, records) in chosen.items():
-            worker.served = True
+            worker.served_at = self._clock.now()
             self._count_credit(worker)
             lease_ms = 0 if worker.worker_id else self.lease_ms(worker)
             response = pb.WorkResponse(lease_ms=lease_ms, wanted=self._wanted_from(worker))

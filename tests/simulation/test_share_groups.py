@@ -7,6 +7,7 @@ import pytest
 from quorumlog.backup import plan
 from quorumlog.cli.doctor.consumers import Coordinated, progress_of
 from quorumlog.node.api.discovery import Endpoint
+from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.backup.decisions import decide
 from quorumlog.node.broker.share_groups import service
 from quorumlog.node.groups import coordinator as group_coordinator
@@ -16,6 +17,7 @@ from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.queues import dispatcher
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.proto import client_pb2 as pb
@@ -152,6 +154,7 @@ def test_a_last_attempt_is_alone_also_among_partitions():
     assert not a.ack((0, 0, RELEASE))
     for expected in ((1, 1, 1), (0, 0, 5), (2, 3, 1)):
         send(world, 1, other)
+        world.run(0.01)
         assert a.fetch() == [expected]
         assert not a.broker.parts.queues.memory.sent_bytes
 
@@ -180,6 +183,43 @@ def test_partitions_share_the_limit_of_a_fetch_and_take_turns():
     assert sorted(served) == led
     elsewhere = {row["partition_index"]: row["error_code"] for row in rows if row["error_code"]}
     assert elsewhere == {number: Code.NOT_LEADER_OR_FOLLOWER for number in range(6) if number not in led}
+
+
+def dispatcher_of(client):
+    [queue] = shares.all_queues(client.broker.catalogue, GROUP)
+    return client.broker.parts.queues.running(client.topic.partitions[0].group_id, queue.queue_id)
+
+
+def test_fetches_skip_an_empty_partition_until_it_has_records_or_another_leader(monkeypatch):
+    world, _, a, b = started(configs={})
+    assert a.fetch() == b.fetch() == []
+    with monkeypatch.context() as patch:
+        patch.delattr(ShareSession, "ask")
+        assert a.fetch() == []
+    for offset, (served, other) in enumerate([(a, b), (b, a), (a, b)], 6):
+        a.start_fetch()
+        b.start_fetch()
+        send(world, 1)
+        assert (served.acquired(), other.acquired()) == ([(offset, offset, 1)], [])
+        assert a.fetch() == b.fetch() == []
+    b.close()
+    assert (a.fetch(), a.fetch()) == ([(7, 7, 2)], [])
+    isolate(world, a.node)
+    world.run(5)
+    a.start_fetch()
+    assert a.error() == Code.NOT_LEADER_OR_FOLLOWER
+
+
+def test_a_backlog_is_read_on_demand_also_by_the_next_leader(monkeypatch):
+    monkeypatch.setattr(dispatcher, "NODE_SCAN_AHEAD", 10)
+    world, admin, a, _ = started(2000)
+    assert dispatcher_of(a).backlogs.scanned < 20
+    assert (a.fetch(), a.ack((0, 499, ACCEPT)), admin.offsets()) == ([(0, 499, 1)], 0, [(500, 1500)])
+    restart(world, a.node)
+    b = ShareClient(world, leader(world))
+    world.run(0.5)
+    assert dispatcher_of(b).backlogs.scanned < 520
+    assert b.fetch() == [(500, 999, 1)]
 
 
 def test_an_ack_without_a_majority_is_not_confirmed():
@@ -323,6 +363,12 @@ def test_reading_needs_the_topic_also_while_a_fetch_waits_and_dead_letters_are_n
     stranger.start_fetch()
     denied = stranger.error(), stranger.ack((0, 0, ACCEPT)), stranger.configure({shares.DEAD_LETTERS: "dlq"})
     assert set(denied) == {Code.TOPIC_AUTHORIZATION_FAILED}
+
+    assert reader.fetch() == []
+    change_security(world, remove_acls=[read])
+    reader.start_fetch()
+    assert reader.error() == Code.TOPIC_AUTHORIZATION_FAILED
+    change_security(world, {"acls": [read]})
 
     reader.start_fetch(max_wait_ms=10_000)
     change_security(world, remove_acls=[read])

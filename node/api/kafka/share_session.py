@@ -1,11 +1,12 @@
 """A share consumer's session on this node: one worker of the group's queue for each partition.
 
-The workers have credit only while a fetch waits, and all of them draw on that fetch's limits.
+The workers have credit only while a fetch waits, and all of them draw on that fetch's limits. Those of empty
+partitions are parked, so a fetch does no work for them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -65,9 +66,16 @@ class ShareSession:
         self._broker = api.admit(context, "share_session", group)
         self._reservation = Reservation(api.pool, context.reservation.account, ITEM_BYTES)
         self._streams: dict[TopicPartition, _Stream] = {}
-        self._waiting: list[_Stream] = []
+        self._waiting: dict[_Stream, None] = {}
+        self._parked: set[TopicPartition] = set()
+        self._changed: dict[TopicPartition, None] = {}
+        """Those that `end_fetch` must look at."""
         self._records_left = self._bytes_left = 0
         self._on_news: Callable[[], None] | None = None
+        api.access.watchers[self._on_access_changed] = None
+
+    def _on_access_changed(self) -> None:
+        self._changed.update(dict.fromkeys(self._streams))
 
     @property
     def lock_ms(self) -> int:
@@ -89,6 +97,8 @@ class ShareSession:
         self.partitions.update(dict.fromkeys(added))
         for key in removed:
             self.partitions.pop(key, None)
+            self._parked.discard(key)
+            self._changed[key] = None
         self._reservation.hold((len(self.partitions) - before) * ITEM_BYTES)
 
     def settle(
@@ -101,6 +111,7 @@ class ShareSession:
                 response.error.outcome = pb.OUTCOME_UNKNOWN
             reply(response)
 
+        self._changed[key] = None
         with self._api.working(context):
             if not isinstance(stream := self._stream(context, key), _Stream):
                 reply(pb.WorkResponse(error=stream or make_error(pb.NOT_YET_AVAILABLE, "the queue is not loaded")))
@@ -114,18 +125,41 @@ class ShareSession:
         """`on_news` is called once, at the first records or the loss of a partition."""
         self._records_left, self._bytes_left, self._on_news = records_max, bytes_max, on_news
 
+    def to_ask(self) -> Iterator[TopicPartition]:
+        """The partitions that may have an error for this fetch or, until it is full, records."""
+        for key in [key for key in self.partitions if key not in self._parked or key in self._changed]:
+            if self._records_left or key in self._changed or key not in self._streams:
+                yield key
+
     def ask(self, context: RequestContext, key: TopicPartition) -> pb.Error | bool:
         """Let a partition deliver until the fetch ends. False if its queue is not there yet."""
         if not isinstance(stream := self._stream(context, key), _Stream):
             return stream or False
         if self._records_left:
             with self._api.working(context):
-                self._waiting.append(stream)
-                stream.dispatcher.workers.set_credit(stream.worker, self._records_left, self._bytes_left)
+                self._give_credit(stream)
                 stream.dispatcher.deliver_now()  # so that the partitions get their turns in our order
+        if not (stream.dispatcher.has_messages or stream.worker.closed):
+            self._park(key, stream)
         return True
 
+    def _give_credit(self, stream: _Stream) -> None:
+        self._waiting[stream] = None
+        stream.dispatcher.workers.set_credit(stream.worker, self._records_left, self._bytes_left)
+
+    def _park(self, key: TopicPartition, stream: _Stream) -> None:
+        def on_messages() -> None:
+            if key in self._parked and self._records_left:
+                self._give_credit(stream)
+            self._parked.discard(key)
+
+        self._parked.add(key)
+        self._waiting.pop(stream, None)
+        stream.dispatcher.workers.set_credit(stream.worker, 0, 0)
+        stream.dispatcher.workers.parked[stream.worker] = on_messages
+
     def _on_work(self, key: TopicPartition, response: pb.WorkResponse) -> None:
+        self._changed[key] = None
         if response.HasField("deliveries"):
             stream = self._streams[key]
             self._bytes_left -= stream.worker.unwritten[-1]
@@ -133,7 +167,9 @@ class ShareSession:
             self._limit(0 if full else self._records_left - len(response.deliveries.attempts))
             if stream.unsent:
                 self.partitions[key] = self.partitions.pop(key)
-        elif not response.HasField("error"):
+        elif response.HasField("error"):
+            self._parked.discard(key)
+        else:
             return
         if (on_news := self._on_news) is not None:
             self._on_news = None
@@ -144,7 +180,7 @@ class ShareSession:
         if (message := stream.worker.alone) is None:
             return False
         stream.worker.alone = None
-        if sum(len(one.unsent) for one in self._waiting) > 1:
+        if sum(len(one.unsent) for one in self._streams.values()) > 1:
             del stream.unsent[message.offset]
             stream.dispatcher.table.enqueue(message)
             stream.dispatcher.wake()
@@ -164,7 +200,9 @@ class ShareSession:
             self._on_news = None
             self._limit(0)
             member = access.allows(context, "share_session", self.group)
-            for key, stream in list(self._streams.items()):
+            changed, self._changed = self._changed, {}
+            for key in filter(self._streams.__contains__, changed):
+                stream = self._streams[key]
                 worker, topic = stream.worker, self._broker.catalogue.topic_by_id(key.topic_id)
                 used = not worker.closed and (key in self.partitions or worker.holder.held)
                 if not (used and member and topic and access.allows(context, "consume", topic.name)):
@@ -201,12 +239,13 @@ class ShareSession:
         worker = dispatcher.workers.attach(opening, partial(self._on_work, key), queues.memory)
         self._reservation.hold(2 * ITEM_BYTES)
         stream = self._streams[key] = _Stream(dispatcher, worker)
-        worker.records, worker.isolates = stream.unsent, True
+        worker.records, worker.isolates, worker.reclaims = stream.unsent, True, False
         return stream
 
     def _detach(self, key: TopicPartition) -> None:
         """Records that the client has received lose an attempt, unless this node is the cause."""
         stream = self._streams.pop(key)
+        self._parked.discard(key)
         dispatcher, worker = stream.dispatcher, stream.worker
         self._reservation.release(2 * ITEM_BYTES)
         worker.release_memory()
@@ -221,6 +260,7 @@ class ShareSession:
     def close(self) -> None:
         """Give back all that it holds."""
         self._on_news = None
+        self._api.access.watchers.pop(self._on_access_changed, None)
         with self._api.working(self._context):
             for key in list(self._streams):
                 self._detach(key)

@@ -164,7 +164,7 @@ class _Exchange:
                     return
         waited, seconds = self._await(), min(max(0, request["max_wait_ms"]), WAIT_MS_MAX) / 1000
         self._session.begin_fetch(min(request["max_records"], RECORDS_MAX), bytes_max, partial(call.defer, waited))
-        for key in list(self._session.partitions):
+        for key in self._session.to_ask():
             if (outcome := self._session.ask(call.context, key)) is not True:
                 seconds = min(seconds, RETRY_SECONDS)
                 if outcome is not False:
