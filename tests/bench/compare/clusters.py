@@ -143,6 +143,18 @@ class QuorumlogAmqp(Quorumlog):
     listener = "amqp_address"
 
 
+class QuorumlogRocketmq(Quorumlog):
+    """With a bridge for each node. `bridges` has them by address."""
+
+    def _start(self) -> None:
+        super()._start()
+        command = [sys.executable, "-m", "quorumlog", "bridge", "rocketmq"]
+        command += ["-b", ",".join(f"{HOST}:{port}" for port in self.ports), "--listen"]
+        addresses = [f"{HOST}:{port}" for port in self._other_ports]
+        self.bridges = {one: self._spawn(f"bridge{node}", [*command, one]) for node, one in enumerate(addresses)}
+        self._await(lambda: all(map(_listens, self._other_ports)), "get their bridges")
+
+
 class QuorumlogAllPorts(QuorumlogKafka):
     """`ports` are those for Kafka clients."""
 
