@@ -24,12 +24,16 @@ class Policy:
         self.acls = frozenset(acls)
         self._index: dict[tuple[str, str, str, bool], list[Acl]] = defaultdict(list)
         self.by_principal: dict[str, list[Acl]] = {}
+        self._granted_read: dict[tuple[str, str, bool], list[str]] = defaultdict(list)
         for acl in self.acls:
+            if acl.operation in ("read", "all") and not acl.deny:
+                self._granted_read[acl.resource_type, acl.name, acl.prefixed].append(acl.principal)
             self.by_principal.setdefault(acl.principal, []).append(acl)
             self._index[acl.principal, acl.resource_type, acl.name, acl.prefixed].append(acl)
         self._prefix_lengths = {len(acl.name) for acl in self.acls if acl.prefixed}
         self._cached = lru_cache(DECISIONS_MAX)(self._decide)
         self.allows_any = lru_cache(SEARCHES_MAX)(self._allows_any)
+        self.readers = lru_cache(SEARCHES_MAX)(self._readers)
         self.owners = lru_cache(SEARCHES_MAX)(self._owners)
 
     def allows(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> bool:
@@ -41,12 +45,16 @@ class Policy:
         question = principal, operation, resource_type, name, amqp
         return self.grants(*question) and not self.denies(*question)
 
-    def _matching(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> list[Acl]:
+    def _patterns(self, resource_type: str, name: str, amqp: bool) -> set[tuple[str, bool]]:
         patterns = {(name, False), (WILDCARD, False), *((name[:length], True) for length in self._prefix_lengths)}
         if (amqp or resource_type == "exchange") and in_default_vhost(name):
             marked = DEFAULT_VHOST_PREFIX + ("\0" if name.startswith("/") else name)
             lengths = (length for length in self._prefix_lengths if length >= len(DEFAULT_VHOST_PREFIX))
             patterns |= {(marked, False), *((marked[:length], True) for length in lengths)}
+        return patterns
+
+    def _matching(self, principal: str, operation: str, resource_type: str, name: str, amqp: bool = False) -> list[Acl]:
+        patterns = self._patterns(resource_type, name, amqp)
         # A node's certificate is no login: a removed node keeps it.
         principals = (principal, WILDCARD) if principal and not principal.startswith(NODE_SUBJECT) else (principal,)
         keys = [(who, resource_type, *pattern) for who in principals for pattern in patterns]
@@ -78,14 +86,21 @@ class Policy:
                 names.add((acl.resource_type, name + "\0" * acl.prefixed))
         return any(self._decide(principal, operation, *one, amqp=True) for one in names for operation in _USES)
 
-    def _owners(self, resource_type: str, name: str, amqp: bool) -> tuple[str, ...]:
-        """The principals that may both create and read a resource, without the cluster's administrators."""
+    def _readers(self, resource_type: str, name: str, amqp: bool) -> tuple[str, ...]:
+        """The principals that may read a resource, without the cluster's administrators."""
+        patterns = self._patterns(resource_type, name, amqp)
+        granted = {who for pattern in patterns for who in self._granted_read.get((resource_type, *pattern), ())}
         return tuple(
             principal
-            for principal in self.by_principal
-            if all(self._decide(principal, operation, resource_type, name, amqp) for operation in ("read", "create"))
-            and not self._decide(principal, "alter", "cluster", WILDCARD)
+            for principal in sorted(self.by_principal if WILDCARD in granted else granted)
+            if self._decide(principal, "read", resource_type, name, amqp)
+            and not self.allows(principal, "alter", "cluster", WILDCARD)
         )
+
+    def _owners(self, resource_type: str, name: str, amqp: bool) -> tuple[str, ...]:
+        """Those of the readers that may also create it."""
+        resource = resource_type, name, amqp
+        return tuple(principal for principal in self.readers(*resource) if self._decide(principal, "create", *resource))
 
     def is_administrator(self, principal: str) -> bool:
         """Whether the principal may list and change users and ACLs."""
