@@ -4242,6 +4242,7 @@ class Queue(_message.Message):
     MAKER_FIELD_NUMBER: _builtins.int
     MAKER_ONLY_CREATES_FIELD_NUMBER: _builtins.int
     CREATOR_FIELD_NUMBER: _builtins.int
+    BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     GROUP_TYPE_FIELD_NUMBER: _builtins.int
     TAGS_VERSION_FIELD_NUMBER: _builtins.int
@@ -4261,6 +4262,8 @@ class Queue(_message.Message):
     """`maker` could create the dead-letter queue but not write it, and need not"""
     creator: _builtins.str
     """if it follows retention: whose limit it counts toward; left out like `maker`"""
+    by_administrator: _builtins.bool
+    """if it is attached: an administrator chose the route; left out like `maker`"""
     group: _builtins.str
     """the group that it belongs to, if any"""
     group_type: _builtins.str
@@ -4289,6 +4292,7 @@ class Queue(_message.Message):
         maker: _builtins.str = ...,
         maker_only_creates: _builtins.bool = ...,
         creator: _builtins.str = ...,
+        by_administrator: _builtins.bool = ...,
         group: _builtins.str = ...,
         group_type: _builtins.str = ...,
         tags_version: _builtins.int = ...,
@@ -4296,7 +4300,7 @@ class Queue(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["creator", b"creator", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "keeps_restored", b"keeps_restored", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "creator", b"creator", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "keeps_restored", b"keeps_restored", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4336,6 +4340,7 @@ class CreateQueueRequest(_message.Message):
     MAKER_FIELD_NUMBER: _builtins.int
     MAKER_ONLY_CREATES_FIELD_NUMBER: _builtins.int
     CREATOR_FIELD_NUMBER: _builtins.int
+    BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     GROUP_TYPE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -4345,9 +4350,10 @@ class CreateQueueRequest(_message.Message):
     """without `topic`: as in CreateTopicRequest"""
     replicas: _builtins.int
     maker: _builtins.str
-    """this and the next two are set by the node"""
+    """this and the next three are set by the node"""
     maker_only_creates: _builtins.bool
     creator: _builtins.str
+    by_administrator: _builtins.bool
     group: _builtins.str
     """needs follows_retention, and the name that the node derives; level 9"""
     group_type: _builtins.str
@@ -4373,12 +4379,13 @@ class CreateQueueRequest(_message.Message):
         maker: _builtins.str = ...,
         maker_only_creates: _builtins.bool = ...,
         creator: _builtins.str = ...,
+        by_administrator: _builtins.bool = ...,
         group: _builtins.str = ...,
         group_type: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "creator", b"creator", "group", b"group", "group_type", b"group_type", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "partitions", b"partitions", "policy", b"policy", "replicas", b"replicas", "start_offsets", b"start_offsets", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "configs", b"configs", "creator", b"creator", "group", b"group", "group_type", b"group_type", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "partitions", b"partitions", "policy", b"policy", "replicas", b"replicas", "start_offsets", b"start_offsets", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4393,10 +4400,12 @@ class AlterQueueRequest(_message.Message):
     FIELDS_FIELD_NUMBER: _builtins.int
     MAKER_FIELD_NUMBER: _builtins.int
     MAKER_ONLY_CREATES_FIELD_NUMBER: _builtins.int
+    BY_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     maker: _builtins.str
-    """this and the next are set by the node"""
+    """this and the next two are set by the node"""
     maker_only_creates: _builtins.bool
+    by_administrator: _builtins.bool
     @_builtins.property
     def policy(self) -> Global___QueuePolicy: ...
     @_builtins.property
@@ -4411,10 +4420,11 @@ class AlterQueueRequest(_message.Message):
         fields: _abc.Iterable[_builtins.str] | None = ...,
         maker: _builtins.str = ...,
         maker_only_creates: _builtins.bool = ...,
+        by_administrator: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "policy", b"policy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "fields", b"fields", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "policy", b"policy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -142,7 +142,7 @@ class WorkStream:
 
 
 def _hide_users(queue: pb.Queue) -> None:
-    queue.maker, queue.maker_only_creates, queue.creator = "", False, ""
+    queue.maker, queue.maker_only_creates, queue.by_administrator, queue.creator = "", False, False, ""
 
 
 class QueuesApi:
@@ -198,19 +198,26 @@ class QueuesApi:
     ) -> list[Step]:
         """Record who sets the dead-letter route, and return the permissions that this needs."""
         access, name, queues = self._api.access, request.name, broker.catalogue.queues
-        request.maker, request.maker_only_creates = "", False
+        request.maker, request.maker_only_creates, request.by_administrator = "", False, False
         sets_route = isinstance(request, pb.CreateQueueRequest) or "dead_letters" in request.fields
         if not (sets_route and (dead := with_defaults(name, request.policy).dead_letters)):
             return []
+        named = dead != name + DEAD_SUFFIX
+        steps = access.queue_steps(context, "consume", name) if named else []
         if isinstance(request, pb.CreateQueueRequest):
-            attached, steps = bool(request.topic), []
+            attached, chosen = bool(request.topic), named
         else:
-            attached = name in queues and not queues[name].owns_topic
-            steps = access.queue_steps(context, "consume", name)[-1:] if attached else []  # the topic
-        if named := dead != name + DEAD_SUFFIX:
-            steps = access.queue_steps(context, "consume", name)
+            attached, chosen = name in queues and not queues[name].owns_topic, True
+            if (
+                attached
+                and not named
+                and (queues[name].policy.follows_retention or access.allows(context, "consume", dead))
+            ):
+                steps = access.queue_steps(context, "consume", name)[-1:]  # the topic, or the letters would wait
         if (named or attached) and (maker := access.maker(context)):
             request.maker, request.maker_only_creates = maker, not access.allows(context, "produce", dead)
+        elif attached and chosen:
+            request.by_administrator = bool(access.maker(context, even_administrator=True))
         return steps + access.queue_steps(context, "produce" if dead in queues else "create_queue", dead)
 
     def list_queues(

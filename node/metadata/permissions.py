@@ -6,6 +6,7 @@ from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD, Acl, AmqpResource, acl_command, amqp_resource
@@ -74,37 +75,45 @@ def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Ne
 
 def dead_letter_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
     """Why a queue's dead letters must wait. A former reader of its topic must not go on getting records that way."""
-    if not catalogue.security.enabled or (queue.owns_topic and not queue.maker):
+    if not catalogue.security.enabled or queue.by_administrator or (queue.owns_topic and not queue.maker):
         return None
-    error = _makers_refusal(catalogue, queue) if queue.maker else _owners_refusal(catalogue, queue)
+    if catalogue.feature_level < FeatureLevel.RELEASE_0_3:  # nobody could take the route over yet
+        return None
+    error = (_makers_refusal(catalogue, queue) if queue.maker else None) or _former_readers_refusal(catalogue, queue)
     if error is not None:
-        error.hint += f"; or set a new route: quorumlog queue alter {queue.name} --dead-letters QUEUE"
+        command = f"quorumlog queue alter {queue.name} --dead-letters {queue.policy.dead_letters}"
+        error.hint += f"; or, to permit the route as it is: {command}"
     return error
 
 
 def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
     source, dead = topic_need(catalogue, "read", queue.name), queue.policy.dead_letters
     targets = [topic_need(catalogue, "write", name) for name in queue_names(catalogue, dead)]
-    needs = [topic_need(catalogue, "read", queue.topic)]
-    if not queue.group and dead != queue.name + DEAD_SUFFIX:
-        needs.append(source)
-    if not queue.maker_only_creates:
-        needs += targets
-    # A maker who has lost an attached queue may still read its dead letters.
-    ends = [source] if queue.owns_topic else [source, *targets]
+    needs, ends = list[Need](), [source]
+    if queue.policy.follows_retention:  # any reader can create one, so it must end with that permission
+        needs, ends = [topic_need(catalogue, "read", queue.topic)], [source, *targets]
+    if dead != queue.name + DEAD_SUFFIX and not queue.maker_only_creates:
+        needs += targets if queue.group else [source, *targets]
     return None if route_is_permitted(catalogue, queue.maker, needs, ends) else refusal(catalogue, queue.maker, needs)
 
 
-def _owners_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
-    """Without a maker, letters wait only if the queue's team can read them, and nobody in it can read the topic."""
-    read, dead = topic_need(catalogue, "read", queue.topic), queue.policy.dead_letters
-    team = [queue.creator] if is_known(catalogue, queue.creator) else []
-    for name in queue.name, queue.name + DEAD_SUFFIX:
-        team += catalogue.security.policy.owners("topic", name, False)
-    if any(permits(catalogue, user, read) for user in team):
+def _former_readers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
+    """Reading only the dead letters is a usual role, except for the maker, or if nobody can work on the queue."""
+    policy, maker = catalogue.security.policy, queue.maker
+    read = topic_need(catalogue, "read", queue.topic)
+    letters = topic_need(catalogue, "read", queue_names(catalogue, queue.policy.dead_letters)[-1])
+    if permits(catalogue, maker, read):
         return None
-    letters = topic_need(catalogue, "read", queue_names(catalogue, dead)[-1])
-    return next((refusal(catalogue, user, [read]) for user in team if permits(catalogue, user, letters)), None)
+    if is_known(catalogue, maker) and permits(catalogue, maker, letters):
+        return refusal(catalogue, maker, [read])
+    if permits(catalogue, WILDCARD, read, topic_need(catalogue, "read", queue.name)):
+        return None  # without a search of all users
+    readers = policy.readers("topic", queue.name, False)
+    workers = readers + policy.readers("group", queue.group, False) if queue.group else readers
+    if any(policy.allows(user, *read) for user in workers):
+        return None
+    team = readers if maker else policy.owners("topic", queue.name, False)
+    return next((refusal(catalogue, user, [read]) for user in team if policy.allows(user, *letters)), None)
 
 
 def _dead_letter_topic(catalogue: CatalogueState, name: str) -> bytes | None:

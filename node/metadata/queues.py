@@ -91,6 +91,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
     policy = change.put[0].policy
     if "dead_letters" in request.fields:
         change.put[0].maker, change.put[0].maker_only_creates = request.maker, request.maker_only_creates
+        change.put[0].by_administrator = request.by_administrator
     for name in request.fields:
         policy.ClearField(name)  # type: ignore[arg-type] # checked above
     given = [field.name for field, _ in request.policy.ListFields() if field.name in request.fields]
@@ -175,6 +176,7 @@ def _add(
         start_offsets=request.start_offsets,
         maker=request.maker,
         maker_only_creates=request.maker_only_creates,
+        by_administrator=request.by_administrator,
         creator=request.creator,
         group=request.group,
         group_type=request.group_type,

@@ -63,6 +63,45 @@ def test_only_a_reader_can_take_over_a_refused_route(site, client):  # noqa: F81
     until(lambda: site.native.queues.peek(f"{own}.new"))
 
 
+@pytest.mark.parametrize("maker", ["administrator", "provisions", "moved", "deleted"])
+def test_letters_of_a_queue_in_use_reach_a_team_that_reads_only_them(site, client, maker):  # noqa: F811
+    topic, own, admin = site.topic(), fresh(), site.native
+    site.user(f"read topic {own}", f"read topic {topic}")
+    on_call = client(team(site, own))
+    grants = [f"all topic {own}*", f"all topic {topic}"]
+    queues = client(user := "admin" if maker == "administrator" else site.user(*grants)).queues
+    queues.create(own, topic=topic, ttl="1ms")
+    if maker == "provisions":
+        admin.acls.add(acl_of(user, "!read topic *"))
+        queues.alter(own, dead_letters=True)
+    elif maker == "moved":
+        admin.acls.remove([acl_of(user, grant) for grant in grants])
+    elif maker == "deleted":
+        admin.users.delete(user)
+    send(admin, topic)
+    until(lambda: admin.queues.describe(own).problems or on_call.queues.peek(f"{own}.dead"))
+    assert on_call.queues.peek(f"{own}.dead")
+
+
+def test_a_route_that_an_administrator_chooses_is_permitted(site):
+    topic, own, admin = site.topic(), fresh(), site.native
+    user = team(site, own, grant := f"all topic {topic}")
+    site.rpc("CreateQueue", user, name=own, topic=topic, policy={"ttl_ms": 1}, by_administrator=True)
+    admin.queues.create(f"{own}.other", topic=topic, ttl="1ms", dead_letters=f"{own}.named")
+    admin.acls.remove(acl_of(user, grant))
+    problem = refusal_of_next_letter(site, own)
+    admin.queues.alter(own, dead_letters=problem.partition("--dead-letters ")[2])
+    until(lambda: admin.queues.peek(f"{own}.dead") and admin.queues.peek(f"{own}.named"))
+
+
+def test_a_provisioned_queue_gives_a_former_worker_no_records(site, client):  # noqa: F811
+    topic, own = site.topic(), fresh()
+    maker, worker = site.user(f"create topic {own}*", f"all topic {topic}"), site.user(f"read topic {own}*")
+    client(maker).queues.create(own, topic=topic, ttl="1ms")
+    site.native.users.delete(maker)
+    assert worker in refusal_of_next_letter(site, own)
+
+
 def test_a_deleted_users_route_serves_only_a_team_that_reads_the_topic(site):
     topic, own = site.topic(), fresh()
     maker, heir = team(site, own, f"read topic {topic}"), site.user(f"all topic {own}*")
