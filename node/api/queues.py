@@ -214,7 +214,8 @@ class QueuesApi:
                 and (queues[name].policy.follows_retention or access.allows(context, "consume", dead))
             ):
                 steps = access.queue_steps(context, "consume", name)[-1:]  # the topic, or the letters would wait
-        if (named or attached) and (maker := access.maker(context)):
+        into_topic = dead in queues and not queues[dead].owns_topic
+        if (named or attached or into_topic) and (maker := access.maker(context)):
             request.maker, request.maker_only_creates = maker, not access.allows(context, "produce", dead)
         elif attached and chosen:
             request.by_administrator = bool(access.maker(context, even_administrator=True))

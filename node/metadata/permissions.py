@@ -94,6 +94,8 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
         needs, ends = [topic_need(catalogue, "read", queue.topic)], [source, *targets]
     if dead != queue.name + DEAD_SUFFIX and not queue.maker_only_creates:
         needs += targets if queue.group else [source, *targets]
+    else:
+        needs += targets[1:]  # NAME.dead may be attached to another team's topic
     return None if route_is_permitted(catalogue, queue.maker, needs, ends) else refusal(catalogue, queue.maker, needs)
 
 

@@ -102,6 +102,15 @@ def test_a_provisioned_queue_gives_a_former_worker_no_records(site, client):  # 
     assert worker in refusal_of_next_letter(site, own)
 
 
+def test_a_former_writer_sends_no_letters_through_an_attached_dead_letter_queue(site, client):  # noqa: F811
+    topic, own = site.topic(), fresh()
+    queues = client(user := team(site, own, f"read topic {topic}", grant := f"write topic {topic}")).queues
+    queues.create(f"{own}.dead", topic=topic, follow_retention=True, dead_letters=None)
+    queues.create(own, ttl="1ms")
+    site.native.acls.remove(acl_of(user, grant))
+    assert "no write permission" in refusal_of_next_letter(site, own)
+
+
 def test_a_deleted_users_route_serves_only_a_team_that_reads_the_topic(site):
     topic, own = site.topic(), fresh()
     maker, heir = team(site, own, f"read topic {topic}"), site.user(f"all topic {own}*")
