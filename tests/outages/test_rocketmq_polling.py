@@ -8,6 +8,7 @@ import pytest
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.chaos.outages.sites import CLIENTS
+from quorumlog.cli.rocketmq import polling
 from quorumlog.cli.rocketmq.background import Background
 from quorumlog.cli.rocketmq.subscriptions import Subscriptions
 from quorumlog.errors import UnknownQueue
@@ -39,9 +40,9 @@ class Group:
         self.subscription, self.producer = subscription, producer
         self.queue = subscription.poller.remote.queue
 
-    async def send(self, partitions):
+    async def send(self, partitions, value=b"x"):
         for partition in partitions:
-            await self.producer.send("wide", b"x", partition=partition)
+            await self.producer.send("wide", value, partition=partition)
         await self.producer.flush()
 
     async def poll(self, count=8, seconds=SOON_SECONDS):
@@ -146,4 +147,21 @@ def test_a_stuck_partition_is_skipped_without_a_busy_loop(served, monkeypatch):
             stuck.wake()
             assert await group.poll() == [0]
 
+    play(act)
+
+
+def test_large_messages_make_small_batches(served, monkeypatch):
+    async def act(scene):
+        async with group_in(scene) as group:
+            await group.send([0])
+            await group.take(1)
+            await group.send(range(PARTITIONS), bytes(1000))
+            await asyncio.sleep(0.5)
+            assert len(got := await group.poll(16)) <= 3
+            await asyncio.sleep(0.5)
+            served.clear()
+            assert sorted(got + await group.take(PARTITIONS - len(got))) == [*range(PARTITIONS)]
+            assert not served["settle"]
+
+    monkeypatch.setattr(polling, "BATCH_BYTES", 2500)
     play(act)

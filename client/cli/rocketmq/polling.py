@@ -21,6 +21,8 @@ PARTITIONS_MAX: Final = 16
 """That one poll asks at once."""
 CALLS_MAX: Final = 64
 """With so many Receive calls open, each further poll asks one partition."""
+BATCH_BYTES: Final = 4 << 20
+"""A batch ends once it is this large. A client that cannot read all of it within its timeout gets none of it."""
 HOLD_SHARE: Final = 0.1
 """How much of their lease the first messages may spend waiting for the rest of the batch."""
 SLOWEST_DECAY: Final = 0.9
@@ -38,6 +40,8 @@ class Poller:
         self._watcher = Watcher(remote, background)
         self._open_calls = 0
         self._slowest_seconds = 0.0
+        self._answer_bytes = BATCH_BYTES
+        """Of the latest Receive call that had messages."""
 
     @property
     def _stalled_seconds(self) -> float:
@@ -73,7 +77,8 @@ class Poller:
     async def _start(self, count: int, lease_ms: int, calls: set[_Call]) -> set[_Call]:
         """Wait for partitions with messages, and add a call for each. Returns the added ones."""
         await self._watcher.wait()
-        shares = self._watcher.take(count, max(1, min(PARTITIONS_MAX, CALLS_MAX - self._open_calls)))
+        partitions = min(PARTITIONS_MAX, CALLS_MAX - self._open_calls, BATCH_BYTES // self._answer_bytes)
+        shares = self._watcher.take(count, max(1, partitions))
         self._open_calls += len(shares)
         added = {self._background.start(self._receive(place, share, lease_ms)) for place, share in shares.items()}
         calls.update(added)
@@ -100,6 +105,8 @@ class Poller:
             alarm.cancel()
             self._open_calls -= 1
         self._watcher.on_received(place, len(deliveries.records))
+        if deliveries.records:
+            self._answer_bytes = deliveries.ByteSize()
         self._slowest_seconds = max(monotonic() - began, SLOWEST_DECAY * self._slowest_seconds)
         receipts = receipts_of(self.remote.queue.queue_id, place.partition, deliveries)
         return dict(zip(receipts, deliveries.records, strict=True))
@@ -137,8 +144,10 @@ def _remove_ended(calls: set[_Call]) -> QuorumlogError | None:
 def _remove_messages(calls: set[_Call], count: int) -> Leased:
     """Take the answers that fit into one batch."""
     leased: Leased = {}
+    size_bytes = 0
     for call in list(calls):
-        if 0 < len(messages := _messages_of(call)) <= count - len(leased):
+        if 0 < len(messages := _messages_of(call)) <= count - len(leased) and size_bytes < BATCH_BYTES:
             calls.remove(call)
             leased |= messages
+            size_bytes += sum(row.ByteSize() for row in messages.values())
     return leased
