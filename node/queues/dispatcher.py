@@ -27,6 +27,7 @@ from quorumlog.node.queues.log import NO_RECORD, NotLoaded, QueueLog
 from quorumlog.node.queues.memory import SMALL_BYTES
 from quorumlog.node.queues.message import NO_TTL, Message, Status
 from quorumlog.node.queues.removals import Removals
+from quorumlog.node.queues.scan_turns import ScanTurns
 from quorumlog.node.queues.state import QueueState
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.watch import QueueWatch
@@ -51,6 +52,11 @@ SCAN_AHEAD: Final = 2 * STEP_MAX
 """A queue that works in runs counts no further, so a backlog is decoded only once, and an idle group costs nothing."""
 NODE_SCAN_AHEAD: Final = 4 * SCAN_AHEAD
 """Shared by all those of a node that have more to scan, so that what they have decoded stays in the cache."""
+SCAN_AT_ONCE: Final = 64
+"""So few new records do not wait while other partitions are scanned."""
+SCAN_STEP: Final = 512
+"""Records in one step of a scan that no worker waits for."""
+SCAN_TURN: Final = 8 * SCAN_STEP
 WINDOW_MIN: Final = 32
 WINDOW_MAX: Final = 8192
 RECONNECT_SECONDS: Final = 2.0
@@ -80,6 +86,7 @@ class NodeUsage:
         """Those that share NODE_SCAN_AHEAD."""
         self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The `totals` that were counted on this node, by queue name."""
+        self.scan_turns = ScanTurns()
 
 
 class Dispatcher:
@@ -160,6 +167,7 @@ class Dispatcher:
             self.table.drops[Drop.QUEUE_DELETED] += len(self.table.open) + waiting + delayed
         self.closed = True
         self._usage.scanning.discard(self)
+        self._end_turn()
         self._report_open()
         self._report_available()
         if self._timer is not None:
@@ -285,7 +293,7 @@ class Dispatcher:
         self._reported_open = count
 
     def _report_available(self) -> None:
-        unopened = self.backlogs.count + self.log.end - self.backlogs.scanned
+        unopened = self.backlogs.count  # not unscanned records: Receive would hang while none has the right tag
         if unopened and self.table_full:
             unopened = 0
             self.wake(FULL_RETRY_SECONDS)
@@ -297,6 +305,10 @@ class Dispatcher:
     def _scan(self) -> None:
         if self.backlogs.tags_version != self._state.tags_version:
             return
+        if self._scan_can_wait:
+            self._scan_in_turn()
+            return
+        self._end_turn()
         count_max = 2 * STEP_MAX
         if self.backlogs.scanned < self.log.end and self._scans_on_demand:
             self._usage.scanning.add(self)
@@ -316,6 +328,32 @@ class Dispatcher:
     def _scan_ahead(self) -> int:
         share = NODE_SCAN_AHEAD // max(1, len(self._usage.scanning))
         return min(SCAN_AHEAD, 1 + max(share, self.workers.usable_credit))
+
+    @property
+    def _scan_can_wait(self) -> bool:
+        backlogs = self.backlogs
+        if not backlogs.follows_retention or backlogs.in_runs or self.log.end - backlogs.scanned <= SCAN_AT_ONCE:
+            return False
+        if not self.ready:
+            return not self._window
+        return not self.workers.waiting or (backlogs.count > 0 and not self.queue.policy.max_priority)
+
+    def _scan_in_turn(self) -> None:
+        """The turn lasts while records are loaded, or the other partitions would push them out of the cache."""
+        if not self._usage.scan_turns.join(self.queue.queue_id, self.wake):
+            self.backlogs.scan(0)  # only follows the log's start
+            return
+        turn = self.backlogs.scanned // SCAN_TURN
+        try:
+            self.backlogs.scan(SCAN_STEP)
+        finally:
+            if self.backlogs.scanned // SCAN_TURN != turn or not self._must_scan or self.log.problem:
+                self._end_turn()
+        if self._must_scan:
+            self.wake()
+
+    def _end_turn(self) -> None:
+        self._usage.scan_turns.leave(self.queue.queue_id, self.wake)
 
     @property
     def _must_scan(self) -> bool:
@@ -352,6 +390,7 @@ class Dispatcher:
     def _deliver(self, now_ms: int) -> bool:
         """Hand out messages. False if a worker waits for one that will be available shortly."""
         self.workers.short_of_memory = False
+        could_wait = self._scan_can_wait
         if self.workers.parked and self.has_messages:
             self.workers.unpark()
         if not self.workers.waiting:
@@ -365,6 +404,8 @@ class Dispatcher:
         try:
             return self._choose(chosen, now_ms) and not (unscanned and self.workers.waiting)
         finally:
+            if could_wait and not self._scan_can_wait:
+                self.wake()  # a worker has used up the scanned messages
             if chosen:
                 self.workers.deliver(chosen)
 

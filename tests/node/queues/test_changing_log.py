@@ -312,3 +312,46 @@ def test_a_watch_is_told_when_another_queue_makes_room(monkeypatch):
     usage.open = 0
     queue.run(5)
     assert queue.available() == 1
+
+
+def test_a_watch_does_not_name_a_partition_that_is_still_searched_for_a_tag():
+    queue = Attached(tags=["rare"])
+    queue.log.reads_max = 2
+    queue.send(b"a", b"b", b"c", tag=b"common")
+    assert not queue.available()
+    queue.log.reads_max = float("inf")
+    queue.send(b"d", tag=b"rare")
+    assert queue.available() == 1
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_new_group_scans_one_partition_at_a_time(seed, monkeypatch):
+    def start(size):
+        log = Log()
+        for _ in range(size):
+            log.append(pb.Record(), 0)
+        return dispatcher.Dispatcher(queue.definition, None, log.state, log, clock, queue.timers, rng, usage)
+
+    def scanned():
+        return sum(one.backlogs.scanned for one in partitions)
+
+    monkeypatch.setattr(dispatcher, "SCAN_STEP", 50)
+    monkeypatch.setattr(dispatcher, "SCAN_TURN", 100)
+    rng, queue, usage, replies = random.Random(seed), Attached(follows_retention=True), dispatcher.NodeUsage(), []
+    clock = queue.dispatcher.clock
+    partitions = [start(rng.randrange(300, 500)) for _ in range(12)]
+    assert (scanned(), start(1).backlogs.count) == (50, 1)
+    calls.receive(partitions.pop(), pb.ReceiveRequest(lease_ms=1000), replies.append)
+    for _ in range(rng.randrange(25, 30)):
+        before = scanned()
+        queue.timers.run(clock.now())
+        assert scanned() - before <= 150
+        assert replies
+    assert all(one.backlogs.count for one in partitions)
+
+    rng.shuffle(partitions)
+    for one in partitions[:4]:
+        one.close(pb.Error())
+    partitions[4].log.reads_max, partitions[4].log.problem = 0, "damaged"
+    queue.run()
+    assert all(one.backlogs.count == one.log.end for one in partitions[5:])
