@@ -110,6 +110,7 @@ def run_node(arguments: argparse.Namespace) -> int:
         logging.getLogger(__name__).info(
             "memory_bytes is not set: node %d limits itself to %d MiB", config.node_id, found >> 20
         )
+    gc.set_threshold(GC_THRESHOLD, 20, 20)
     with private_files():
         return uvloop.run(_serve_or_end(config), loop_factory=EventLoop)
 
@@ -172,7 +173,6 @@ async def _serve(config: NodeConfig) -> BaseException | None:
         with pid_file(config.data), systemd.running(lambda: why_not_ready(server)):
             gc.collect()
             gc.freeze()
-            gc.set_threshold(GC_THRESHOLD, 20, 20)
             await server.serve_until(stopping)
     except Interrupted:
         logging.getLogger(__name__).warning(

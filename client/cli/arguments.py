@@ -15,6 +15,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.tls import VARIABLE
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.login import add_login
+from quorumlog.cli.parser import utf8
 from quorumlog.cli.waiting import Waiting
 from quorumlog.proto.paths import path_argument
 from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size
@@ -125,18 +126,6 @@ def byte_size(text: str) -> int:
         return parse_size(text)
     except UnitInvalid as error:
         raise argparse.ArgumentTypeError(str(error)) from None
-
-
-def utf8(given: str) -> str:
-    """Return the argument as it is, if it is UTF-8: it becomes part of a request or of a record.
-
-    What is not reaches a program as halves of surrogate pairs.
-    """
-    try:
-        given.encode()
-    except UnicodeEncodeError:
-        raise argparse.ArgumentTypeError(f"{os.fsencode(given)!r} is not UTF-8: write it in UTF-8") from None
-    return given
 
 
 def positive(text: str) -> int:

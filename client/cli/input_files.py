@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from itertools import chain, dropwhile, islice
 from pathlib import Path
 
-from quorumlog.cli.arguments import utf8, whole_32
+from quorumlog.cli.arguments import whole_32
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.formats import unescape
 from quorumlog.cli.input_formats import (
@@ -22,6 +22,7 @@ from quorumlog.cli.input_formats import (
     parse_lines,
 )
 from quorumlog.cli.input_lines import Line, raw_lines, text_lines
+from quorumlog.cli.parser import utf8
 from quorumlog.cli.streams import reason
 
 STDIN = Path("-")

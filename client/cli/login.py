@@ -41,7 +41,7 @@ def add_login(parser: argparse.ArgumentParser) -> None:
 @contextmanager
 def logged_in(arguments: argparse.Namespace) -> Iterator[None]:
     """Clients that are opened in this block use the command's login."""
-    token = COMMAND_LINE.set(_credentials(arguments) if "login_user" in arguments else None)
+    token = COMMAND_LINE.set(_credentials(arguments))
     try:
         yield
     finally:

@@ -4,6 +4,7 @@ Nothing large is imported before `main` runs: Ctrl-C while the rest is loaded en
 stream that is closed is seen to before a library opens something under its number.
 """
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -22,6 +23,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             # a node's log whatever a stranger gives as the name that it has dialled.
             os.environ.setdefault("GRPC_VERBOSITY", "NONE")
             arguments = sys.argv[1:]
+            _preload(arguments)
         from quorumlog.cli.program import run
 
         try:
@@ -36,3 +38,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return INTERRUPTED
     except BrokenPipeError:
         return BROKEN_PIPE
+
+
+def _preload(arguments: Sequence[str]) -> None:
+    """Import the command. Modules stay to the end, so the garbage collector need not search them, now or at exit."""
+    gc.disable()
+    try:
+        from quorumlog.cli.program import VERBS, load_verb
+
+        if arguments and arguments[0] in VERBS:
+            load_verb(arguments[0])
+        gc.freeze()
+    finally:
+        gc.enable()

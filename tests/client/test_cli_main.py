@@ -51,7 +51,9 @@ def verb_that(ends: Outcome) -> EntryPoint:
 
 
 def use(monkeypatch: pytest.MonkeyPatch, *points: EntryPoint) -> None:
-    monkeypatch.setattr(program, "entry_points", lambda *, group: [point for point in points if point.group == group])
+    monkeypatch.setattr(
+        "importlib.metadata.entry_points", lambda *, group: [point for point in points if point.group == group]
+    )
 
 
 @pytest.mark.parametrize(

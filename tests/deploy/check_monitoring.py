@@ -33,7 +33,8 @@ def test_every_alert_is_seen_to_fire_and_to_keep_quiet() -> None:
 def test_each_alert_has_a_page_whose_commands_and_panels_exist() -> None:
     pages = {(rule["alert"], ROOT / rule["annotations"]["runbook"]) for rule in ALERTS}
     assert pages == {(page.stem, page) for page in RUNBOOKS}
-    verbs, titles = program.VERBS | {"cert": cert, "config": config}, {one["title"] for one in DASHBOARD["panels"]}
+    verbs = {name: program.load_verb(name) for name in program.VERBS} | {"cert": cert, "config": config}
+    titles = {one["title"] for one in DASHBOARD["panels"]}
     for page in RUNBOOKS:
         assert set(re.findall(r"(?<!\*)\*(\w[^*]+)\*", page.read_text())) <= titles, page
         for verb, arguments in re.findall(r"`quorumlog (\w+)(.*?)`", page.read_text()):

@@ -8,9 +8,10 @@ from functools import partial
 from typing import Any
 
 from quorumlog.aio.quotas import Amount, Quota, TeamLimit
-from quorumlog.cli.arguments import add_common, byte_size, open_client, positive, utf8
+from quorumlog.cli.arguments import add_common, byte_size, open_client, positive
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.output import Cell, note, print_json, print_table, size
+from quorumlog.cli.parser import utf8
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto.quotas import (
     ANONYMOUS,

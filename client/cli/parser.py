@@ -1,0 +1,93 @@
+"""The argument parser that all commands use."""
+
+import argparse
+import os
+import sys
+from typing import Any, NoReturn
+
+from quorumlog.cli.errors import USAGE, UsageError, describe
+from quorumlog.cli.examples import examples_section
+from quorumlog.cli.output import note_ignored
+
+# Abbreviations of these flags worked before other flags with the same first letters were added.
+_PREFERRED_FLAGS = {
+    "bench": ("--partitions",),
+    "consume": ("--partition",),
+    "produce": ("--key-delimiter", "--partition", "--compression", "--delivery-timeout", "--tls"),
+    "work": ("--help", "--tls"),
+}
+
+
+class Parser(argparse.ArgumentParser):
+    """A parser whose errors look like every other error of the program, and whose arguments are UTF-8 where no type of
+    their own says otherwise."""
+
+    def __init__(self, *given: Any, **settings: Any) -> None:
+        super().__init__(*given, **settings)
+        self.register("type", None, utf8)
+        self._given: dict[argparse.Action, list[str]] = {}
+
+    def add_subparsers(self, **settings: Any) -> Any:
+        """Add commands, whose own parsers judge the arguments behind them."""
+        commands = super().add_subparsers(**settings)
+        commands.type = str
+        return commands
+
+    def parse_known_args(self, *given: Any, **settings: Any) -> Any:
+        """Parse, and refuse what is left over. It would go up to the program's own parser otherwise, whose help says
+        nothing about it."""
+        if self.get_default("command_line") is not None and "--" in (words := given[0]):
+            # Another program's arguments: argparse would drop a second `--` among them.
+            parsed, left = self.parse_known_args(words[: words.index("--")], *given[1:], **settings)
+            parsed.command_line = words[words.index("--") + 1 :]
+            return parsed, left
+        self._given.clear()
+        parsed, left = super().parse_known_args(*given, **settings)
+        many = [action for action in self._actions if not action.option_strings and action.nargs in ("*", "+")]
+        if left and many and not any(word.startswith("-") and word != "-" for word in left):
+            # argparse ends a list of positionals at the first option, as in `produce orders -K : FILE`.
+            try:
+                more = [self._get_value(many[-1], word) for word in left]
+            except argparse.ArgumentError as error:
+                self.error(str(error))
+            setattr(parsed, many[-1].dest, [*getattr(parsed, many[-1].dest), *more])
+            return parsed, []
+        if any(word.partition("=")[0] == "--password" for word in left):
+            self.error("a password cannot be an argument: give it in a file, in a variable or at the prompt")
+        if left:
+            self.error(f"unrecognized arguments: {' '.join(left)}")
+        return parsed, left
+
+    def _get_values(self, action: argparse.Action, arg_strings: list[str]) -> Any:
+        replaces = action.option_strings and not isinstance(action, argparse._AppendAction)
+        if replaces and self._given.setdefault(action, arg_strings) != arg_strings:
+            note_ignored(f"the earlier {action.option_strings[-1]}", "because the option takes one value")
+        return super()._get_values(action, arg_strings)
+
+    def _get_option_tuples(self, option_string: str) -> Any:
+        matches = super()._get_option_tuples(option_string)
+        # Login flags are never abbreviated: `--password SECRET` must not be taken for a file.
+        matches = [match for match in matches if not match[0].dest.startswith("login_")]
+        preferred = _PREFERRED_FLAGS.get(self.prog.partition(" ")[2], ())
+        return [match for match in matches if match[1] in preferred] or matches
+
+    def format_help(self) -> str:
+        """Return the help, followed by the command's examples."""
+        return super().format_help() + examples_section(self.prog)
+
+    def error(self, message: str) -> NoReturn:
+        """Print the error and end with exit code 2."""
+        sys.stderr.write(describe(UsageError(message, f"see {self.prog} --help")))
+        raise SystemExit(USAGE)
+
+
+def utf8(given: str) -> str:
+    """Return the argument as it is, if it is UTF-8: it becomes part of a request or of a record.
+
+    What is not reaches a program as halves of surrogate pairs.
+    """
+    try:
+        given.encode()
+    except UnicodeEncodeError:
+        raise argparse.ArgumentTypeError(f"{os.fsencode(given)!r} is not UTF-8: write it in UTF-8") from None
+    return given
