@@ -1,6 +1,8 @@
 """Safety under everything a network and a disk may do, then liveness. Replay one seed with QUORUMLOG_RAFT_SEED=n."""
 
 import os
+from collections import Counter
+from functools import cache
 
 import pytest
 
@@ -24,14 +26,34 @@ def ranges(seeds: int, at_once: int) -> list[range]:
     return [range(first, first + at_once) for first in range(0, seeds, at_once)]
 
 
+@cache
+def run_and_recover(seed: int) -> Counter[str]:
+    """Returns what the seed reached before its recovery."""
+    print(f"QUORUMLOG_RAFT_SEED={seed}")  # shown when the test fails; the last one is the one
+    cluster = RandomCluster(seed)
+    cluster.run(STEPS)
+    checks = cluster.checks
+    reached = Counter(
+        leaders=len(checks.leaders),
+        committed=len(checks.committed),
+        written=len(checks.written),
+        reads_answered=checks.reads_answered,
+        installs=checks.installs,
+        repairs=checks.repairs,
+        configurations=len(checks.configurations),
+        wipes=cluster.wipes,
+        rebirths=cluster.rebirths,
+        times_asleep=cluster.times_asleep,
+    )
+    cluster.recover()
+    return reached
+
+
 @pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("seeds", ranges(SEEDS, 20), ids=str)
 def test_a_cluster_keeps_its_promises_and_recovers(seeds: range) -> None:
     for seed in seeds:
-        print(f"QUORUMLOG_RAFT_SEED={seed}")  # shown when the test fails; the last one is the one
-        cluster = RandomCluster(seed)
-        cluster.run(STEPS)
-        cluster.recover()
+        run_and_recover(seed)
 
 
 @pytest.mark.sweep(quick=1)
@@ -83,17 +105,14 @@ def test_a_seed_replays_exactly() -> None:
 
 
 def test_the_seeds_reach_what_they_are_for() -> None:
-    clusters = [RandomCluster(seed) for seed in range(60)]
-    for cluster in clusters:
-        cluster.run(STEPS)
-    checks = [cluster.checks for cluster in clusters]
-    assert sum(len(one.leaders) for one in checks) > 120
-    assert sum(len(one.committed) for one in checks) > 1500
-    assert sum(len(one.written) - len(one.committed) for one in checks) > 500  # some had to give way
-    assert sum(one.reads_answered for one in checks) > 100
-    assert sum(one.installs for one in checks) > 20
-    assert sum(one.repairs for one in checks) > 20
-    assert sum(len(one.configurations) for one in checks) > 120
-    assert sum(cluster.wipes for cluster in clusters) > 5
-    assert sum(cluster.rebirths for cluster in clusters) > 50
-    assert sum(cluster.times_asleep for cluster in clusters) > 5
+    reached = sum(map(run_and_recover, range(60)), Counter())
+    assert reached["leaders"] > 120
+    assert reached["committed"] > 1500
+    assert reached["written"] - reached["committed"] > 500  # some had to give way
+    assert reached["reads_answered"] > 100
+    assert reached["installs"] > 20
+    assert reached["repairs"] > 20
+    assert reached["configurations"] > 120
+    assert reached["wipes"] > 5
+    assert reached["rebirths"] > 50
+    assert reached["times_asleep"] > 5

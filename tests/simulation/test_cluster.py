@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import cache
 
 import pytest
 
@@ -19,12 +20,17 @@ SEEDS = 16
 SECONDS = 12.0
 
 
+@cache
+def outcome_of(seed):
+    return perform(Job(seed, seconds=SECONDS))
+
+
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("first", range(0, SEEDS, 4))
 def test_every_acknowledged_record_is_there_once_and_in_order_on_every_replica(first: int) -> None:
     tally = Tally()
     for seed in range(first, first + 4):
-        outcome = perform(Job(seed, seconds=SECONDS))
+        outcome = outcome_of(seed)
         assert outcome.verdict is Verdict.GREEN, f"{outcome.story}\nagain: {outcome.command}"
         tally.add(outcome)
     # Green runs in which nothing happened would prove nothing.
@@ -47,7 +53,7 @@ def test_a_cluster_of_one_or_two_nodes_keeps_its_promises_too(nodes: int) -> Non
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [1, 12])
 def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(seed: int) -> None:
-    here = perform(Job(seed, seconds=SECONDS)).trace
+    here = outcome_of(seed).trace
     command = [sys.executable, "-m", "quorumlog.chaos.sim", "--seed", str(seed), "--seconds", str(SECONDS)]
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
@@ -56,4 +62,4 @@ def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(seed: int) ->
 
 
 def test_different_seeds_give_different_traces() -> None:
-    assert perform(Job(3, seconds=3.0)).trace != perform(Job(4, seconds=3.0)).trace
+    assert outcome_of(0).trace != outcome_of(1).trace

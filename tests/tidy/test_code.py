@@ -3,9 +3,9 @@
 import ast
 import sys
 from collections.abc import Callable, Iterator
-from functools import cache
+from dataclasses import dataclass
+from functools import cache, cached_property
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
@@ -116,11 +116,17 @@ SPEAKERS = (
 )
 
 
-class Source(NamedTuple):
+@dataclass(frozen=True)
+class Source:
     """One hand-written module."""
 
     name: str
-    tree: ast.Module
+    text: str
+
+    @cached_property
+    def tree(self) -> ast.Module:
+        """Parsed on first use, because every pytest worker imports this file."""
+        return ast.parse(self.text, self.name)
 
     @property
     def folder(self) -> str:
@@ -128,7 +134,7 @@ class Source(NamedTuple):
 
 
 SOURCES = [
-    Source(path.relative_to(ROOT).as_posix(), ast.parse(path.read_text(), str(path)))
+    Source(path.relative_to(ROOT).as_posix(), path.read_text())
     for folder in FOLDERS
     for path in sorted((ROOT / folder).rglob("*.py"))
     if not path.stem.endswith(("_pb2", "_pb2_grpc"))
@@ -169,11 +175,10 @@ def part_of(module: str) -> str:
     return second if second in FOLDERS else "client"
 
 
-def calls(source: Source) -> Iterator[tuple[int, str, ast.Call]]:
+@cache
+def calls(source: Source) -> list[tuple[int, str, ast.Call]]:
     """Line, dotted text and node of every call."""
-    for node in nodes(source):
-        if isinstance(node, ast.Call):
-            yield node.lineno, ast.unparse(node.func), node
+    return [(node.lineno, ast.unparse(node.func), node) for node in nodes(source) if isinstance(node, ast.Call)]
 
 
 @each_source
@@ -316,4 +321,4 @@ def test_every_module_follows_the_rule(rule):
 )
 def test_a_violation_is_found(rule: Callable[[Source], None], name: str, code: str) -> None:
     with pytest.raises(AssertionError, match=name):
-        rule(Source(name, ast.parse(code)))
+        rule(Source(name, code))

@@ -106,7 +106,7 @@ def test_there_is_no_import_cycle(depth):
     [("node/listeners/kafka/call.py", "listeners.kafka.connection", None), ("node/metadata/x.py", "amqp.errors", 2)],
 )
 def test_a_cycle_through_a_typing_import_is_found(name, module, depth):
-    added = Source(name, ast.parse(f"if TYPE_CHECKING:\n  import quorumlog.node.{module}"))
+    added = Source(name, f"if TYPE_CHECKING:\n  import quorumlog.node.{module}")
     assert find_cycle([*SOURCES, added], depth)
 
 
@@ -120,4 +120,4 @@ def test_a_cycle_through_a_typing_import_is_found(name, module, depth):
     ],
 )
 def test_a_violation_is_found(name, code):
-    assert list(violations(Source(name, ast.parse(code))))
+    assert list(violations(Source(name, code)))
