@@ -27,6 +27,8 @@ INSTALLED := .venv/.installed-$(TREE_HASH)
 # Tests of real processes wait much and have time limits: they run beside each other, not beside those that compute.
 PROCESSES := tests/amqp tests/compat tests/console tests/definitions tests/docs tests/integration tests/kafka \
 	tests/packaging tests/queues tests/security
+# Tests under virtual time cannot tell how busy the machine is: they run on the CPU time that the others leave idle.
+SIMULATED := tests/outages $(patsubst %,tests/chaos/test_%.py,detection outrun search stories) tests/simulation tests/raft
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-demo demo test test-slow test-long test-oldest test-newest lint lint-ci sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench compare compare-docs growth lock
@@ -90,10 +92,21 @@ test-slow: SELECT := --quick -m slow
 test: ## the quick tests, about nine minutes on two cores
 test-slow: ## the other tests: upgrades, disk faults, recovery, packaging and the chaos tools
 test-long: ## both, with all seeds of the randomized tests
-# By default, files with few tests start last. Some of those take longest, and would leave two workers idle.
 test test-slow test-long: setup
-	$(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder $(SELECT) $(addprefix --ignore=,$(PROCESSES)) tests
-	$(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder $(SELECT) $(PROCESSES)
+	$(MAKE) --assume-old=setup --jobs 2 --output-sync test-simulated test-in-real-time SELECT="$(SELECT)"
+
+# The parts of a suite. By default, files with few tests would start last, and some of those take longest.
+.PHONY: test-simulated test-in-real-time test-units test-processes
+PYTEST = $(BIN)/pytest --dist loadfile --no-loadscope-reorder $(SELECT)
+# Captures in memory, so that a worker that waits for a core holds no lock of the file system.
+test-simulated: setup
+	$(PYTEST) -n 2 --background --capture=sys -o faulthandler_timeout=0 $(SIMULATED)
+test-units: setup
+	$(PYTEST) -n 3 $(addprefix --ignore=,$(SIMULATED) $(PROCESSES)) tests
+test-processes: setup
+	$(PYTEST) -n 3 $(PROCESSES)
+test-in-real-time: test-units
+	$(MAKE) --assume-old=setup test-processes
 
 # First on the import path, these two replace the ones in .venv.
 OLDEST := .tools/oldest

@@ -1,15 +1,16 @@
 """What holds for all tests."""
 
 import gc
+import os
 import signal
 from collections import Counter
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from hypothesis.internal.entropy import deterministic_PRNG
 
 # How long an example takes says how busy the machine is, not whether the code is right.
-settings.register_profile("quorumlog", deadline=None)
+settings.register_profile("quorumlog", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("quorumlog")
 
 # Folders and files that `make test-slow` runs. Single tests join them with `@pytest.mark.slow`.
@@ -45,7 +46,9 @@ SLOW = (
     "tests/node/storage/startup/test_salvage.py",
     "tests/outages/",
     "tests/packaging/",
+    "tests/raft/test_random_cluster.py",
     "tests/simulation/test_cluster.py",
+    "tests/simulation/test_entry_repair.py",
     "tests/simulation/test_failing_disks.py",
     "tests/simulation/test_forgotten_moves.py",
     "tests/simulation/test_lasting_faults.py",
@@ -67,7 +70,9 @@ MAIN_PATHS = (
     "tests/integration/test_cluster_init.py::test_waiting_node_serves_nobody_and_says_what_to_do",
     "tests/integration/test_kill.py::test_leader_killed_in_the_middle_of_a_stream",
     "tests/node/storage/startup/test_open_rocks.py::test_a_killed_node_comes_back_whole",
+    "tests/raft/test_random_cluster.py::test_a_cluster_keeps_its_promises_and_recovers[range(0, 20)]",
     "tests/simulation/test_cluster.py::test_every_acknowledged_record_is_there_once_and_in_order_on_every_replica",
+    "tests/simulation/test_entry_repair.py::test_a_follower_has_its_damaged_entries_back",
     "tests/simulation/test_moving.py::test_a_replica_moves_to_a_node_that_had_none",
     "tests/simulation/test_repair.py::test_a_node_that_lost_its_database_is_whole_again_without_a_hand",
     "tests/simulation/test_snapshots.py::test_it_comes_in_pieces_none_of_them_twice",
@@ -86,6 +91,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rewrite", action="store_true", help="write what the scripts of tests/raft print into their files"
     )
     parser.addoption("--quick", action="store_true", help="of each sweep over seeds, run only the first cases")
+    parser.addoption("--background", action="store_true", help="use only idle CPU; for tests under virtual time")
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
@@ -115,12 +121,25 @@ def pytest_sessionstart() -> None:
     # So it is with `nohup` and a hang-up. The tests still outlive one, but a handler is not handed on to programs.
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda _number, _frame: None)
-
-
-def pytest_collection_finish() -> None:
     # On first use Hypothesis asks gc who refers to its generator, and gc does not search frozen objects.
     with deterministic_PRNG():
         pass
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
     # The tests and their modules stay to the end: each full collection would walk over all of them again.
     gc.collect()
     gc.freeze()
+    if session.config.getoption("background"):  # no sooner: starting an xdist worker has time limits
+        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_timeout_set_timer(item, settings):
+    """A test in the background may wait minutes for a core, so its limit counts CPU time."""
+    if not item.config.getoption("background"):
+        return None
+    signal.signal(signal.SIGPROF, lambda *_: pytest.fail(f"no end after {settings.timeout:g} s of CPU time"))
+    signal.setitimer(signal.ITIMER_PROF, settings.timeout)
+    item.cancel_timeout = lambda: signal.setitimer(signal.ITIMER_PROF, 0)
+    return True
