@@ -73,6 +73,8 @@ DRAIN_SECONDS: Final = 5.0
 TIMER_SECONDS_MAX: Final = 60.0
 """Due times are looked at this often, because the wall clock may jump."""
 
+_Chosen = dict[Worker, tuple[list[Message], list[pb.Record]]]
+
 
 class NodeUsage:
     """What the dispatchers of a node add up to."""
@@ -395,21 +397,30 @@ class Dispatcher:
             self.workers.unpark()
         if not self.workers.waiting:
             return True
-        unscanned = self._must_scan
         if self.table.counts[Status.RETURNING]:
             return False  # a returned message keeps its place
         if self.queue.policy.max_priority and self.backlogs.scanned < self._unsorted_end and not self.log.problem:
             return False  # a higher priority may still turn up
-        chosen: dict[Worker, tuple[list[Message], list[pb.Record]]] = defaultdict(lambda: ([], []))
+        chosen: _Chosen = defaultdict(lambda: ([], []))
         try:
-            return self._choose(chosen, now_ms) and not (unscanned and self.workers.waiting)
+            return self._choose(chosen, now_ms) and not (self.workers.waiting and self._must_scan)
         finally:
             if could_wait and not self._scan_can_wait:
                 self.wake()  # a worker has used up the scanned messages
             if chosen:
+                if self.queue.group_type == SHARE:
+                    self._mark_inherited(chosen)
                 self.workers.deliver(chosen)
+                if self.workers.waiting and self._must_scan:
+                    self.wake()
 
-    def _choose(self, chosen: dict[Worker, tuple[list[Message], list[pb.Record]]], now_ms: int) -> bool:
+    def _mark_inherited(self, chosen: _Chosen) -> None:
+        """Share consumers have no window, so the previous leader may have given them any of its messages."""
+        for worker, (messages, _) in chosen.items():
+            for message in messages if worker.reclaims else ():
+                message.redelivered |= message.offset < self._inherited_end
+
+    def _choose(self, chosen: _Chosen, now_ms: int) -> bool:
         table, waiting, steps = self.table, self.workers.waiting, 0
         # This loop runs for every message, so what cannot change in it is looked up once.
         open_max, taken_max = self._open_max, self._committed_taken + self._window

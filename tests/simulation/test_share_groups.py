@@ -1,6 +1,7 @@
 """Kafka's share groups on a simulated cluster."""
 
 import random
+from functools import partial
 
 import pytest
 
@@ -17,7 +18,7 @@ from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.queues import dispatcher
+from quorumlog.node.queues import calls, dispatcher
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.proto import client_pb2 as pb
@@ -220,6 +221,31 @@ def test_a_backlog_is_read_on_demand_also_by_the_next_leader(monkeypatch):
     world.run(0.5)
     assert dispatcher_of(b).backlogs.scanned < 520
     assert b.fetch() == [(500, 999, 1)]
+
+
+def start_receive(client, count):
+    return call(client.node, partial(calls.receive, dispatcher_of(client)), pb.ReceiveRequest(max_messages=count))
+
+
+def test_nobody_is_left_waiting_when_another_takes_all_that_was_read_ahead(monkeypatch):
+    monkeypatch.setattr(dispatcher, "NODE_SCAN_AHEAD", 10)
+    world, _, a, b = started(configs={})
+    a.start_fetch()
+    b.start_fetch()
+    send(world, 2000)
+    assert all([a.acquired(), b.acquired()])
+    for asked in [start_receive(a, 2000) for _ in range(2)]:
+        assert answer(world, asked).deliveries.records
+
+
+def test_a_native_worker_is_told_what_a_member_may_have_got_from_the_previous_leader():
+    world, _, a, _ = started(2)
+    assert a.fetch() == [(0, 1, 1)]
+    restart(world, a.node)
+    b = ShareClient(world, leader(world))
+    world.run(0.5)
+    send(world, 1)
+    assert answer(world, start_receive(b, 3)).deliveries.redelivered == [True, True, False]
 
 
 def test_an_ack_without_a_majority_is_not_confirmed():
