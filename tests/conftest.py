@@ -130,7 +130,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     # The tests and their modules stay to the end: each full collection would walk over all of them again.
     gc.collect()
     gc.freeze()
-    if session.config.getoption("background"):  # no sooner: starting an xdist worker has time limits
+    # No sooner: starting an xdist worker has time limits.
+    if session.config.getoption("background") and hasattr(os, "SCHED_IDLE"):
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
 
 
