@@ -27,7 +27,7 @@ from quorumlog.node.queues.log import NO_RECORD, NotLoaded, QueueLog
 from quorumlog.node.queues.memory import SMALL_BYTES
 from quorumlog.node.queues.message import NO_TTL, Message, Status
 from quorumlog.node.queues.removals import Removals
-from quorumlog.node.queues.scan_turns import ScanTurns
+from quorumlog.node.queues.scanner import NodeScans, Scanner
 from quorumlog.node.queues.state import QueueState
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.watch import QueueWatch
@@ -48,15 +48,6 @@ BLOCKED_MAX: Final = 10_000
 DYING_MAX: Final = 10_000
 STEP_MAX: Final = 2048
 """Messages that one step handles before the event loop gets its turn."""
-SCAN_AHEAD: Final = 2 * STEP_MAX
-"""A queue that works in runs counts no further, so a backlog is decoded only once, and an idle group costs nothing."""
-NODE_SCAN_AHEAD: Final = 4 * SCAN_AHEAD
-"""Shared by all those of a node that have more to scan, so that what they have decoded stays in the cache."""
-SCAN_AT_ONCE: Final = 64
-"""So few new records do not wait while other partitions are scanned."""
-SCAN_STEP: Final = 512
-"""Records in one step of a scan that no worker waits for."""
-SCAN_TURN: Final = 8 * SCAN_STEP
 WINDOW_MIN: Final = 32
 WINDOW_MAX: Final = 8192
 RECONNECT_SECONDS: Final = 2.0
@@ -84,11 +75,9 @@ class NodeUsage:
         self.open = 0
         self.open_max = open_bytes_max // OPEN_MESSAGE_BYTES
         """Beyond it no new messages are delivered."""
-        self.scanning: set[Dispatcher] = set()
-        """Those that share NODE_SCAN_AHEAD."""
         self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """The `totals` that were counted on this node, by queue name."""
-        self.scan_turns = ScanTurns()
+        self.scans = NodeScans()
 
 
 class Dispatcher:
@@ -137,13 +126,14 @@ class Dispatcher:
         self._committed_actions: deque[Callable[[], None]] = deque()
         self._limits = LengthLimits(self.table, self.backlogs)
         self._removals = Removals(self.table, self.backlogs, state, log)
+        self._scanner = Scanner(queue, self.backlogs, log, self.workers, self._usage.scans, clock, self.wake)
         self.configure(queue, route)
         self._run()
 
     def configure(self, queue: pb.Queue, route: Route | None) -> None:
         """Take over an altered policy. Without a route, dead letters are dropped."""
         policy, lease_ms = queue.policy, self.leases.policy.lease_ms
-        self.queue, self.leases.policy = queue, policy
+        self.queue, self.leases.policy, self._scanner.policy = queue, policy, policy
         self.mover.route, self.table.keeps_dead_letters = route, route is not None
         self._ttl_ms = policy.ttl_ms if policy.HasField("ttl_ms") else inf
         self._expiry_ms = -inf
@@ -168,8 +158,7 @@ class Dispatcher:
             delayed = self.log.delayed if self.queue.owns_topic else 0
             self.table.drops[Drop.QUEUE_DELETED] += len(self.table.open) + waiting + delayed
         self.closed = True
-        self._usage.scanning.discard(self)
-        self._end_turn()
+        self._scanner.pause()
         self._report_open()
         self._report_available()
         if self._timer is not None:
@@ -233,6 +222,7 @@ class Dispatcher:
             self._timer.cancel()
             self._timer = None
         if not self.log.writable:
+            self._scanner.pause()
             self.wake(RETRY_SECONDS)
             return
         if not (self.ready or self._load()):
@@ -306,62 +296,11 @@ class Dispatcher:
 
     def _scan(self) -> None:
         if self.backlogs.tags_version != self._state.tags_version:
-            return
-        if self._scan_can_wait:
-            self._scan_in_turn()
-            return
-        self._end_turn()
-        count_max = 2 * STEP_MAX
-        if self.backlogs.scanned < self.log.end and self._scans_on_demand:
-            self._usage.scanning.add(self)
-            count_max = max(self._scan_ahead - self.backlogs.count, 0 if self.ready else min(self._window, count_max))
-        self.backlogs.scan(count_max)
-        if self.backlogs.scanned >= self.log.end:
-            self._usage.scanning.discard(self)
-        elif self._must_scan:
-            self.wake()
-
-    @property
-    def _scans_on_demand(self) -> bool:
-        """Compaction leaves no trace of what it removes, so records must be counted before it comes."""
-        return self.backlogs.in_runs and not self.log.compacts
-
-    @property
-    def _scan_ahead(self) -> int:
-        share = NODE_SCAN_AHEAD // max(1, len(self._usage.scanning))
-        return min(SCAN_AHEAD, 1 + max(share, self.workers.usable_credit))
-
-    @property
-    def _scan_can_wait(self) -> bool:
-        backlogs = self.backlogs
-        if not backlogs.follows_retention or backlogs.in_runs or self.log.end - backlogs.scanned <= SCAN_AT_ONCE:
-            return False
-        if not self.ready:
-            return not self._window
-        return not self.workers.waiting or (backlogs.count > 0 and not self.queue.policy.max_priority)
-
-    def _scan_in_turn(self) -> None:
-        """The turn lasts while records are loaded, or the other partitions would push them out of the cache."""
-        if not self._usage.scan_turns.join(self.queue.queue_id, self.wake):
-            self.backlogs.scan(0)  # only follows the log's start
-            return
-        turn = self.backlogs.scanned // SCAN_TURN
-        try:
-            self.backlogs.scan(SCAN_STEP)
-        finally:
-            if self.backlogs.scanned // SCAN_TURN != turn or not self._must_scan or self.log.problem:
-                self._end_turn()
-        if self._must_scan:
-            self.wake()
-
-    def _end_turn(self) -> None:
-        self._usage.scan_turns.leave(self.queue.queue_id, self.wake)
-
-    @property
-    def _must_scan(self) -> bool:
-        if self.backlogs.scanned >= self.log.end:
-            return False
-        return not (self._scans_on_demand and self.ready and self.backlogs.count >= self._scan_ahead)
+            self._scanner.pause()
+        elif self.mover.last_chance and self._scanner.is_behind:
+            self._scanner.run_now()
+        else:
+            self._scanner.run(0 if self.ready else self._window)
 
     def _inherit(self) -> bool:
         """Open every message that the previous leader may have delivered. False if more must be scanned first."""
@@ -392,7 +331,6 @@ class Dispatcher:
     def _deliver(self, now_ms: int) -> bool:
         """Hand out messages. False if a worker waits for one that will be available shortly."""
         self.workers.short_of_memory = False
-        could_wait = self._scan_can_wait
         if self.workers.parked and self.has_messages:
             self.workers.unpark()
         if not self.workers.waiting:
@@ -402,17 +340,16 @@ class Dispatcher:
         if self.queue.policy.max_priority and self.backlogs.scanned < self._unsorted_end and not self.log.problem:
             return False  # a higher priority may still turn up
         chosen: _Chosen = defaultdict(lambda: ([], []))
+        taken = self.backlogs.taken
         try:
-            return self._choose(chosen, now_ms) and not (self.workers.waiting and self._must_scan)
+            return self._choose(chosen, now_ms) and not (self.workers.waiting and self._scanner.is_behind)
         finally:
-            if could_wait and not self._scan_can_wait:
-                self.wake()  # a worker has used up the scanned messages
             if chosen:
                 if self.queue.group_type == SHARE:
                     self._mark_inherited(chosen)
                 self.workers.deliver(chosen)
-                if self.workers.waiting and self._must_scan:
-                    self.wake()
+            if (chosen or self.backlogs.taken != taken) and self.workers.waiting and self._scanner.is_behind:
+                self.wake()  # the scanned messages may be used up
 
     def _mark_inherited(self, chosen: _Chosen) -> None:
         """Share consumers have no window, so the previous leader may have given them any of its messages."""

@@ -364,6 +364,11 @@ class Workers:
         worker.closed = True
         self._review(worker)
 
+    @property
+    def has_waiting_poll(self) -> bool:
+        """Whether a Receive call wants messages."""
+        return any(poll in self.waiting for poll in self._polls)
+
     def poll(self, count: int, wait_seconds: float, reply: Send, memory: DeliveryMemory | None = None) -> Worker:
         """Begin a Receive call. Release its memory once the reply has left the node."""
         worker = Worker(0, self.polled, reply)

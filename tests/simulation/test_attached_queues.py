@@ -9,7 +9,7 @@ from quorumlog.backup.replay import Replay
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.cleanup import compaction
-from quorumlog.node.queues import dispatcher
+from quorumlog.node.queues import scanner
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import group_queue_name
@@ -95,7 +95,7 @@ def test_compaction_passes_a_following_queue():
 
 @pytest.mark.parametrize("keyed", [False, True])
 def test_a_share_group_counts_what_compaction_removes_far_ahead_of_it(keyed, monkeypatch):
-    monkeypatch.setattr(dispatcher, "SCAN_AHEAD", 2)
+    monkeypatch.setattr(scanner, "SCAN_AHEAD", 2)
     world, name = with_topic()[0] if keyed else holding(), group_queue_name("share", "g", "t")
     group = {"group": "g", "group_type": "share", "policy": {"follows_retention": True}}
     ask(world, "change_queue", pb.CreateQueueRequest(name=name, topic="t", **group))

@@ -12,7 +12,7 @@ from quorumlog.node.broker.produce import internal_producer
 from quorumlog.node.broker.queues import cache
 from quorumlog.node.broker.queues import log as queue_log
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.queues import backlog, dispatcher, removals, state, table
+from quorumlog.node.queues import backlog, dispatcher, removals, scanner, state, table
 from quorumlog.node.replica import snapshots
 from quorumlog.node.storage.log import raft_log
 from quorumlog.proto import client_pb2 as pb
@@ -281,6 +281,8 @@ def test_every_message_ends_acked_or_dead_across_failovers(seed, monkeypatch):
     if seed % 4 > 1:
         monkeypatch.setattr(table, "REWRITTEN_MAX", 1)
         monkeypatch.setattr(dispatcher, "STEP_MAX", 1)
+        monkeypatch.setattr(scanner, "SCAN_TURN", 2)
+        monkeypatch.setattr(scanner, "SCAN_AT_ONCE", 1)
     rng, ordered = random.Random(seed), bool(seed % 2)
     policy = {"ordered_by_key": True} if ordered else {"max_priority": 5}
     world = with_queue(founded(seed), max_attempts=3, backoff_min_ms=30, **policy)

@@ -18,7 +18,7 @@ from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.queues import calls, dispatcher
+from quorumlog.node.queues import calls, scanner
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.proto import client_pb2 as pb
@@ -212,7 +212,7 @@ def test_fetches_skip_an_empty_partition_until_it_has_records_or_another_leader(
 
 
 def test_a_backlog_is_read_on_demand_also_by_the_next_leader(monkeypatch):
-    monkeypatch.setattr(dispatcher, "NODE_SCAN_AHEAD", 10)
+    monkeypatch.setattr(scanner, "NODE_SCAN_AHEAD", 10)
     world, admin, a, _ = started(2000)
     assert dispatcher_of(a).backlogs.scanned < 20
     assert (a.fetch(), a.ack((0, 499, ACCEPT)), admin.offsets()) == ([(0, 499, 1)], 0, [(500, 1500)])
@@ -228,7 +228,7 @@ def start_receive(client, count):
 
 
 def test_nobody_is_left_waiting_when_another_takes_all_that_was_read_ahead(monkeypatch):
-    monkeypatch.setattr(dispatcher, "NODE_SCAN_AHEAD", 10)
+    monkeypatch.setattr(scanner, "NODE_SCAN_AHEAD", 10)
     world, _, a, b = started(configs={})
     a.start_fetch()
     b.start_fetch()

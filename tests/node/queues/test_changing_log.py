@@ -5,7 +5,7 @@ import random
 import pytest
 
 from quorumlog.node.clock import ClusterClock
-from quorumlog.node.queues import backlog, calls, dispatcher, removals, state
+from quorumlog.node.queues import backlog, calls, dispatcher, removals, scanner, state
 from quorumlog.node.queues.log import MemoryLog, NotLoaded
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.proto import client_pb2 as pb
@@ -325,7 +325,7 @@ def test_a_watch_does_not_name_a_partition_that_is_still_searched_for_a_tag():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_new_group_scans_one_partition_at_a_time(seed, monkeypatch):
+def test_a_new_queue_scans_one_partition_at_a_time(seed, monkeypatch):
     def start(size):
         log = Log()
         for _ in range(size):
@@ -335,14 +335,17 @@ def test_a_new_group_scans_one_partition_at_a_time(seed, monkeypatch):
     def scanned():
         return sum(one.backlogs.scanned for one in partitions)
 
-    monkeypatch.setattr(dispatcher, "SCAN_STEP", 50)
-    monkeypatch.setattr(dispatcher, "SCAN_TURN", 100)
-    rng, queue, usage, replies = random.Random(seed), Attached(follows_retention=True), dispatcher.NodeUsage(), []
+    monkeypatch.setattr(scanner, "SCAN_STEP", 50)
+    monkeypatch.setattr(scanner, "SCAN_TURN", 100)
+    rng, queue, usage, replies = random.Random(seed), Attached(follows_retention=seed < 2), dispatcher.NodeUsage(), []
     clock = queue.dispatcher.clock
     partitions = [start(rng.randrange(300, 500)) for _ in range(12)]
-    assert (scanned(), start(1).backlogs.count) == (50, 1)
+    assert (scanned(), start(1).backlogs.count) == (100, 1)
+    for one in partitions[:-1]:
+        stream = one.workers.attach(pb.WorkOpen(worker_id=1), lambda _: None)
+        one.workers.on_request(stream, pb.WorkRequest(credit=1))
     calls.receive(partitions.pop(), pb.ReceiveRequest(lease_ms=1000), replies.append)
-    for _ in range(rng.randrange(25, 30)):
+    for _ in range(rng.randrange(33, 38)):
         before = scanned()
         queue.timers.run(clock.now())
         assert scanned() - before <= 150
@@ -354,4 +357,19 @@ def test_a_new_group_scans_one_partition_at_a_time(seed, monkeypatch):
         one.close(pb.Error())
     partitions[4].log.reads_max, partitions[4].log.problem = 0, "damaged"
     queue.run()
-    assert all(one.backlogs.count == one.log.end for one in partitions[5:])
+    assert all(one.backlogs.count + len(one.table.open) == one.log.end for one in partitions[5:])
+
+
+def test_a_long_scan_leaves_the_node_time_for_other_work(monkeypatch):
+    def slow_read(offset):
+        queue.clock.advance(0.001)
+        return Log.read(queue.log, offset)
+
+    monkeypatch.setattr(scanner, "SCAN_TURN", 100)
+    queue = Attached()
+    queue.log.read = slow_read
+    queue.send(*[b"x"] * 1000)
+    assert (len(queue.receive(1)), queue.dispatcher.backlogs.scanned) == (1, 100)
+    queue.run(0.06)
+    assert queue.dispatcher.backlogs.scanned == 200
+    assert sum(len(queue.receive(250)) for _ in range(12)) == 999, "a Receive call does not wait for the rest"

@@ -1,0 +1,153 @@
+"""Decides how many new records a dispatcher scans at a time.
+
+A new queue, new tags or a bulk load leave a backlog in every partition. Scanned all at once, they would block the node.
+So the partitions of a queue take turns and rest between steps. Those that work in runs instead scan only a little ahead
+of their workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from quorumlog.node.clock import Clock
+from quorumlog.node.queues.backlog import Backlogs
+from quorumlog.node.queues.limits import rejects_when_full
+from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.workers import Workers
+from quorumlog.proto import client_pb2 as pb
+
+SCAN_AT_ONCE: Final = 64
+"""So few records need no turn."""
+SCAN_TURN: Final = 4096
+"""Records in one turn, and the most in one step."""
+SCAN_STEP: Final = 512
+"""Records in one step while other partitions wait."""
+REST_SHARE: Final = 0.5
+"""Of a step's time, for each queue that scans. One event-loop iteration is too little: a gRPC call takes several."""
+REST_SECONDS_MAX: Final = 1.0
+SCAN_AHEAD: Final = 4096
+"""A queue that works in runs counts no further, so a backlog is decoded only once, and an idle group costs nothing."""
+NODE_SCAN_AHEAD: Final = 4 * SCAN_AHEAD
+"""Shared by all those of a node that have more to scan, so that what they have decoded stays in the cache."""
+
+
+class NodeScans:
+    """The scanners of a node that are behind their logs."""
+
+    def __init__(self) -> None:
+        self.on_demand: set[Scanner] = set()
+        self.lines: dict[tuple[str, int], dict[Scanner, None]] = {}
+        """By queue, so that none waits for another's backlog. The first has the turn."""
+
+
+class Scanner:
+    """Of one dispatcher, which `wake` runs again within so many seconds."""
+
+    def __init__(
+        self,
+        queue: pb.Queue,
+        backlogs: Backlogs,
+        log: QueueLog,
+        workers: Workers,
+        node: NodeScans,
+        clock: Clock,
+        wake: Callable[[float], None],
+    ) -> None:
+        self.policy = queue.policy
+        self._queue = queue.name, queue.queue_id
+        self._backlogs = backlogs
+        self._log = log
+        self._workers = workers
+        self._node = node
+        self._clock = clock
+        self._wake = wake
+        self._rests_until = -inf
+        self._turn_end: int | None = None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether there are records that it wants to scan."""
+        if self._backlogs.scanned >= self._log.end:
+            return False
+        return not (self._is_on_demand and self._backlogs.count >= self._look_ahead)
+
+    @property
+    def _is_on_demand(self) -> bool:
+        """Compaction leaves no trace of what it removes, so records must be counted before it comes."""
+        return self._backlogs.in_runs and not self._log.compacts
+
+    @property
+    def _look_ahead(self) -> int:
+        share = NODE_SCAN_AHEAD // max(1, len(self._node.on_demand))
+        return min(SCAN_AHEAD, 1 + max(share, self._workers.usable_credit))
+
+    @property
+    def _is_urgent(self) -> bool:
+        """Whether a wait would refuse sends, expire messages or hold up a Receive call. Streams read all partitions."""
+        if rejects_when_full(self.policy) or (self.policy.HasField("ttl_ms") and not self.policy.ttl_ms):
+            return True
+        return self._workers.has_waiting_poll and (not self._backlogs.count or self.policy.max_priority > 0)
+
+    def run(self, inherited: int = 0) -> None:
+        """Do one step. A new leader passes the size of the window that it must open. Raises NotLoaded."""
+        unscanned = self._log.end - self._backlogs.scanned
+        if unscanned > 0 and self._is_on_demand:
+            self._leave_line()
+            self._node.on_demand.add(self)
+            self._backlogs.scan(max(self._look_ahead - self._backlogs.count, min(inherited, SCAN_TURN)))
+            if self._backlogs.scanned >= self._log.end:
+                self.pause()
+            elif inherited or self.is_behind:
+                self._wake(0)
+        elif (unscanned <= SCAN_AT_ONCE and self._turn_end is None) or self._log.problem or self._is_urgent:
+            self.run_now()
+        elif (rest_seconds := self._rests_until - self._clock.now()) > 0:
+            self._wake(rest_seconds)
+            self._backlogs.scan(SCAN_AT_ONCE if unscanned <= SCAN_AT_ONCE else 0)
+        elif unscanned <= SCAN_AT_ONCE:
+            self.run_now()
+        else:
+            self._run_in_turn()
+
+    def run_now(self) -> None:
+        """Do one step without a turn. Raises NotLoaded."""
+        self.pause()
+        self._backlogs.scan(SCAN_TURN)
+        if self.is_behind:
+            self._wake(0)
+
+    def _run_in_turn(self) -> None:
+        """The turn lasts while records are loaded, or the other partitions would push them out of the cache."""
+        if self._turn_end is not None and self._backlogs.scanned >= self._turn_end:
+            self._leave_line()
+        line = self._node.lines.setdefault(self._queue, {})
+        line[self] = None
+        if next(iter(line)) is not self:
+            self._backlogs.scan(0)  # only follows the log's start
+            return
+        if self._turn_end is None:
+            self._turn_end = self._backlogs.scanned + SCAN_TURN
+        began = self._clock.now()
+        try:
+            self._backlogs.scan(SCAN_TURN if len(line) == 1 else SCAN_STEP)
+        finally:
+            now = self._clock.now()
+            self._rests_until = now + min(REST_SHARE * len(self._node.lines) * (now - began), REST_SECONDS_MAX)
+        self._wake(self._rests_until - now)  # it keeps the turn until then, even if it has finished
+
+    def pause(self) -> None:
+        """Leave its turn and its share of the look-ahead to others, until it runs again."""
+        self._node.on_demand.discard(self)
+        self._leave_line()
+
+    def _leave_line(self) -> None:
+        if self not in (line := self._node.lines.get(self._queue, {})):
+            return
+        del line[self]
+        self._turn_end = None
+        if line:
+            next(iter(line))._wake(0)
+        else:
+            del self._node.lines[self._queue]
