@@ -118,7 +118,7 @@ class Dispatcher:
         self.closed = self._committing = False
         self._window = state.window
         self._committed_taken = 0
-        self._inherited_end = self._seen_end = self._unsorted_end = log.end
+        self._inherited_end = self._seen_end = log.end
         self._inherited: dict[int, int] = defaultdict(int)
         self._awaited_until = self._commit_at = inf
         self._proposed_at = self._drain_until = -inf
@@ -244,7 +244,7 @@ class Dispatcher:
         if self.queue.tags_version != self.backlogs.tags_version:  # only now: the window counted by the old tags
             self.backlogs.retag(self.queue)
             self._removals.restart_block()
-            self._unsorted_end, self._commit_at = self.log.end, -inf
+            self._scanner.backlog_end, self._commit_at = self.log.end, -inf
         now_ms = self.clock.earlier_wall_ms()
         if (due_ms := self.table.release_due(now_ms)) is not None:
             self.wake((due_ms - now_ms) / 1000)
@@ -337,7 +337,8 @@ class Dispatcher:
             return True
         if self.table.counts[Status.RETURNING]:
             return False  # a returned message keeps its place
-        if self.queue.policy.max_priority and self.backlogs.scanned < self._unsorted_end and not self.log.problem:
+        unsorted = self.queue.policy.max_priority and self.backlogs.scanned < self._scanner.backlog_end
+        if unsorted and not self.log.problem:
             return False  # a higher priority may still turn up
         chosen: _Chosen = defaultdict(lambda: ([], []))
         taken = self.backlogs.taken

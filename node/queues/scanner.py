@@ -1,6 +1,6 @@
 """Decides how many new records a dispatcher scans at a time.
 
-A new queue, new tags or a bulk load leave a backlog in every partition. Scanned all at once, they would block the node.
+A new queue or new tags leave a backlog in every partition. Scanned all at once, they would block the node.
 So the partitions of a queue take turns and rest between steps. Those that work in runs instead scan only a little ahead
 of their workers.
 """
@@ -13,7 +13,7 @@ from typing import Final
 
 from quorumlog.node.clock import Clock
 from quorumlog.node.queues.backlog import Backlogs
-from quorumlog.node.queues.limits import rejects_when_full
+from quorumlog.node.queues.limits import is_bounded, rejects_when_full
 from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.workers import Workers
 from quorumlog.proto import client_pb2 as pb
@@ -56,6 +56,8 @@ class Scanner:
         wake: Callable[[float], None],
     ) -> None:
         self.policy = queue.policy
+        self.backlog_end = log.end
+        """The records below it were there before this leader, or before the present tags."""
         self._queue = queue.name, queue.queue_id
         self._backlogs = backlogs
         self._log = log
@@ -85,10 +87,19 @@ class Scanner:
 
     @property
     def _is_urgent(self) -> bool:
-        """Whether a wait would refuse sends, expire messages or hold up a Receive call. Streams read all partitions."""
+        """Whether a wait would change a result or hold up a Receive call. Streams read all partitions."""
         if rejects_when_full(self.policy) or (self.policy.HasField("ttl_ms") and not self.policy.ttl_ms):
             return True
+        if self._backlogs.scanned >= self.backlog_end and not self._arrivals_can_wait:
+            return True
         return self._workers.has_waiting_poll and (not self._backlogs.count or self.policy.max_priority > 0)
+
+    @property
+    def _arrivals_can_wait(self) -> bool:
+        """Order, limits and counts must hold right after a send. But a topic may have many idle following queues."""
+        if not self.policy.follows_retention or self.policy.max_priority or is_bounded(self.policy):
+            return False
+        return not self._log.compacts and (self._backlogs.count > 0 or not self._workers.waiting)
 
     def run(self, inherited: int = 0) -> None:
         """Do one step. A new leader passes the size of the window that it must open. Raises NotLoaded."""
@@ -101,7 +112,7 @@ class Scanner:
                 self.pause()
             elif inherited or self.is_behind:
                 self._wake(0)
-        elif (unscanned <= SCAN_AT_ONCE and self._turn_end is None) or self._log.problem or self._is_urgent:
+        elif self._log.problem or (self._is_urgent if unscanned > SCAN_AT_ONCE else self._turn_end is None):
             self.run_now()
         elif (rest_seconds := self._rests_until - self._clock.now()) > 0:
             self._wake(rest_seconds)

@@ -360,15 +360,49 @@ def test_a_new_queue_scans_one_partition_at_a_time(seed, monkeypatch):
     assert all(one.backlogs.count + len(one.table.open) == one.log.end for one in partitions[5:])
 
 
-def test_a_long_scan_leaves_the_node_time_for_other_work(monkeypatch):
-    def slow_read(offset):
+def slow_to_read(**policy):
+    def read(offset):
         queue.clock.advance(0.001)
         return Log.read(queue.log, offset)
 
+    queue = Attached(**policy)
+    queue.log.read = read
+    return queue
+
+
+@pytest.mark.parametrize("follows", [False, True])
+def test_priorities_and_limits_apply_right_after_a_burst(follows):
+    queue = slow_to_read(max_priority=1, follows_retention=follows)
+    queue.send(*[b"low"] * 100)
+    queue.send(*[b"high"] * 100, priority=b"1")
+    assert queue.stream(1, 1)[1][0].value == b"high"
+
+    queue = slow_to_read(max_length=100, drop_head=True, follows_retention=follows)
+    queue.send(*[b"old"] * 100)
+    queue.send(*[b"new"] * 100)
+    assert (queue.dispatcher.stats().ready, queue.receive(1)) == (100, [b"new"])
+
+
+@pytest.mark.parametrize("follows", [False, True])
+def test_a_burst_that_must_not_wait_reaches_an_idle_worker(follows):
+    queue = slow_to_read(tags=["a"], follows_retention=follows)
+    _, got = queue.stream(1, 100)
+    queue.send(*[b"x"] * 100, tag=b"b")
+    queue.send(*[b"x"] * 100, tag=b"a", ttl_ms=b"0")
+    queue.run(1)
+    assert (len(got), queue.dead) == (100, [])
+
+
+@pytest.mark.parametrize("follows", [False, True])
+def test_a_long_scan_leaves_the_node_time_for_other_work(follows, monkeypatch):
     monkeypatch.setattr(scanner, "SCAN_TURN", 100)
-    queue = Attached()
-    queue.log.read = slow_read
-    queue.send(*[b"x"] * 1000)
+    queue = slow_to_read(follows_retention=follows)
+    for _ in range(1000):
+        queue.log.append(pb.Record(), 0)
+    if follows:
+        queue.send()
+    else:
+        queue.fail_over()
     assert (len(queue.receive(1)), queue.dispatcher.backlogs.scanned) == (1, 100)
     queue.run(0.06)
     assert queue.dispatcher.backlogs.scanned == 200
