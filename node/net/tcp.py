@@ -15,7 +15,8 @@ from typing import Final, cast
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.config.settings import NodeConfig, split_address
 from quorumlog.node.errors import PortTaken
-from quorumlog.node.net.binding import BACKLOG, bind, remote_address, stop_listening
+from quorumlog.node.net.acceptor import Acceptor
+from quorumlog.node.net.binding import bind, remote_address
 from quorumlog.node.net.link import Link, StreamHandler
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.throttle import Throttle
@@ -44,7 +45,7 @@ class TcpListeners:
     """The advertised address of each listener."""
     links: set[_TcpLink] = field(default_factory=set)
     stopped: bool = False
-    _servers: list[asyncio.Server] = field(default_factory=list)
+    _acceptors: list[Acceptor] = field(default_factory=list)
     _warnings: int = 0
     _warning_period_end: float = 0.0
 
@@ -65,12 +66,12 @@ class TcpListeners:
             self.endpoints[listener] = advertised or f"{address.rpartition(':')[0]}:{port}"
         self.memory.start(port, self.api.pool)
         accept = partial(_TcpLink, self, listener, connect)
-        for bound in sockets:
-            self._servers.append(await asyncio.get_running_loop().create_server(accept, sock=bound, backlog=BACKLOG))
+        self._acceptors += (Acceptor(bound, accept, self.warn) for bound in sockets)
 
     async def stop(self) -> None:
         """Close all ports and connections."""
-        await stop_listening(*self._servers)
+        while self._acceptors:
+            await self._acceptors.pop().close()
         for link in list(self.links):
             link.on_stopping()
         while self.links:

@@ -1,0 +1,67 @@
+"""Accepts clients' connections in batches.
+
+uvloop's own server takes one in each iteration of the event loop. On a busy node that is a few dozen a second, too
+few for the clients that come over from a failed node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from typing import Final
+
+from quorumlog.node.net.binding import BACKLOG
+
+ACCEPTS_PER_ITERATION: Final = 16
+"""Bounds an iteration's TLS handshakes, and the descriptors of connections that are about to be refused."""
+RETRY_SECONDS: Final = 0.1
+
+
+class Acceptor:
+    """Owns a bound socket, and serves it until `close`."""
+
+    def __init__(
+        self, listening: socket.socket, new_protocol: Callable[[], asyncio.Protocol], warn: Callable[[str], None]
+    ) -> None:
+        self._listening = listening
+        self._new_protocol = new_protocol
+        self._warn = warn
+        self._loop = asyncio.get_running_loop()
+        self._opening: set[asyncio.Task[None]] = set()
+        self._retry: asyncio.TimerHandle | None = None
+        listening.setblocking(False)
+        listening.listen(BACKLOG)
+        self._watch()
+
+    def _watch(self) -> None:
+        self._loop.add_reader(self._listening.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_PER_ITERATION):
+            try:
+                accepted = self._listening.accept()[0]
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:  # without descriptors the socket stays readable, and the loop would spin
+                self._warn(f"cannot accept connections on port {self._listening.getsockname()[1]}: {error.strerror}")
+                self._loop.remove_reader(self._listening.fileno())
+                self._retry = self._loop.call_later(RETRY_SECONDS, self._watch)
+                return
+            self._opening.add(task := self._loop.create_task(self._open(accepted)))
+            task.add_done_callback(self._opening.discard)
+
+    async def _open(self, accepted: socket.socket) -> None:
+        try:
+            await self._loop.connect_accepted_socket(self._new_protocol, accepted)
+        except OSError:  # the client has left already
+            accepted.close()
+
+    async def close(self) -> None:
+        """Close the port, and wait until the accepted connections have reached their protocols."""
+        if self._retry is not None:
+            self._retry.cancel()
+        self._loop.remove_reader(self._listening.fileno())
+        self._listening.close()
+        if self._opening:
+            await asyncio.wait(self._opening)
