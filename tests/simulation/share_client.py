@@ -16,6 +16,7 @@ class ShareClient(AmqpClient):
 
     def __init__(self, world, node, member="m", group=GROUP, principal=None):
         self.principal, self.ids, self.epoch = principal, {"group_id": group, "member_id": member}, 0
+        self.asked = []
         super().__init__(world, node)
         self.topic = node.broker.catalogue.topics["t"]
 
@@ -23,12 +24,16 @@ class ShareClient(AmqpClient):
         return kafka_connections(shared)(self)
 
     def write(self, data):
-        body = data[8 if self.api.name == "ApiVersions" else 9 :]
-        self.methods.append(decoder(self.api.response, self.api.versions[1], True)(Reader(body, 1 << 20)))
+        api = self.asked.pop(0)
+        body = data[8 if api.name == "ApiVersions" else 9 :]
+        self.methods.append(decoder(api.response, api.versions[1], True)(Reader(body, 1 << 20)))
 
     def send(self, name, **fields):
-        self.api = BY_NAME[name]
-        self.feed(request(name, self.api.versions[1], **fields))
+        self.send_together((name, fields))
+
+    def send_together(self, *requests):
+        self.asked += (BY_NAME[name] for name, _ in requests)
+        self.feed(b"".join(request(name, BY_NAME[name].versions[1], **fields) for name, fields in requests))
 
     def call(self, name, **fields):
         self.send(name, **fields)

@@ -171,6 +171,33 @@ def test_a_dead_node_stays_listed_for_librdkafka_but_not_for_java(monkeypatch):
         assert [one["node_id"] for one in client.call("Metadata", topics=[])["brokers"]] == listed
 
 
+def rdkafka_member(monkeypatch):
+    endpoints = dict.fromkeys((1, 2, 3), Endpoint("host", 9092, None))
+    monkeypatch.setattr("quorumlog.node.listeners.kafka.call.live_endpoints", lambda *_: endpoints)
+    _, member, _, _ = started()
+    member.call("ApiVersions", client_software_name="librdkafka", client_software_version="1")
+    return member, [{"topic_id": member.topic.topic_id, "name": None}]
+
+
+def test_a_refresh_waits_but_the_lookup_of_an_assignment_does_not(monkeypatch):
+    member, by_id = rdkafka_member(monkeypatch)
+    for topics, at_once in ((by_id, True), ([{"name": "t"}], False)):
+        member.send("Metadata", topics=topics)
+        member.world.run(0.01)
+        assert bool(member.methods) == at_once
+        assert [one["name"] for one in member.next()["topics"]] == ["t"]
+
+
+@pytest.mark.parametrize(("epoch", "names"), [(-1, []), (0, ["t"])])
+def test_a_member_that_is_leaving_does_not_learn_its_assignment(monkeypatch, epoch, names):
+    member, by_id = rdkafka_member(monkeypatch)
+    beat = member.ids | {"member_epoch": epoch, "subscribed_topic_names": ["t"]}
+    member.send_together(("Metadata", {"topics": by_id}), ("ShareGroupHeartbeat", beat))
+    assert [one["name"] for one in member.next()["topics"]] == names
+    assert not member.next()["error_code"]
+    assert [one["name"] for one in member.call("Metadata", topics=by_id)["topics"]] == ["t"]
+
+
 def test_partitions_share_the_limit_of_a_fetch_and_take_turns():
     world, _, a, _ = started(100, partitions=6)
     led = [number for number in range(6) if leader(world, number) is a.node]

@@ -90,6 +90,10 @@ class ClientState:
     requests_read: int = 0
     refusals: Refusals = field(default_factory=Refusals)
     metadata_delayed_at: float = float("-inf")
+    share_member: bool = False
+    """Whether it carries a share consumer's heartbeats."""
+    share_leave_number: int = 0
+    """The `Call.number` of its latest heartbeat that leaves the group, known as soon as that is read."""
     share_session: ShareSession | None = None
 
     def close_share_session(self) -> None:

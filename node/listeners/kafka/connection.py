@@ -129,6 +129,8 @@ class Connection(BaseConnection):
             else:
                 self._frames.append(bytes(memoryview(buffer)[INT32.size : end]))
             self._client.requests_read += 1
+            if self._client.share_member and _leaves_share_group(self._frames[-1], self._node.config.request_items_max):
+                self._client.share_leave_number = self._client.requests_read
             self._frames_bytes += len(self._frames[-1])
             del buffer[:end]
 
@@ -287,6 +289,17 @@ def _api_of(frame: bytes) -> Api:
     if key not in APIS:
         raise ProtocolError(f"Kafka API key {key} is not supported: see docs/kafka.md")
     return APIS[key]
+
+
+def _leaves_share_group(frame: bytes, items_max: int) -> bool:
+    reader = Reader(frame, items_max)
+    key, version, _, client_id_size = reader.unpack(_REQUEST_HEADER)
+    api = APIS.get(key)
+    if api is None or api.name != "ShareGroupHeartbeat" or not api.versions[0] <= version <= api.versions[1]:
+        return False
+    reader.text(max(client_id_size, 0))
+    reader.skip_tags()
+    return bool(decoder(api.request, version, True)(reader)["member_epoch"] < 0)
 
 
 def _cancel(call: Call) -> None:

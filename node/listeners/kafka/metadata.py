@@ -60,12 +60,16 @@ class _Lookup:
         self._unknown_ids: list[Message] = []
         self._creating: dict[str, Code] = {}
         """What to answer for these topics while they do not exist."""
+        self._for_assignment = False
+        """librdkafka's share consumer looks up the ids of a new assignment. If it learns their names after `close()`
+        has begun, it takes the partitions and never finishes closing. So this answer never waits."""
 
     def start(self) -> None:
         call, topics = self._call, self._call.request["topics"]
         self._query.no_topics = topics == [] and call.version > 0
         self._query.topics.extend(one["name"] or "" for one in topics or () if one["topic_id"] == NO_UUID)
         ids = [one["topic_id"] for one in topics or () if one["topic_id"] != NO_UUID]
+        self._for_assignment = bool(ids) and call.client.share_member and call.from_librdkafka
         topic_names(call.api, call.context, ids, call.then(self._on_names))
 
     def _on_names(self, names: dict[bytes, str | pb.Error]) -> None:
@@ -81,7 +85,8 @@ class _Lookup:
             self._query.no_topics = not self._query.topics
             self._call.request["allow_auto_topic_creation"] = False
         call = self._call
-        if self._query.topics and call.began > call.client.metadata_delayed_at + 1 and len(call.brokers()) > 1:
+        due = call.began > call.client.metadata_delayed_at + 1
+        if due and self._query.topics and not self._for_assignment and len(call.brokers()) > 1:
             call.client.metadata_delayed_at = call.began
             call.after(DETECTION_SECONDS, self._ask)
         else:
@@ -98,7 +103,10 @@ class _Lookup:
         creating = waited < NEW_TOPIC_WAIT_SECONDS and any(
             name in self._creating or call.cluster.awaits_first_leader(name) for name in leaderless
         )
-        if creating or (leaderless and listed != brokers and waited < ELECTION_WAIT_SECONDS):
+        if self._for_assignment:
+            if call.number < call.client.share_leave_number:  # it is closing already
+                topics = []
+        elif creating or (leaderless and listed != brokers and waited < ELECTION_WAIT_SECONDS):
             call.after(POLL_SECONDS * (1 + len(topics) / 100), self._ask)
             return
         if call.client.software == "apache-kafka-java":

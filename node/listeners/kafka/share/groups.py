@@ -17,6 +17,7 @@ from quorumlog.node.listeners.kafka.groups import HEARTBEAT_RESPONSE, answer_hea
 
 
 def _heartbeat(call: Call) -> None:
+    call.client.share_member = True
     request = call.request
     beat = Heartbeat(
         sender=Sender(request["member_id"], "", request["member_epoch"]),
