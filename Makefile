@@ -105,8 +105,9 @@ test-units: setup
 	$(PYTEST) -n 3 $(addprefix --ignore=,$(SIMULATED) $(PROCESSES)) tests
 test-processes: setup
 	$(PYTEST) -n 3 $(PROCESSES)
-test-in-real-time: test-units
-	$(MAKE) --assume-old=setup test-processes
+test-in-real-time: setup
+	$(MAKE) --assume-old=setup --output-sync=none test-units
+	$(MAKE) --assume-old=setup --output-sync=none test-processes
 
 # First on the import path, these two replace the ones in .venv.
 OLDEST := .tools/oldest
