@@ -96,6 +96,7 @@ class Dispatcher:
         *,
         watch: QueueWatch | None = None,
         partition: int = 0,
+        partitions: int = 1,
     ) -> None:
         self.queue = queue
         self.log = log
@@ -126,7 +127,9 @@ class Dispatcher:
         self._committed_actions: deque[Callable[[], None]] = deque()
         self._limits = LengthLimits(self.table, self.backlogs)
         self._removals = Removals(self.table, self.backlogs, state, log)
-        self._scanner = Scanner(queue, self.backlogs, log, self.workers, self._usage.scans, clock, self.wake)
+        self._scanner = Scanner(
+            queue, self.backlogs, log, self.workers, self._usage.scans, clock, self.wake, partitions
+        )
         self.configure(queue, route)
         self._run()
 
@@ -244,7 +247,8 @@ class Dispatcher:
         if self.queue.tags_version != self.backlogs.tags_version:  # only now: the window counted by the old tags
             self.backlogs.retag(self.queue)
             self._removals.restart_block()
-            self._scanner.backlog_end, self._commit_at = self.log.end, -inf
+            self._scanner.start_backlog()
+            self._commit_at = -inf
         now_ms = self.clock.earlier_wall_ms()
         if (due_ms := self.table.release_due(now_ms)) is not None:
             self.wake((due_ms - now_ms) / 1000)

@@ -20,6 +20,8 @@ from quorumlog.proto import client_pb2 as pb
 
 SCAN_AT_ONCE: Final = 64
 """So few records need no turn."""
+SMALL_BACKLOG: Final = 100_000
+"""Of a whole topic, and about a second of work. It needs no turns, so the queue's counts are right from the start."""
 SCAN_TURN: Final = 4096
 """Records in one turn, and the most in one step."""
 SCAN_STEP: Final = 512
@@ -54,10 +56,10 @@ class Scanner:
         node: NodeScans,
         clock: Clock,
         wake: Callable[[float], None],
+        partitions: int,
     ) -> None:
         self.policy = queue.policy
-        self.backlog_end = log.end
-        """The records below it were there before this leader, or before the present tags."""
+        self._partitions = partitions
         self._queue = queue.name, queue.queue_id
         self._backlogs = backlogs
         self._log = log
@@ -67,6 +69,12 @@ class Scanner:
         self._wake = wake
         self._rests_until = -inf
         self._turn_end: int | None = None
+        self.start_backlog()
+
+    def start_backlog(self) -> None:
+        """The leader or the tags are new, so the records up to `backlog_end` are its backlog."""
+        self.backlog_end = self._log.end
+        self._is_small = (self.backlog_end - self._backlogs.scanned) * self._partitions <= SMALL_BACKLOG
 
     @property
     def is_behind(self) -> bool:
@@ -90,7 +98,7 @@ class Scanner:
         """Whether a wait would change a result or hold up a Receive call. Streams read all partitions."""
         if rejects_when_full(self.policy) or (self.policy.HasField("ttl_ms") and not self.policy.ttl_ms):
             return True
-        if self._backlogs.scanned >= self.backlog_end and not self._arrivals_can_wait:
+        if (self._is_small or self._backlogs.scanned >= self.backlog_end) and not self._arrivals_can_wait:
             return True
         return self._workers.has_waiting_poll and (not self._backlogs.count or self.policy.max_priority > 0)
 

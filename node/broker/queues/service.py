@@ -194,7 +194,7 @@ class QueuesHandler(Service):
             elif state.tags_version > queue.tags_version and version < states.catalogue_version:
                 continue  # this node knows only earlier tags, which would skip messages
             elif (dispatcher := led.dispatchers.get(queue_id)) is None:
-                route = self.route_for(queue, partition)
+                route, topic = self.route_for(queue, partition), self._catalogue.topic_by_id(queue.topic_id)
                 led.dispatchers[queue_id] = Dispatcher(
                     queue,
                     route,
@@ -206,6 +206,7 @@ class QueuesHandler(Service):
                     self.usage,
                     watch=self._watches[queue_id],
                     partition=partition,
+                    partitions=len(topic.partitions) if topic else 1,
                 )
             elif dispatcher.queue is not queue:
                 dispatcher.configure(queue, self.route_for(queue, partition))

@@ -337,6 +337,7 @@ def test_a_new_queue_scans_one_partition_at_a_time(seed, monkeypatch):
 
     monkeypatch.setattr(scanner, "SCAN_STEP", 50)
     monkeypatch.setattr(scanner, "SCAN_TURN", 100)
+    monkeypatch.setattr(scanner, "SMALL_BACKLOG", 0)
     rng, queue, usage, replies = random.Random(seed), Attached(follows_retention=seed < 2), dispatcher.NodeUsage(), []
     clock = queue.dispatcher.clock
     partitions = [start(rng.randrange(300, 500)) for _ in range(12)]
@@ -396,6 +397,7 @@ def test_a_burst_that_must_not_wait_reaches_an_idle_worker(follows):
 @pytest.mark.parametrize("follows", [False, True])
 def test_a_long_scan_leaves_the_node_time_for_other_work(follows, monkeypatch):
     monkeypatch.setattr(scanner, "SCAN_TURN", 100)
+    monkeypatch.setattr(scanner, "SMALL_BACKLOG", 0)
     queue = slow_to_read(follows_retention=follows)
     for _ in range(1000):
         queue.log.append(pb.Record(), 0)
@@ -407,3 +409,16 @@ def test_a_long_scan_leaves_the_node_time_for_other_work(follows, monkeypatch):
     queue.run(0.06)
     assert queue.dispatcher.backlogs.scanned == 200
     assert sum(len(queue.receive(250)) for _ in range(12)) == 999, "a Receive call does not wait for the rest"
+
+
+@pytest.mark.parametrize(("partitions", "ready"), [(3, [0, 0, 0]), (1000, [0, 200, 200])])
+def test_a_backlog_that_is_small_for_its_topic_is_counted_at_once(partitions, ready):
+    def start():
+        log = Log()
+        for _ in range(200):
+            log.append(pb.Record(), 0)
+        parts = log.state, log, queue.dispatcher.clock, queue.timers, random.Random(1), usage
+        return dispatcher.Dispatcher(queue.definition, None, *parts, partitions=partitions)
+
+    queue, usage = Attached(tags=["rare"]), dispatcher.NodeUsage()
+    assert [start().stats().ready for _ in range(3)] == ready
