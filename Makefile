@@ -89,7 +89,7 @@ demo: setup-demo ## three nodes, real data, a leader killed; under a minute
 
 test: SELECT := --quick -m 'not slow'
 test-slow: SELECT := --quick -m slow
-test: ## the quick tests, about nine minutes on two cores
+test: ## the quick tests, about eight minutes on two cores
 test-slow: ## the other tests: upgrades, disk faults, recovery, packaging and the chaos tools
 test-long: ## both, with all seeds of the randomized tests
 test test-slow test-long: setup
