@@ -21,7 +21,7 @@ from quorumlog.proto import client_pb2 as pb
 SCAN_AT_ONCE: Final = 64
 """So few records need no turn."""
 SMALL_BACKLOG: Final = 100_000
-"""Of a whole topic, and about a second of work. It needs no turns, so the queue's counts are right from the start."""
+"""About a second of work, divided evenly among a topic's partitions. So little is scanned like arriving records."""
 SCAN_TURN: Final = 4096
 """Records in one turn, and the most in one step."""
 SCAN_STEP: Final = 512

@@ -372,7 +372,8 @@ def slow_to_read(**policy):
 
 
 @pytest.mark.parametrize("follows", [False, True])
-def test_priorities_and_limits_apply_right_after_a_burst(follows):
+def test_priorities_and_limits_apply_right_after_a_burst(follows, monkeypatch):
+    monkeypatch.setattr(scanner, "SMALL_BACKLOG", -1)
     queue = slow_to_read(max_priority=1, follows_retention=follows)
     queue.send(*[b"low"] * 100)
     queue.send(*[b"high"] * 100, priority=b"1")
@@ -385,7 +386,8 @@ def test_priorities_and_limits_apply_right_after_a_burst(follows):
 
 
 @pytest.mark.parametrize("follows", [False, True])
-def test_a_burst_that_must_not_wait_reaches_an_idle_worker(follows):
+def test_a_burst_that_must_not_wait_reaches_an_idle_worker(follows, monkeypatch):
+    monkeypatch.setattr(scanner, "SMALL_BACKLOG", -1)
     queue = slow_to_read(tags=["a"], follows_retention=follows)
     _, got = queue.stream(1, 100)
     queue.send(*[b"x"] * 100, tag=b"b")
