@@ -1609,9 +1609,12 @@ class AddMember(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     SESSION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     KAFKA_FIELD_NUMBER: _builtins.int
+    RESTART_KEY_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
     client_id: _builtins.str
     session_timeout_ms: _builtins.int
+    restart_key: _builtins.int
+    """the upper half of `GroupJoin.instance_id`; from level 9"""
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1624,10 +1627,11 @@ class AddMember(_message.Message):
         topics: _abc.Iterable[_builtins.str] | None = ...,
         session_timeout_ms: _builtins.int = ...,
         kafka: Global___KafkaMember | None = ...,
+        restart_key: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["kafka", b"kafka"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "kafka", b"kafka", "member_id", b"member_id", "session_timeout_ms", b"session_timeout_ms", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "kafka", b"kafka", "member_id", b"member_id", "restart_key", b"restart_key", "session_timeout_ms", b"session_timeout_ms", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2143,10 +2147,12 @@ class MemberState(_message.Message):
     OWNED_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     KAFKA_FIELD_NUMBER: _builtins.int
+    RESTART_KEY_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
     client_id: _builtins.str
     session_timeout_ms: _builtins.int
     member_epoch: _builtins.int
+    restart_key: _builtins.int
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2166,10 +2172,11 @@ class MemberState(_message.Message):
         owned: _abc.Iterable[Global___OwnedPartition] | None = ...,
         target: _abc.Iterable[Global___TopicPartitionId] | None = ...,
         kafka: Global___KafkaMember | None = ...,
+        restart_key: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["kafka", b"kafka"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "kafka", b"kafka", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "session_timeout_ms", b"session_timeout_ms", "target", b"target", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "kafka", b"kafka", "member_epoch", b"member_epoch", "member_id", b"member_id", "owned", b"owned", "restart_key", b"restart_key", "session_timeout_ms", b"session_timeout_ms", "target", b"target", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,7 @@ from quorumlog.node.groups.state import GroupsState, Result, unknown_member
 from quorumlog.node.groups.targets import TargetSchedule, make_target, needs_target, unheard_of
 from quorumlog.node.groups.topics import TopicDirectory, resolve
 from quorumlog.node.groups.unary import Propose, UnaryCalls, not_coordinator
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -320,14 +321,18 @@ class GroupCoordinator(UnaryCalls):
             self._release(session, release)
         if session.state in _ENDED:
             return
-        if (member.topics, member.client_id, member.session_timeout_ms) == (
+        if (member.topics, member.client_id, member.session_timeout_ms, member.restart_key) == (
             tuple(sorted(set(join.topics))),
             join.client_id,
             session_timeout_ms(join, self._settings),
+            self._restart_key(join),
         ):
             self._welcome(session, member)
         else:
             self._add_member(session, join)
+
+    def _restart_key(self, join: pb.GroupJoin) -> int:
+        return join.instance_id >> 32 if self._feature_level() >= FeatureLevel.RELEASE_0_3 else 0
 
     def _add_member(self, session: Session, join: pb.GroupJoin) -> None:
         others = self._subscriptions(join.group)
@@ -341,6 +346,7 @@ class GroupCoordinator(UnaryCalls):
             client_id=join.client_id,
             topics=sorted(set(join.topics)),
             session_timeout_ms=session_timeout_ms(join, self._settings),
+            restart_key=self._restart_key(join),
         )
         adding = self._adding.setdefault(join.group, {})
         adding[session.member_id] = len(command.topics)
@@ -371,7 +377,9 @@ class GroupCoordinator(UnaryCalls):
         if present is not None:
             self._end(present, _taken_over(present))
         self._liveness.attach(session)
-        self._liveness.check_predecessors(session, self.state.groups[session.group].members, self._now)
+        for other in self.state.groups[session.group].members.values() if member.restart_key else ():
+            if other is not member and other.restart_key == member.restart_key:
+                self._liveness.probe(session.group, other.member_id, self._now)
         session.state = SessionState.JOINED
         joined = pb.GroupJoined(
             member_id=member.member_id, member_epoch=member.member_epoch, session_timeout_ms=member.session_timeout_ms

@@ -31,6 +31,8 @@ class Member:
     owned: dict[TopicPartition, int] = field(default_factory=dict)
     target: tuple[TopicPartition, ...] = ()
     kafka: internal_pb2.KafkaMember | None = None
+    restart_key: int = 0
+    """Stays the same across the restarts of its program; 0: none."""
 
     @property
     def classic_protocols(self) -> Sequence[str]:
@@ -189,6 +191,7 @@ class Group:
                 owned={TopicPartition.of(owned.partition): owned.assigned_epoch for owned in stored.owned},
                 target=tuple(TopicPartition.of(partition) for partition in stored.target),
                 kafka=stored.kafka if stored.HasField("kafka") else None,
+                restart_key=stored.restart_key,
             )
             group.members[member.member_id] = member
             group.owners.update(dict.fromkeys(member.owned, member.member_id))
@@ -242,4 +245,5 @@ def _stored_member(member: Member) -> internal_pb2.MemberState:
         ],
         target=[partition.stored() for partition in member.target],
         kafka=member.kafka,
+        restart_key=member.restart_key,
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
@@ -68,8 +68,6 @@ class _Life:
     session: Session | None = None
     nonces: list[int] = field(default_factory=list)
     removing: bool = False
-    restart_key: int = 0
-    """The upper half of its `GroupJoin.instance_id`."""
 
 
 class Liveness:
@@ -101,16 +99,11 @@ class Liveness:
         life.session = session
         life.nonces.clear()
 
-    def check_predecessors(self, session: Session, member_ids: Iterable[str], now: float) -> None:
-        """Ping the members that this one may have replaced, and cut their time short. One that answers stays."""
-        own = self._lives[session.group, session.member_id]
-        if session.join is None or (key := session.join.instance_id >> 32) in (0, own.restart_key):
-            return
-        for member_id in member_ids:
-            if (life := self._lives.get((session.group, member_id))) is not None and life.restart_key == key:
-                life.heard_at = min(life.heard_at, now + PREDECESSOR_SECONDS - life.timeout_seconds)
-                life.next_ping_at = now
-        own.restart_key = key
+    def probe(self, group: str, member_id: str, now: float) -> None:
+        """Ping a member that may have been replaced, and cut its time short. If it answers, it stays."""
+        if (life := self._lives.get((group, member_id))) is not None:
+            life.heard_at = min(life.heard_at, now + PREDECESSOR_SECONDS - life.timeout_seconds)
+            life.next_ping_at = now
 
     def detach(self, session: Session) -> None:
         """The session is gone; the member's time runs on."""

@@ -185,7 +185,13 @@ class GroupsState:
         if member is None:
             group.group_epoch += 1
             group.members[add.member_id] = Member(
-                add.member_id, add.client_id, topics, add.session_timeout_ms, group.group_epoch, kafka=kafka
+                add.member_id,
+                add.client_id,
+                topics,
+                add.session_timeout_ms,
+                group.group_epoch,
+                kafka=kafka,
+                restart_key=add.restart_key,
             )
             return GroupChange(command.group)
         if member.topics != topics or (member.kafka is not None and member.kafka.assignor != add.kafka.assignor):
@@ -194,6 +200,7 @@ class GroupsState:
         member.client_id = add.client_id
         member.session_timeout_ms = add.session_timeout_ms
         member.kafka = kafka
+        member.restart_key = add.restart_key
         return GroupChange(command.group, changed=tuple(group.give_free()), removed=replaced)
 
     def _ensure_empty_share_group(self, command: internal_pb2.GroupCommand) -> Result:

@@ -1,5 +1,7 @@
 """The coordinator: joins, pings, hand-overs, coordinator loss, and what it refuses."""
 
+import random
+
 import pytest
 
 from quorumlog.node.groups.settings import GroupSettings
@@ -322,6 +324,44 @@ def test_a_restarted_instance_replaces_only_its_silent_predecessor(world, stream
     world.pass_time(3.5 + ROUND)
     assert set(world.state.groups["billing"].members) == {one.member_id for one in (sibling, stranger, restarted)}
     assert restarted.working
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_predecessor_is_replaced_whenever_the_coordinator_changes(world, seed):
+    rng, running = random.Random(seed), {}
+
+    def maybe_elect():
+        world.pass_time(rng.uniform(0, 1))
+        if rng.random() < 0.5:
+            world.elect(from_snapshot=rng.random() < 0.5)
+            for member, instance_id in running.items():
+                member.join(instance_id=instance_id)
+
+    def start(number):
+        member = FakeMember(world)
+        # A consumer that opens before its producer sends its key in a second join.
+        for key in rng.choice([(5,), (100 + number, 5)]):
+            if member in running:
+                member.break_stream()
+            running[member] = key << 32 | number
+            member.join(instance_id=running[member])
+            maybe_elect()
+        return member
+
+    sibling, crashed = start(1), start(2)
+    del running[crashed]
+    crashed.break_stream()
+    maybe_elect()
+    restarted = start(3)
+    world.pass_time(3.5 + ROUND)
+    assert set(world.state.groups["billing"].members) == {sibling.member_id, restarted.member_id}
+    assert len(restarted.working) == len(sibling.working) == 3
+
+
+def test_a_restart_key_is_not_stored_while_old_nodes_may_read_the_log(world):
+    world.feature_level = 8
+    FakeMember(world).join(instance_id=5 << 32)
+    assert [member.restart_key for member in world.state.groups["billing"].members.values()] == [0]
 
 
 def test_a_first_join_that_comes_late_changes_nothing(world: World) -> None:
