@@ -15,6 +15,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.request_memory import UNLIMITED
 from quorumlog.node.broker.queues.admin import QueueChange
 from quorumlog.node.broker.queues.service import QueuesHandler
+from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues import calls
 from quorumlog.node.queues.dispatcher import Dispatcher
@@ -204,22 +205,22 @@ class QueuesApi:
             return []
         named = dead != name + DEAD_SUFFIX
         steps = access.queue_steps(context, "consume", name) if named else []
+        writes = access.queue_steps(context, "produce" if dead in queues else "create_queue", dead)
         if isinstance(request, pb.CreateQueueRequest):
             attached, chosen = bool(request.topic), named
         else:
             attached, chosen = name in queues and not queues[name].owns_topic, True
-            if (
-                attached
-                and not named
-                and (queues[name].policy.follows_retention or access.allows(context, "consume", dead))
-            ):
-                steps = access.queue_steps(context, "consume", name)[-1:]  # the topic, or the letters would wait
+            if attached and not named:
+                if queues[name].policy.follows_retention or dead_letter_refusal(broker.catalogue, queues[name]):
+                    steps = access.queue_steps(context, "consume", name)[-1:]  # the topic, or the letters would wait
+                elif not access.allows(context, "consume", queues[name].topic):
+                    return writes  # release 0.2 permits this; as its maker, the caller would look like a former reader
         into_topic = dead in queues and not queues[dead].owns_topic
         if (named or attached or into_topic) and (maker := access.maker(context)):
             request.maker, request.maker_only_creates = maker, not access.allows(context, "produce", dead)
         elif attached and chosen:
             request.by_administrator = bool(access.maker(context, even_administrator=True))
-        return steps + access.queue_steps(context, "produce" if dead in queues else "create_queue", dead)
+        return steps + writes
 
     def list_queues(
         self, context: RequestContext, request: pb.ListQueuesRequest, reply: Reply[pb.ListQueuesResponse]

@@ -6,7 +6,6 @@ from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD, Acl, AmqpResource, acl_command, amqp_resource
@@ -75,9 +74,9 @@ def route_is_permitted(catalogue: CatalogueState, maker: str, needs: Sequence[Ne
 
 def dead_letter_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
     """Why a queue's dead letters must wait. A former reader of its topic must not go on getting records that way."""
-    if not catalogue.security.enabled or queue.by_administrator or (queue.owns_topic and not queue.maker):
+    if not catalogue.security.enabled or queue.by_administrator:
         return None
-    if catalogue.feature_level < FeatureLevel.RELEASE_0_3:  # nobody could take the route over yet
+    if not (queue.maker or queue.policy.follows_retention):  # such as every queue of release 0.2
         return None
     error = (_makers_refusal(catalogue, queue) if queue.maker else None) or _former_readers_refusal(catalogue, queue)
     if error is not None:

@@ -37,7 +37,7 @@ def test_no_route_brings_a_former_reader_new_records(site, client):  # noqa: F81
     shop.create(f"{own}.left", **attached)
     team(site, f"{own}.left", f"read topic {topic}")
     admin.acls.add(acl_of(user, f"!all topic {own}.left"))
-    admin.queues.create(f"{own}.unrecorded", **attached)  # stored as release 0.2 does
+    admin.queues.create(f"{own}.unrecorded", follow_retention=True, **attached)
     group_queue(site, user, own, topic, ttl_ms=1, dead_letters=f"{own}.group")
     routes = {one.name: one.dead_letters for one in admin.queues.list() if one.topic == topic}
     assert len(routes) == 7
@@ -83,11 +83,33 @@ def test_letters_of_a_queue_in_use_reach_a_team_that_reads_only_them(site, clien
     assert on_call.queues.peek(f"{own}.dead")
 
 
-def test_a_route_that_an_administrator_chooses_is_permitted(site):
+@pytest.mark.parametrize("operator", [None, "write", "all"])
+def test_a_route_of_release_0_2_serves_a_team_that_never_read_the_topic(site, client, operator):  # noqa: F811
+    topic, own, admin = site.topic(), fresh(), site.native
+    on_call = client(team(site, own)).queues
+    admin.queues.create(own, topic=topic, ttl="1ms")  # without a maker, as 0.2 stores every queue
+    if operator:
+        user = site.user(f"alter-configs topic {own}", f"alter-configs topic {topic}", f"{operator} topic {own}.dead")
+        client(user).queues.alter(own, dead_letters=True)
+    send(admin, topic)
+    until(lambda: admin.queues.describe(own).problems or on_call.peek(f"{own}.dead"))
+    assert on_call.peek(f"{own}.dead")
+
+
+def test_only_a_reader_can_give_a_following_queue_a_route(site, client):  # noqa: F811
+    topic, own = site.topic(), fresh()
+    site.native.queues.create(own, topic=topic, follow_retention=True, dead_letters=None)
+    with pytest.raises(NotAuthorized, match="no read permission"):
+        client(team(site, own, f"alter-configs topic {topic}")).queues.alter(own, dead_letters=True)
+
+
+@pytest.mark.parametrize("follows", [False, True])
+def test_a_route_that_an_administrator_chooses_is_permitted(site, follows):
     topic, own, admin = site.topic(), fresh(), site.native
     user = team(site, own, grant := f"all topic {topic}")
-    site.rpc("CreateQueue", user, name=own, topic=topic, policy={"ttl_ms": 1}, by_administrator=True)
-    admin.queues.create(f"{own}.other", topic=topic, ttl="1ms", dead_letters=f"{own}.named")
+    policy = {"ttl_ms": 1, "follows_retention": follows}
+    site.rpc("CreateQueue", user, name=own, topic=topic, policy=policy, by_administrator=True)
+    admin.queues.create(f"{own}.other", topic=topic, ttl="1ms", dead_letters=f"{own}.named", follow_retention=follows)
     admin.acls.remove(acl_of(user, grant))
     problem = refusal_of_next_letter(site, own)
     admin.queues.alter(own, dead_letters=problem.partition("--dead-letters ")[2])
