@@ -213,6 +213,17 @@ def test_partitions_share_the_limit_of_a_fetch_and_take_turns():
     assert elsewhere == {number: Code.NOT_LEADER_OR_FOLLOWER for number in range(6) if number not in led}
 
 
+def test_members_that_fetch_only_once_reach_every_partition():
+    world, _, a, _ = started(100, partitions=6)
+    served = set()
+    for _ in range(40):
+        member = ShareClient(world, a.node)
+        member.start_fetch(max_records=1)
+        served |= {row["partition_index"] for row in member.rows() if row["acquired_records"]}
+    assert len(served) > 1
+    assert served == {number for number in range(6) if leader(world, number) is a.node}
+
+
 def dispatcher_of(client):
     [queue] = shares.all_queues(client.broker.catalogue, GROUP)
     return client.broker.parts.queues.running(client.topic.partitions[0].group_id, queue.queue_id)

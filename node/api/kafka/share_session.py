@@ -93,8 +93,9 @@ class ShareSession:
 
     def update(self, added: Iterable[TopicPartition], removed: Iterable[TopicPartition]) -> None:
         """Change what it fetches. Records of a removed partition stay locked, and can still be settled."""
-        before = len(self.partitions)
-        self.partitions.update(dict.fromkeys(added))
+        before, new = len(self.partitions), [key for key in added if key not in self.partitions]
+        self._broker.context.rng.shuffle(new)  # or short-lived members would all read the same partition
+        self.partitions.update(dict.fromkeys(new))
         for key in removed:
             self.partitions.pop(key, None)
             self._parked.discard(key)
