@@ -2,12 +2,14 @@
 
 import asyncio
 import hmac
+import shutil
 from types import SimpleNamespace
 
+import grpc
 import pytest
 
 from quorumlog.cli.main import main
-from quorumlog.cli.rocketmq import sessions
+from quorumlog.cli.rocketmq import run, sessions
 from quorumlog.cli.rocketmq.background import Background
 from quorumlog.cli.rocketmq.filters import Demand
 from quorumlog.cli.rocketmq.handles import Receipt
@@ -48,6 +50,17 @@ def test_an_unknown_outcome_is_never_a_refusal():
 def test_a_bad_or_open_address_is_refused(address, fix, capsys, tmp_path):
     assert main(["bridge", "rocketmq", "--listen", address, "--users", str(tmp_path / "missing")]) == 2
     assert fix in capsys.readouterr().err
+
+
+def test_grpc_gets_a_certificate_again_only_after_it_was_replaced(tmp_path, monkeypatch):
+    pki = tmp_path / "pki"
+    assert main(["cert", str(pki), "--node", "1=127.0.0.1", "--node", "2=127.0.0.1"]) == 0
+    monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda _, fetch: fetch)
+    before_handshake = run._credentials(pki / "node-1")
+    assert before_handshake() is None
+    shutil.copytree(pki / "node-2", pki / "node-1", dirs_exist_ok=True)
+    assert isinstance(before_handshake(), grpc.ServerCertificateConfiguration)
+    assert before_handshake() is None
 
 
 def test_leases_are_renewed_only_while_they_hold_and_their_client_is_heard():

@@ -113,7 +113,12 @@ def _credentials(folder: Path) -> grpc.ServerCredentials:
         raise UsageError(f"{folder} has no tls.crt and tls.key", "put the bridge's certificate and key there")
 
     def current() -> grpc.ServerCertificateConfiguration:
-        tls.look_again()
         return grpc.ssl_server_certificate_configuration([(tls.files.key, tls.files.certificate)])
 
-    return grpc.dynamic_ssl_server_credentials(current(), current)
+    def renewed() -> grpc.ServerCertificateConfiguration | None:
+        """None if unchanged. gRPC frees a replaced configuration, and crashes if another handshake is just starting."""
+        served = tls.files
+        tls.look_again()
+        return None if tls.files is served else current()
+
+    return grpc.dynamic_ssl_server_credentials(current(), renewed)  # type: ignore[arg-type]  # the stubs lack None
