@@ -104,13 +104,13 @@ class Dispatcher:
         self._usage = usage or NodeUsage()
         self.table = MessageTable(self.backlogs, state, log, self._usage.drops)
         self.leases = Leases(queue.policy, self.table, log, clock, rng)
-        self.workers = Workers(state.workers, self.table, self.leases, clock, self.wake)
+        self._watch = watch or QueueWatch(clock, timers)
+        self.workers = Workers(state.workers, self.table, self.leases, self._watch, clock, self.wake)
         self.ready = False
         self.calls: dict[Callable[[pb.Error], None], Callable[[], None] | None] = {}
         """Unanswered calls: how to fail each, and its next step if it waits for records."""
         self.mover = DeadLetterMover(self.table, log, clock, self.wake)
         self._state = state
-        self._watch = watch or QueueWatch(clock, timers)
         self._partition = partition
         self._reported_open = self._reported_available = 0
         self.clock = clock

@@ -32,6 +32,11 @@ class QueueWatch:
         """Whether a call began lately."""
         return self._clock.now() - self._watched_at < WATCHED_SECONDS
 
+    @property
+    def has_waiting_call(self) -> bool:
+        """Whether a caller is idle, because no partition has messages."""
+        return bool(self._waiting)
+
     def report(self, partition: int, available: int) -> None:
         """Set how many messages a partition could deliver."""
         if not available:

@@ -16,6 +16,7 @@ from quorumlog.node.queues.limits import is_bounded
 from quorumlog.node.queues.memory import SMALL_BYTES, DeliveryMemory
 from quorumlog.node.queues.message import Message, Status
 from quorumlog.node.queues.table import MessageTable
+from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -128,7 +129,13 @@ class Workers:
     """Handles what workers say. The dispatcher decides what they get."""
 
     def __init__(
-        self, known: set[int], table: MessageTable, leases: Leases, clock: Clock, wake: Callable[[float], None]
+        self,
+        known: set[int],
+        table: MessageTable,
+        leases: Leases,
+        watch: QueueWatch,
+        clock: Clock,
+        wake: Callable[[float], None],
     ) -> None:
         self.streams: dict[int, Worker] = {}
         self.awaited = set(known)
@@ -153,6 +160,7 @@ class Workers:
         self._poll_deadlines = Timers()
         self._table = table
         self._leases = leases
+        self._watch = watch
         self._clock = clock
         self._wake = wake
         self._expiry_at = inf
@@ -232,7 +240,8 @@ class Workers:
         """How many unstarted jobs it should give back for idle workers. Not so many that the queue drops some."""
         if not worker.holder.cooperative:
             return None
-        if len(self.waiting) == (worker in self.waiting) and self._clock.now() >= self._polling_until:
+        has_idle_caller = self._watch.has_waiting_call or self._clock.now() < self._polling_until
+        if len(self.waiting) == (worker in self.waiting) and not has_idle_caller:
             return 0
         policy = self._leases.policy
         if not (policy.drop_head and is_bounded(policy)):

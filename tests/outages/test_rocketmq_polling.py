@@ -165,3 +165,14 @@ def test_large_messages_make_small_batches(served, monkeypatch):
 
     monkeypatch.setattr(polling, "BATCH_BYTES", 2500)
     play(act)
+
+
+def test_a_busy_native_worker_gives_up_the_jobs_that_it_has_not_started():
+    async def act(scene):
+        async with group_in(scene) as group, scene.client.worker(group.queue.name, prefetch=10) as worker:
+            await group.send([0] * 5)
+            running = await worker.get()
+            assert await group.take(4) == [0] * 4
+            await running.ack()
+
+    play(act)
