@@ -275,7 +275,8 @@ def test_consumers_with_different_tags_on_two_bridges(bridge, client, monkeypatc
 
 
 def test_a_group_that_polls_counts_as_a_worker(bridge, client):
-    client.poll()
+    client.send()
+    client.take()  # an empty poll may end before the node has heard of it
     assert bridge.site.native.queues.describe(client.queue).workers == 1
 
 
