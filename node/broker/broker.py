@@ -337,6 +337,7 @@ class Broker(ReplicaHooks):
     def _on_created(self, replicas: Iterable[Replica]) -> None:
         preferred: list[Replica] = []
         for replica in replicas:
+            self.parts.claims.on_created(replica.group_id)
             group = self.catalogue.group(replica.group_id)
             if group is not None and group.replicas[0] == self.node_id:
                 # The preferred leader of a new group waits for no timeout. One placed later may not campaign.

@@ -388,3 +388,18 @@ def test_a_new_topic_is_led_by_its_preferred_leaders_before_any_timeout(
     assert [leaders(world, one.partition) for one in partitions] == [
         [world.nodes[one.replicas[0]]] for one in partitions
     ]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_nodes_that_have_just_started_leave_a_new_partition_to_its_preferred_leader(monkeypatch, seed):
+    world = founded(seed, pace=Pace())
+    first = decider(world.nodes.values())
+    slow, send = others(world, first)[0], first.broker.outbox._send
+
+    def one_node_hears_late(peer, lane, packet):
+        world.after(0.6 if lane is Lane.BULK and peer == slow.node_id else 0.0, lambda: send(peer, lane, packet))
+
+    monkeypatch.setattr(first.broker.outbox, "_send", one_node_hears_late)
+    create_topic(world, "t", 9)
+    for one in first.broker.catalogue.topics["t"].partitions:
+        assert leader(world, one.partition).node_id == one.replicas[0]

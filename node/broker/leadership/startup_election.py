@@ -24,9 +24,14 @@ class StartupElection:
         self._ticker = context.ticker
         self._left = CLAIMS
         self._next_at = 0.0
-        self._led: set[int] = set()
-        """Groups that have had a leader since the start. One that has none again may be changing hands, and pre-vote
-        does not guard a successor that is not elected yet."""
+        self._skipped: set[int] = set()
+        """Groups that are new, or have had a leader since the start. One that has none again may be changing hands, and
+        pre-vote does not guard a successor that is not elected yet."""
+
+    def on_created(self, group_id: int) -> None:
+        """Leave a new group to its preferred leader. Any other would have to hand it over seconds later."""
+        if self._left:
+            self._skipped.add(group_id)
 
     def tick(self, now: float, others: Sequence[int]) -> None:
         """Campaign, once a majority of the nodes is there: the streams to them may be coming up still, so one campaign
@@ -37,14 +42,14 @@ class StartupElection:
         alive = 1 + sum(self._liveness.is_alive(node_id) for node_id in others)
         if 2 * alive <= len(others) + 1:
             return
-        self._led.update(group_id for group_id, replica in self._multi.replicas.items() if replica.raft.leader_id)
+        self._skipped.update(group_id for group_id, replica in self._multi.replicas.items() if replica.raft.leader_id)
         if now < self._next_at:
             return
         turn = CLAIMS - self._left
         self._left -= 1
         self._next_at = now + CLAIM_SECONDS * self._ticker.stretch()
         for replica in self._multi.replicas.values():
-            waits = replica.raft.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and replica.group_id not in self._led
+            waits = replica.raft.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and replica.group_id not in self._skipped
             if replica.stopped is None and waits and self._is_my_turn(replica, turn):
                 replica.raft.campaign()
                 self._multi.touch(replica)
