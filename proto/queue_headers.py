@@ -13,6 +13,8 @@ PRIORITY_MAX: Final = 255
 TTL: Final = "ql-ttl-ms"
 """Milliseconds from the append until the message expires."""
 TAG: Final = "ql-tag"
+TAGS_MAX: Final = 64
+"""In a queue's filter."""
 
 SCHEDULE: Final = "ql-schedule"
 """The name of the schedule that has sent the record."""

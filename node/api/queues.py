@@ -309,7 +309,7 @@ class QueuesApi:
                 reply(response)
 
             guard = StreamGuard(self._api.access, check, lambda error: answer(pb.WatchQueueResponse(error=error)))
-            watch.wait(min(request.max_wait_ms, calls.WAIT_MS_MAX) / 1000, answer)
+            watch.wait(min(request.max_wait_ms, calls.WAIT_MS_MAX) / 1000, request.wanted_tags_ms, answer)
             return cancel
 
     def settle(self, context: RequestContext, request: pb.SettleRequest, reply: Reply[pb.WorkResponse]) -> None:

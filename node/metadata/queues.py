@@ -18,12 +18,11 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeQueues, CreateTopic
 from quorumlog.proto.names import DEAD_SUFFIX, NAME_CHARACTERS_MAX, NameInvalid, check_queue_name, group_queue_name
-from quorumlog.proto.queue_headers import PRIORITY_MAX
+from quorumlog.proto.queue_headers import PRIORITY_MAX, TAGS_MAX
 from quorumlog.proto.quotas import PARTITIONS, QUEUES
 
 LEASE_MS_MIN: Final = 100
 DURATION_MS_MAX: Final = 366 * 24 * 3600 * 1000
-TAGS_MAX: Final = 64
 QUEUES_PER_TOPIC_MAX: Final = 64
 QUEUES_PER_READER_MAX: Final = 16
 """On one topic, for a user who may not alter it."""

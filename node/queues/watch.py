@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
 from typing import Final
@@ -10,6 +10,7 @@ from typing import Final
 from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.queues.wanted_tags import WantedTags
 
 WATCHED_SECONDS: Final = 60.0
 """A caller counts as present for this long."""
@@ -26,6 +27,7 @@ class QueueWatch:
         self._available: dict[int, int] = {}
         self._waiting: dict[_Reply, Timer] = {}
         self._watched_at = -inf
+        self._wanted = WantedTags()
 
     @property
     def is_watched(self) -> bool:
@@ -45,9 +47,10 @@ class QueueWatch:
         self._available[partition] = available
         self.answer_all()
 
-    def wait(self, seconds: float, reply: _Reply) -> None:
+    def wait(self, seconds: float, wanted_tags_ms: Mapping[str, int], reply: _Reply) -> None:
         """Reply once a partition has messages, or after that time."""
         self._watched_at = self._clock.now()
+        self._wanted.add(wanted_tags_ms, self._watched_at)
         if self._available:
             self._answer(reply)
         else:
@@ -65,4 +68,5 @@ class QueueWatch:
 
     def _answer(self, reply: _Reply) -> None:
         self.cancel(reply)
-        reply(pb.WatchQueueResponse(available=self._available))
+        wanted_ms = self._wanted.remaining_ms(self._clock.now())
+        reply(pb.WatchQueueResponse(available=self._available, wanted_tags_ms=wanted_ms))

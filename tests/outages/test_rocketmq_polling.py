@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.chaos.outages.sites import CLIENTS
-from quorumlog.cli.rocketmq import polling
+from quorumlog.cli.rocketmq import filters, polling
 from quorumlog.cli.rocketmq.background import Background
 from quorumlog.cli.rocketmq.subscriptions import Subscriptions
 from quorumlog.errors import UnknownQueue
@@ -175,4 +175,39 @@ def test_a_busy_native_worker_gives_up_the_jobs_that_it_has_not_started():
             assert await group.take(4) == [0] * 4
             await running.ack()
 
+    play(act)
+
+
+@pytest.mark.parametrize("slow_tags", [["old"], []])
+def test_a_tag_stays_until_the_consumers_of_all_bridges_have_dropped_it(monkeypatch, slow_tags):
+    async def take(bridge, tags, count, seconds):
+        got = await bridge.receive(tags, count, 600_000, seconds, Deadline(seconds + 3))
+        return [row.value for row in got.values()]
+
+    async def act(scene):
+        client, background = scene.client, Background()
+        await client.topics.create("u", partitions=1)
+        one, other = [
+            await Subscriptions(client._cluster, background).get("g", "u", slow_tags, Deadline(SOON_SECONDS))
+            for _ in range(2)
+        ]
+        sent, got = [b"%d" % number for number in range(12)], []
+        async with client.producer() as producer:
+            for value in sent:
+                await producer.send("u", value, tag="old")
+            await producer.flush()
+            new = background.start(take(one, ["new"], 4, 60))
+            for _ in range(2 * len(sent)):
+                if len(got) < len(sent):
+                    got += await take(other, slow_tags, 1, 1)
+                    await asyncio.sleep(0.5)
+            assert sorted(got) == sorted(sent)
+
+            for tag in "old", "old", "new":
+                await producer.send("u", tag.encode(), tag=tag, key=b"same")
+        assert await new == [b"new"]
+        assert list((await client.queues.describe(one.poller.remote.queue.name)).tags) == ["new"]
+        await background.close()
+
+    monkeypatch.setattr(filters, "GRACE_SECONDS", 2)
     play(act)

@@ -18,7 +18,6 @@ import pytest
 from quorumlog import aio
 from quorumlog.aio.cluster import Deadline
 from quorumlog.cli.main import main
-from quorumlog.cli.rocketmq import filters
 from quorumlog.cli.rocketmq.background import Background
 from quorumlog.cli.rocketmq.fields import from_ms
 from quorumlog.cli.rocketmq.messages import to_record
@@ -248,7 +247,7 @@ def test_a_group_changes_its_tags_and_starts_again_after_a_deletion(bridge, clie
     assert client.take(filter={"text": "b"})[0].envelope.tag == "b"
 
 
-def test_consumers_with_different_tags_on_two_bridges(bridge, client, monkeypatch):
+def test_consumers_with_different_tags_on_two_bridges(bridge, client):
     async def take_elsewhere(tag):
         native = await aio.connect(bridge.site.bootstrap, user="admin", password=PASSWORD)
         subscriptions, deadline = Subscriptions(native._cluster, background := Background()), Deadline(WAIT)
@@ -267,11 +266,6 @@ def test_consumers_with_different_tags_on_two_bridges(bridge, client, monkeypatc
         client.send(tag.encode(), tag=tag)
     assert asyncio.run(take_elsewhere("new")) == [b"new"]
     assert [(one.body, one.envelope.attempt) for one in client.take(filter={"text": "old"})] == [(b"old", 1)]
-    monkeypatch.setattr(filters, "GRACE_SECONDS", 0)
-    for tag in "old", "old", "new":
-        client.send(tag.encode(), tag=tag, group="same")
-    assert asyncio.run(take_elsewhere("new")) == [b"new"]
-    assert list(bridge.site.native.queues.describe(client.queue).tags) == ["new"]
 
 
 def test_a_group_that_polls_counts_as_a_worker(bridge, client):

@@ -76,7 +76,7 @@ def test_leases_are_renewed_only_while_they_hold_and_their_client_is_heard():
         return list(renewed)
 
     session, renewed, end = sessions.Session(0), [], sessions.HOLD_SECONDS_MAX
-    held = sessions.Held(Poller(SimpleNamespace(settle=settle), Background()), "", 0)
+    held = sessions.Held(Poller(SimpleNamespace(settle=settle), Demand(), Background()), "", 0)
     session.held = {Receipt(1, 0, offset, 1, 1, 1, 0): held for offset in (0, 1)}
     times = (1, 0), (10, 0), (20, 0), (40, 0), (41, 41), (end, end)
     assert [asyncio.run(tick(*one)) for one in times] == [[], [0, 1], [0], [], [0], []]
@@ -92,4 +92,13 @@ def test_a_tag_stays_while_it_is_asked_for_or_another_bridge_may_take_it(old):
     demand.on_receive(old, 0, 20)
     assert [is_unwanted(0, now) for now in (0, 49, 50)] == [False, False, True]
     assert [is_unwanted(1, now) for now in (100, 129, 130)] == [False, False, True]
-    assert demand.tags() == ["a"]
+    assert demand.tags(130) == ["a"]
+
+
+@pytest.mark.parametrize("tags", [[str(number) for number in range(1000)], ["x" * 250]])
+def test_tags_that_fit_no_filter_keep_all_messages_for_a_bounded_time(tags):
+    demand = Demand()
+    demand.anywhere.add(dict.fromkeys(["a", *tags], 2**32 - 1), 0)
+    assert sum(map(len, demand.anywhere.remaining_ms(0))) < 200
+    demand.on_receive(["a"], 3599, 0)
+    assert (demand.tags(3599), demand.tags(3600)) == ([], ["a"])

@@ -62,15 +62,17 @@ class RemoteQueue:
         request = pb.ReceiveRequest(source=self.source(partition), max_messages=count)
         return (await self._ask(partition, lambda to, t: to.queues.Receive(request, timeout=t), deadline)).deliveries
 
-    async def watch(self, address: str, seconds: float) -> Mapping[int, int]:
-        """Wait until a node has messages to deliver. Returns their number by partition, or nothing after that time."""
+    async def watch(self, address: str, seconds: float, wanted_tags_ms: Mapping[str, int]) -> pb.WatchQueueResponse:
+        """Wait until a node has messages to deliver, or that time has passed."""
         request = pb.WatchQueueRequest(
-            queue=self.queue.name, queue_id=self.queue.queue_id, max_wait_ms=round(seconds * 1000)
+            queue=self.queue.name,
+            queue_id=self.queue.queue_id,
+            max_wait_ms=round(seconds * 1000),
+            wanted_tags_ms=wanted_tags_ms,
         )
-        response = await self.cluster.ask(
+        return await self.cluster.ask(
             address, lambda to, t: to.queues.WatchQueue(request, timeout=t), seconds + ATTEMPT_SECONDS, awaited=False
         )
-        return response.available
 
     async def receive_at(self, address: str, partition: int, count: int, lease_ms: int) -> pb.Deliveries:
         """Lease messages from the node where `watch` found them, without a retry."""

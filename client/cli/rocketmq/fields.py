@@ -6,10 +6,10 @@ from typing import Final
 from quorumlog.cli.rocketmq.status import Refused
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.names import DEAD_SUFFIX, NAME_CHARACTERS_MAX, NameInvalid, check_group_name, check_topic_name
+from quorumlog.proto.queue_headers import TAGS_MAX
 
 DEAD_PREFIX: Final = "%DLQ%"
 BATCH_MAX: Final = 1024
-TAGS_MAX: Final = 64
 YEAR_MS: Final = 365 * 24 * 3600 * 1000
 LEASE_MS_MIN: Final = 100
 _NOT_IN_TAGS: Final = re.compile(r"[|\x00-\x1f\x7f-\x9f]")

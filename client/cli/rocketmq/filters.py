@@ -1,16 +1,16 @@
 """Decides on a group's tags while its consumers disagree, as they do during a deployment.
 
-A tag is added as soon as one consumer asks for it. A bridge does not know the consumers of other bridges, so it removes
-tags only when a message that it gave back has found no taker for a while.
+A tag is added as soon as one consumer asks for it. It is removed only when one of its messages has found no taker for
+a while, and no consumer of any bridge has asked for it lately.
 """
 
 from collections import OrderedDict
 from collections.abc import Collection
 from typing import Final
 
-from quorumlog.cli.rocketmq.fields import TAGS_MAX
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.queue_headers import TAG
+from quorumlog.proto.queue_headers import TAG, TAGS_MAX
+from quorumlog.proto.queues.wanted_tags import ALL_TAGS, WantedTags
 
 GRACE_SECONDS: Final = 30.0
 RETURNED_MAX: Final = 8192
@@ -36,24 +36,26 @@ def union(*filters: Tags) -> list[str]:
 
 
 class Demand:
-    """What the consumers of one queue have asked this bridge for, and what it gave back."""
+    """What the consumers of one queue have asked for, and what this bridge gave back."""
 
     def __init__(self) -> None:
-        self._asked_until: dict[frozenset[str], float] = {}
+        self.here = WantedTags()
+        self.anywhere = WantedTags()
+        """As the nodes report it. Sending this back to them would prolong it with every call."""
         self._returned_at: OrderedDict[tuple[int, int], float] = OrderedDict()
 
     def on_receive(self, tags: Tags, now: float, wait_seconds: float) -> None:
         """A consumer begins to wait."""
-        self._asked_until = asked = {one: end for one, end in self._asked_until.items() if now < end}
-        asked[frozenset(tags)] = max(asked.get(frozenset(tags), now), now + wait_seconds + GRACE_SECONDS)
+        self.here.add(dict.fromkeys(tags or [ALL_TAGS], round((wait_seconds + GRACE_SECONDS) * 1000)), now)
 
-    def tags(self) -> list[str]:
+    def tags(self, now: float) -> list[str]:
         """Return all that were asked for lately."""
-        return union(*self._asked_until)
+        tags = self.here.remaining_ms(now) | self.anywhere.remaining_ms(now)
+        return [] if ALL_TAGS in tags else union(tags)
 
     def on_return(self, partition: int, row: pb.Record, now: float) -> bool:
         """A message reached the wrong consumer. Returns whether the group no longer wants it."""
         since = self._returned_at.setdefault((partition, row.offset), now)
         if len(self._returned_at) > RETURNED_MAX:
             self._returned_at.popitem(last=False)
-        return now - since >= GRACE_SECONDS and not matches(self.tags(), row)
+        return now - since >= GRACE_SECONDS and not matches(self.tags(now), row)

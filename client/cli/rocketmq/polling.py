@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Deadline
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.cli.rocketmq.background import Background
+from quorumlog.cli.rocketmq.filters import Demand
 from quorumlog.cli.rocketmq.handles import Receipt, by_partition, receipts_of
 from quorumlog.cli.rocketmq.watching import Place, Watcher
 from quorumlog.errors import QuorumlogError
@@ -34,10 +35,10 @@ _Call: TypeAlias = asyncio.Task[Leased]
 class Poller:
     """Receives from one queue. Replace `remote` when its settings change."""
 
-    def __init__(self, remote: RemoteQueue, background: Background) -> None:
+    def __init__(self, remote: RemoteQueue, demand: Demand, background: Background) -> None:
         self.remote = remote
         self._background = background
-        self._watcher = Watcher(remote, background)
+        self._watcher = Watcher(remote, demand, background)
         self._open_calls = 0
         self._slowest_seconds = 0.0
         self._answer_bytes = BATCH_BYTES

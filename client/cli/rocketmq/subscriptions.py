@@ -43,10 +43,10 @@ class Subscription:
     """One group on one topic. The queue has the tags of all its consumers, and each gets only its own."""
 
     def __init__(self, remote: RemoteQueue, background: Background) -> None:
-        self.poller = Poller(remote, background)
+        self._demand = Demand()
+        self.poller = Poller(remote, self._demand, background)
         self.refreshed_at = monotonic()
         self._background = background
-        self._demand = Demand()
         self._altered_at = -inf
         self._altering = asyncio.Lock()
 
@@ -86,8 +86,8 @@ class Subscription:
                 async with self._altering:
                     await self._refresh()  # another bridge may have added the tag
                     if any(matches(self._tags, row) for row in unwanted):
-                        await self._alter(self._demand.tags(), Deadline(ATTEMPT_SECONDS))
-                wanted = union(self._tags, self._demand.tags())
+                        await self._alter(self._demand.tags(monotonic()), Deadline(ATTEMPT_SECONDS))
+                wanted = union(self._tags, self._demand.tags(monotonic()))
                 skipped = [one for one, row in messages.items() if one.attempt == 1 and not matches(wanted, row)]
                 for partition, receipts in by_partition(skipped).items():
                     acks = [pb.Settlement(lease=one.lease, strict=True) for one in receipts]

@@ -1,7 +1,7 @@
 """Finds the partitions of a queue that have messages, with at most one call open to each node.
 
 All nodes are asked, so a new leader or an added partition needs no metadata. Their answers are only hints: a wrong one
-costs an empty Receive call, and a dropped one is given again.
+costs an empty Receive call, and a dropped one is given again. The calls also tell bridges of each other's tags.
 """
 
 import asyncio
@@ -13,7 +13,9 @@ from typing import Final, NamedTuple
 
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.cli.rocketmq.background import Background
+from quorumlog.cli.rocketmq.filters import Demand
 from quorumlog.errors import QuorumlogError
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.clock import monotonic
 
 WATCH_SECONDS: Final = 10.0
@@ -43,8 +45,9 @@ class _Node:
 class Watcher:
     """Hands the partitions with messages to polls, in turn. It starts no call unless a poll is waiting."""
 
-    def __init__(self, remote: RemoteQueue, background: Background) -> None:
+    def __init__(self, remote: RemoteQueue, demand: Demand, background: Background) -> None:
         self._remote = remote
+        self._demand = demand
         self._background = background
         self._nodes: defaultdict[str, _Node] = defaultdict(_Node)
         self._turns: OrderedDict[Place, None] = OrderedDict()
@@ -118,13 +121,15 @@ class Watcher:
         await asyncio.sleep(node.answered_at + node.pause_seconds - monotonic())
         # Old hints and an old failure must go at once, even if the node has nothing.
         seconds = 0 if node.available or node.failure else WATCH_SECONDS
+        wanted_ms = self._demand.here.remaining_ms(monotonic())
         try:
-            available, node.failure = await self._remote.watch(address, seconds), None
+            answer, node.failure = await self._remote.watch(address, seconds, wanted_ms), None
         except QuorumlogError as error:
-            available, node.failure = {}, error
-        longest = RETRY_SECONDS if node.failure else STALE_SECONDS if available else 0
+            answer, node.failure = pb.WatchQueueResponse(), error
+        self._demand.anywhere.add(answer.wanted_tags_ms, monotonic())
+        longest = RETRY_SECONDS if node.failure else STALE_SECONDS if answer.available else 0
         node.answered_at, node.pause_seconds = monotonic(), min(2 * node.pause_seconds + PAUSE_SECONDS_MIN, longest)
-        self._replace(address, available)
+        self._replace(address, answer.available)
 
     def _replace(self, address: str, available: Mapping[int, int]) -> None:
         """Known partitions keep their turn. New ones are shuffled, so that bridges do not all ask the same one."""
