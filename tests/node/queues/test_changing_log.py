@@ -64,7 +64,7 @@ class Attached(Queue):
 
     def available(self):
         replies = []
-        self.watch.wait(0, replies.append)
+        self.watch.wait(0, {}, replies.append)
         self.run()
         return replies[0].available[0]
 
