@@ -17,6 +17,7 @@ from typing import ClassVar, TypeVar
 
 import grpc
 
+from quorumlog import TopicPartition, connect
 from quorumlog.node.dev import PEER_PORT_DISTANCE
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub, GroupsStub, LogStub
@@ -344,8 +345,38 @@ class LocalCluster:
 
         topic_id = eventually(f"topic {name} is created", create)
         for partition in range(partitions):
-            self.leader(name, partition)
+            self.elect_preferred_leader(name, partition)
         return topic_id
+
+    def move_leader(self, topic: str, node: NodeProcess) -> None:
+        """Make a replica the preferred leader of partition 0: the balancer may undo a plain transfer at any moment."""
+        replicas = sorted(node.replica(topic, 0).wanted, key=lambda node_id: node_id != node.node_id)
+        with connect(self.bootstrap) as client:
+            client.cluster.reassign({TopicPartition(topic, 0): replicas})
+        eventually(
+            f"all replicas prefer node {node.node_id}",
+            lambda: all(self.node(one).replica(topic, 0).wanted == replicas for one in replicas),
+        )
+        self.elect_preferred_leader(topic)
+
+    def elect_preferred_leader(self, topic: str, partition: int = 0) -> None:
+        """Give an idle partition to its preferred leader, if that runs. Wait until it is ready and known."""
+
+        def done() -> bool:
+            leader = self.leader(topic, partition)
+            if (led := leader.replica(topic, partition)) is None:
+                return False
+            running = {node.node_id: node for node in self.nodes if node.process and node.node_id in led.wanted}
+            if running.get(led.wanted[0], leader) is not leader:
+                move = pb.TransferLeadershipRequest(topic=topic, partition=partition, to_node_id=led.wanted[0])
+                with contextlib.suppress(grpc.RpcError):
+                    leader.admin.TransferLeadership(move, timeout=10.0)
+                return False
+            views = (node.replica(topic, partition) for node in running.values())
+            known = all(view is not None and view.leader_node_id == leader.node_id for view in views)
+            return known and led.commit_index == led.last_index
+
+        eventually(f"the preferred leader of {topic}[{partition}] is ready", done)
 
     def coordinator(self, group: str) -> NodeProcess:
         """The running node that coordinates a group."""

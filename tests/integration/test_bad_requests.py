@@ -13,10 +13,11 @@ import pytest
 
 from quorumlog import aio
 from quorumlog.errors import Diverged, InvalidRequest, OffsetOutOfRange, RecordTooLarge
+from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import encode_columns, header_for, seal
 from quorumlog.proto.compression import deflate
-from tests.integration.cluster import LocalCluster, NodeProcess, eventually
+from tests.integration.cluster import LocalCluster, NodeProcess
 from tests.integration.refusals import error_of
 
 TOPIC = "bad-requests"
@@ -27,6 +28,8 @@ FUTURE_FIELD = b"\xfa\x3e\x03new"
 @pytest.fixture(scope="module")
 def leader(shared: LocalCluster) -> NodeProcess:
     """Leads partition 0 of the topic, which has two."""
+    for partition in range(GROUPS_PARTITIONS):  # plain stubs do not follow a coordinator that moves
+        shared.elect_preferred_leader(GROUPS_TOPIC, partition)
     shared.create_topic(TOPIC, 2, configs={"max.message.bytes": "100000"})
     return shared.leader(TOPIC)
 
@@ -278,14 +281,7 @@ def test_stale_producer_epoch(shared: LocalCluster, own_topic: str) -> None:
 
 def test_stale_member_epoch(shared: LocalCluster, own_topic: str) -> None:
     group = own_topic
-
-    def preferred() -> NodeProcess | None:
-        """Another coordinator would hand the group over, perhaps in the middle of this test."""
-        node = shared.coordinator(group)
-        found = node.groups.FindCoordinator(pb.FindCoordinatorRequest(group=group), timeout=5.0)
-        return node if found.coordinator.address == found.replicas[0] == node.client_address else None
-
-    coordinator = eventually("the preferred replica coordinates", preferred)
+    coordinator = shared.coordinator(group)
     outgoing: queue.Queue[pb.GroupRequest | None] = queue.Queue()
     outgoing.put(pb.GroupRequest(join=pb.GroupJoin(group=group, topics=[own_topic])))
     answers = coordinator.groups.GroupSession(iter(outgoing.get, None), timeout=30.0)
@@ -337,15 +333,10 @@ def two_epochs(shared: LocalCluster, own_topic: str) -> tuple[str, int, int]:
     before = shared.leader(own_topic)
     first = append(before, own_topic, batch_of(b"a", b"b")).leader_epoch
     other = next(node for node in shared.nodes if node is not before)
-    move = pb.TransferLeadershipRequest(topic=own_topic, partition=0, to_node_id=other.node_id)
-    before.admin.TransferLeadership(move, timeout=10.0)
-
-    def again() -> int:
-        result = append(other, own_topic, batch_of(b"c", b"d"))
-        assert not result.HasField("error") or result.error.retriable, result.error
-        return 0 if result.HasField("error") else result.leader_epoch
-
-    return own_topic, first, eventually("the other node leads", again)
+    shared.move_leader(own_topic, other)
+    second = append(other, own_topic, batch_of(b"c", b"d"))
+    assert not second.HasField("error"), second.error
+    return own_topic, first, second.leader_epoch
 
 
 def test_fetch_from_a_log_that_has_diverged(shared: LocalCluster, two_epochs: tuple[str, int, int]) -> None:

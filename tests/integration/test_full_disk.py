@@ -193,12 +193,7 @@ def fail_writes(
     """Let the writes of node 1 fail in the middle of a stream: it ends, the others go on, and it comes back whole."""
     cluster.create_topic("full")
     node = cluster.node(1)
-    move_to = node if leads else cluster.node(2)
-    request = pb.TransferLeadershipRequest(topic="full", partition=0, to_node_id=move_to.node_id)
-    leader = cluster.leader("full")
-    if leader is not move_to:
-        leader.admin.TransferLeadership(request, timeout=10.0)
-        eventually("it leads as wished", lambda: cluster.leader("full") is move_to)
+    cluster.move_leader("full", node if leads else cluster.node(2))
 
     with Stream(cluster, "full", 1) as stream:
         stream.until_more(SOME)
