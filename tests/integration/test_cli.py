@@ -223,7 +223,9 @@ def test_an_interrupted_producer_does_not_hang(program: Program, name: str) -> N
         assert producer.wait(SECONDS) == 130
 
 
-def test_the_cluster_tells_its_nodes_and_hands_leaderships_over(program: Program, name: str) -> None:
+def test_the_cluster_tells_its_nodes_and_hands_leaderships_over(
+    program: Program, shared: LocalCluster, name: str
+) -> None:
     program.run("topic", "create", name, "-p", 1, "-r", 3)
     status = program.json("cluster", "status")
     assert [node["node_id"] for node in status["nodes"]] == [1, 2, 3]
@@ -237,6 +239,7 @@ def test_the_cluster_tells_its_nodes_and_hands_leaderships_over(program: Program
     assert "choose one of the nodes" in no_replica.stderr
     assert "has partitions 0 to 0, not 5" in program.run("cluster", "transfer", name, 5, "--to", 1, code=1).stderr
     assert program.lines("cluster", "status")[0].startswith(f"cluster {status['cluster_id']}, led by node ")
+    shared.elect_preferred_leader(name)  # or the balancer does, while a later test counts leaders
 
 
 def test_a_peer_port_is_recognised_and_the_right_one_named(program: Program, shared: LocalCluster) -> None:

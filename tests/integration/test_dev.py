@@ -209,9 +209,11 @@ def test_dev_that_does_not_get_ready_says_what_is_in_the_way(make_dev: MakeDev, 
     shutil.rmtree(tmp_path / "node-2")
 
     late = tmp_path / "late"
+    # It leaps one reading late, so that dev gives up with a status that is newer than the file.
     clock_that_leaps = (
-        "import os; from quorumlog.node.dev import SystemClock\n"
-        f"SystemClock.now = lambda self: 1000.0 * os.path.exists({str(late)!r})"
+        "import itertools, os; from quorumlog.node.dev import SystemClock\n"
+        "readings = itertools.count()\n"
+        f"SystemClock.now = lambda self: 1000.0 * (os.path.exists({str(late)!r}) and next(readings) > 0)"
     )
     second = make_dev("--data", tmp_path, prelude=clock_that_leaps)
     eventually("node 1 knows what it lacks", problem)
@@ -296,9 +298,7 @@ def test_second_dev_on_the_same_data_says_so_and_harms_nothing(make_dev: MakeDev
 
 def test_dev_on_ports_that_are_taken_names_them(make_dev: MakeDev, tmp_path: Path) -> None:
     port = ports_in_a_row()
-    with socket.socket() as other:
-        other.bind(("127.0.0.1", port + 1))
-        other.listen()
+    with socket.create_server(("127.0.0.1", port + 1)):  # an earlier cluster may have left it in TIME_WAIT
         dev = make_dev("--port", port, "--data", tmp_path / "data")
         _, errors = dev.process.communicate(timeout=60)
     assert dev.process.returncode == 1

@@ -22,6 +22,11 @@ def test_foreign_client_does_it_all_with_generated_code(shared: LocalCluster, tm
     arguments = ["protoc", f"-I{tmp_path}", f"--python_out={tmp_path}", f"--grpc_python_out={tmp_path}"]
     assert protoc.main([*arguments, str(tmp_path / "foreign/client.proto")]) == 0
 
+    # The program does not follow a coordinator that the balancer moves.
+    for replica in shared.node(1).status().replicas:
+        if replica.topic == "__groups" and replica.leader_node_id != replica.wanted[0]:
+            shared.elect_preferred_leader(replica.topic, replica.partition)
+
     program = Path(__file__).with_name("foreign_client.py")
     done = subprocess.run(
         [sys.executable, program, shared.nodes[0].client_address, tmp_path],

@@ -4,7 +4,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tomllib
@@ -92,12 +91,9 @@ def node(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def bootstrap(node: Path, outside: Path, tmp_path: Path) -> Iterator[str]:
     """The address of a running cluster of one node."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
     with (tmp_path / "stderr").open("w") as stderr:
         dev = subprocess.Popen(
-            [node / "quorumlog", "dev", "--nodes", "1", "--port", str(port), "--data", tmp_path / "data"],
+            [node / "quorumlog", "dev", "--nodes", "1", "--port", "0", "--data", tmp_path / "data"],
             cwd=outside,
             stdout=subprocess.PIPE,
             stderr=stderr,
