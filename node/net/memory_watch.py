@@ -64,7 +64,7 @@ class MemoryWatch:
         self._loop = asyncio.get_running_loop()
         self._clock = SystemClock()
         self._round_due = self._trim_due = self._warning_due = self._clock.now()
-        self._search_due = 0.0
+        self._search_due = self._search_seconds = 0.0
         self._scans_to_skip = 0
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="memory", daemon=True)
@@ -93,8 +93,11 @@ class MemoryWatch:
         connected = {one.address for one in Sockets().accepted_at(self._pools, range(int(size)))}
         for address in set(pool.accounts) - connected:
             pool.accounts[address].user = ""
+        # The shorter of two counts, so that one pause of the process does not lock users out.
+        previous, self._search_seconds = self._search_seconds, self._clock.now() - began
+        seconds = min(previous, self._search_seconds)
         # Up to a round's share can be saved up.
-        self._search_due = max(self._search_due, began - ROUND_SECONDS) + (self._clock.now() - began) / SEARCH_SHARE
+        self._search_due = max(self._search_due, began - ROUND_SECONDS) + seconds / SEARCH_SHARE
 
     def _run(self) -> None:
         # Kept open, for there may be no descriptor to spare when it matters.

@@ -198,6 +198,20 @@ def test_many_connections_are_scanned_seldom_until_one_may_have_to_go(reason):
     asyncio.run(scene())
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="as Linux has it")
+@pytest.mark.parametrize(("seconds", "searches"), [([0.001, 0.5, 0.001, 0.001], 4), ([0.5] * 4, 2)])
+def test_searches_for_closed_connections_are_limited_by_their_cost_but_not_by_one_pause(seconds, searches):
+    async def scene():
+        watch, durations = MemoryWatch(2 << 30), iter(seconds)
+        watch._clock = clock = ManualClock(100.0)
+        with patch.object(Sockets, "accepted_at", side_effect=lambda *_: clock.advance(next(durations)) or []) as scan:
+            for _ in seconds:
+                watch._find_closed(MemoryPool(LIMIT))
+        return scan.call_count
+
+    assert asyncio.run(scene()) == searches
+
+
 def test_the_watch_goes_on_after_a_look_that_failed(caplog: pytest.LogCaptureFixture) -> None:
     async def scene() -> None:
         watch, recovered = MemoryWatch(2 << 30), threading.Event()
