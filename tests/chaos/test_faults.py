@@ -128,6 +128,20 @@ async def until_up(node: Node) -> int:
     return node.pid
 
 
+async def until_copied(fault: Fault, node: Node) -> None:
+    """Wait until `old_copy` has started the node again. The fault cannot go on before the caller's next await."""
+    seen, heard_by_all = asyncio.Event(), fault._heard_by_all
+
+    async def held(node: Node) -> bool:
+        await seen.wait()
+        return await heard_by_all(node)
+
+    fault._heard_by_all = held
+    while node.starts == 1:  # noqa: ASYNC110 - nothing else tells it
+        await asyncio.sleep(0.01)
+    seen.set()
+
+
 def on_stage(folder: Path, play: Any, library: Path | None = None) -> None:
     async def run() -> None:
         async with Stage(folder, library) as scene, asyncio.timeout(WAIT_SECONDS):
@@ -574,8 +588,7 @@ def test_a_folder_goes_back_to_what_it_was(tmp_path: Path) -> None:
         (node.data / "votes").write_text("as it was")
         fault = made(scene, "old_copy")
         starting = asyncio.create_task(fault.start())
-        while node.starts == 1:  # noqa: ASYNC110 - nothing else tells it
-            await asyncio.sleep(0.01)
+        await until_copied(fault, node)
         (node.data / "votes").write_text("with one more")
         await starting
         assert (node.data / "votes").read_text() == "as it was"
@@ -591,8 +604,7 @@ def test_a_folder_does_not_go_back_to_that_of_a_former_member(tmp_path: Path, mo
         (node.data / "votes").write_text("of the former")
         fault = made(scene, "old_copy")
         starting = asyncio.create_task(fault.start())
-        while node.starts == 1:  # noqa: ASYNC110 - nothing else tells it
-            await asyncio.sleep(0.01)
+        await until_copied(fault, node)
         monkeypatch.setattr(Dim, "incarnation", b"second")
         (node.data / "votes").write_text("of the present one")
         await starting

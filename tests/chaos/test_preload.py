@@ -400,10 +400,9 @@ def test_a_disk_is_full_when_nodes_of_a_run_take_no_more_records(preload: Preloa
 
 
 CLOCKS = """
-import threading, time
+import threading, time, timeit
 print(time.time(), time.clock_gettime(time.CLOCK_REALTIME), time.monotonic())
-begun = time.monotonic()
-print(threading.Event().wait(0.01), time.monotonic() - begun)
+print(threading.Event().wait(0.01), min(timeit.repeat(lambda: threading.Event().wait(0.01), number=1, repeat=4)))
 """
 
 

@@ -20,6 +20,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.waiting import Wait
 from tests.client.fake_cluster import FakeCluster
+from tests.integration.cluster import free_ports
 
 
 @pytest.fixture
@@ -44,13 +45,8 @@ def garbage_port() -> Iterator[int]:
     thread.join()
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
 def test_a_refused_connection_names_the_address_and_the_fix() -> None:
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{free_ports(1)[0]}"
     with pytest.raises(quorumlog.ConnectionFailed, match=f"cannot connect to {address}") as caught:
         quorumlog.connect(address, timeout=0.5)
     assert (caught.value.stage, caught.value.address) == ("tcp", address)
@@ -71,7 +67,7 @@ def test_garbage_on_the_port_is_a_protocol_failure(garbage_port: int) -> None:
 
 
 def test_several_addresses_are_all_named() -> None:
-    addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
     with pytest.raises(quorumlog.ConnectionFailed) as caught:
         quorumlog.connect(addresses, timeout=0.3)
     assert all(address in str(caught.value) for address in addresses)
@@ -86,7 +82,7 @@ def test_a_node_that_is_merely_late_is_not_called_broken() -> None:
 
 
 def test_finding_out_why_a_node_does_not_answer_can_be_cancelled_at_any_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{free_ports(1)[0]}"
 
     async def cancelled_after(steps: int) -> bool:
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", AsyncMock())  # no thread: steps are counted
@@ -117,7 +113,7 @@ def test_a_port_of_another_grpc_service_is_named_with_the_fix() -> None:
 
 
 def test_one_good_address_is_enough(cluster: FakeCluster) -> None:
-    with quorumlog.connect(f"127.0.0.1:{free_port()},{cluster.addresses[0]}", timeout=10) as client:
+    with quorumlog.connect(f"127.0.0.1:{free_ports(1)[0]},{cluster.addresses[0]}", timeout=10) as client:
         assert client.topics.list() == []
 
 
@@ -255,11 +251,11 @@ def test_ctrl_c_ends_every_wait(cluster: FakeCluster, wait: str) -> None:
     cluster.hold_acks = asyncio.Event()
     program = textwrap.dedent(f"""
         import os, quorumlog
-        nobody = "127.0.0.1:{free_port()}"
+        nobody = "127.0.0.1:{free_ports(1)[0]}"
         client = quorumlog.connect({cluster.bootstrap!r})
         producer = client.producer(buffer_memory=100_000)
-        print("waiting", flush=True)
         try:
+            print("waiting", flush=True)
             {WAITS[wait]}
         except KeyboardInterrupt:
             print("interrupted", flush=True)

@@ -32,6 +32,16 @@ def fill(cluster: FakeCluster, topic: str, partitions: int, count: int) -> None:
             producer.send(topic, b"%d" % number, partition=number % partitions, timestamp=1000.0 + number)
 
 
+def wait_at(consumer: quorumlog.Consumer, positions: list[int]) -> None:
+    """Poll until the consumer has looked up these positions. No record may come."""
+
+    def arrived() -> bool:
+        assert consumer.poll(timeout=0.2) == []
+        return list(consumer.positions().values()) == positions
+
+    until(arrived)
+
+
 def test_every_record_comes_once_and_in_order(cluster: FakeCluster) -> None:
     fill(cluster, "orders", 3, 900)
     with quorumlog.connect(cluster.bootstrap) as client, client.consumer("orders", stop="latest") as consumer:
@@ -110,7 +120,7 @@ def test_nothing_yet_is_an_empty_list(cluster: FakeCluster) -> None:
 def test_a_record_sent_later_is_delivered(cluster: FakeCluster) -> None:
     cluster.create("orders", 2)
     with quorumlog.connect(cluster.bootstrap) as client, client.consumer("orders", start="latest") as consumer:
-        assert consumer.poll(timeout=0.2) == []
+        wait_at(consumer, [0, 0])
         with client.producer() as producer:
             producer.send("orders", b"late")
         assert [record.value for record in consumer.poll(timeout=10)] == [b"late"]
@@ -331,7 +341,7 @@ def test_the_end_that_a_group_begins_at_is_committed_before_any_record(cluster: 
     fill(cluster, "orders", 1, 5)
     with quorumlog.connect(cluster.bootstrap) as client:
         with client.consumer("orders", group="g", start="latest", commit=commit) as consumer:
-            assert consumer.poll(timeout=0.5) == []
+            wait_at(consumer, [5])
         with client.producer() as producer:
             producer.send("orders", b"in between")
         with client.consumer("orders", group="g", start="latest", commit=commit) as consumer:
@@ -540,6 +550,7 @@ def test_partitions_move_when_a_member_joins_and_leaves(cluster: FakeCluster) ->
         assert first.assignment() | second.assignment() == {TopicPartition("orders", n) for n in range(4)}
         second.close()
         until(lambda: first.poll(timeout=0.05) == [] and len(first.assignment()) == 4)
+        until(lambda: len(told) >= 3)  # the callback follows the assignment, in another thread
         assert told == [("assign", 4), ("revoke", 2), ("assign", 2)]
         first.close()
 

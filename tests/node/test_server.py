@@ -36,11 +36,12 @@ from quorumlog.node.storage.startup.interrupt import Interrupted
 from quorumlog.node.storage.startup.quarantine import SCRATCH_COPIES_NAME
 from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
+from tests.integration.cluster import free_ports
 
 
 async def started(node_id: int, folder: Path) -> NodeServer:
-    address = "127.0.0.1:0"
-    server = NodeServer(NodeConfig(node_id, folder / str(node_id), address, address, coordination=False))
+    address = f"127.0.0.1:{free_ports(1)[0]}"  # stays free while the node is down
+    server = NodeServer(NodeConfig(node_id, folder / str(node_id), address, "127.0.0.1:0", coordination=False))
     await server.start()
     return server
 

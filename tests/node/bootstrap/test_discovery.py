@@ -15,6 +15,7 @@ from quorumlog.cli.doctor.examine import examine, judge
 from quorumlog.node.bootstrap.discovery import founders_in
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
+from tests.integration.cluster import free_ports
 from tests.node.test_server import deciding, found
 from tests.node.tls.pki import Pki, running
 from tests.node.tls.test_handshakes import finding_of
@@ -90,8 +91,7 @@ def test_a_node_that_would_not_be_found_where_it_says_is_not_taken_in(tmp_path: 
         async with running(1, tmp_path / "1") as node:
             await found(node)
             await deciding(node)
-            with socket.create_server(("127.0.0.1", 0)) as free:
-                address = f"127.0.0.1:{free.getsockname()[1]}"
+            address = f"127.0.0.1:{free_ports(1)[0]}"
             async with running(2, tmp_path / "2", peer_address=address, peer_advertised=CLOSED):
                 error = (await node.add_node(pb.AddNodeRequest(address=address, max_wait_ms=1000))).error
             assert f"node 2 is unreachable at {CLOSED}, which it advertises: connection refused" in error.message
@@ -128,8 +128,7 @@ def test_a_member_that_advertises_what_nobody_reaches_is_named(tmp_path: Path) -
 
 def test_doctor_tries_where_clients_are_sent_and_tells_nodes_of_one_id_apart(tmp_path: Path) -> None:
     async def story() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            address = f"127.0.0.1:{free.getsockname()[1]}"
+        address = f"127.0.0.1:{free_ports(1)[0]}"
         async with running(1, tmp_path / "1"):
             pass
         shutil.copytree(tmp_path / "1", tmp_path / "twin")
