@@ -228,9 +228,9 @@ def test_handshake(site):
 @pytest.mark.slow
 def test_heartbeats(site):
     """An idle client that beats stays; one that falls silent is dropped, and its message goes to another."""
+    queue = site.queue(sender := site.channel())  # first, since pika beats only on the connection that is in use
+    send(sender, queue, b"held")
     channel, silent = site.connect(heartbeat=1).channel(), site.connect(heartbeat=1).channel()
-    queue = site.queue(silent)
-    send(silent, queue, b"held")
     take(silent, queue, auto_ack=False)
     got = listen(channel, queue)
     pump(channel, lambda: got, "the silent client to be dropped")

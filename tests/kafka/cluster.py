@@ -79,6 +79,23 @@ class KafkaCluster:
             with Wire(address) as wire:
                 until(lambda: not wire.call("ListPartitionReassignments", 0)["error_code"], "current metadata")
 
+    def move_leader(self, topic, partition, node_id):
+        """Make a replica the preferred leader first: the balancer may undo a plain transfer at any moment."""
+        replicas = self.native.topics.describe(topic).partitions[partition].replicas
+        replicas = sorted(replicas, key=lambda one: one != node_id)
+        self.native.cluster.reassign({quorumlog.TopicPartition(topic, partition): replicas})
+        self.await_metadata()
+        self.native.cluster.transfer(topic, partition, node_id)
+
+    def await_leader(self, topic, node_id):
+        """Wait until every node names this leader of partition 0. A new client may ask any of them."""
+
+        def named_by(address):
+            with Wire(address) as wire:
+                return wire.call("Metadata", 12, topics=[{"name": topic}])["topics"][0]["partitions"][0]["leader_id"]
+
+        until(lambda: set(map(named_by, self.addresses.values())) == {node_id}, "all nodes to know the leader")
+
     def wire(self, topic):
         """A bare connection to the leader of partition 0."""
         return Wire(self.addresses[self.leaders(topic)[0]])

@@ -114,6 +114,7 @@ def test_a_group_reads_added_partitions(cluster):
             error = error_of(cluster.admin.create_partitions([NewPartitions(name, total)]))
             assert error.code() == Code.INVALID_PARTITIONS
         until(lambda: sum(leader > 0 for leader in cluster.leaders(name)) == 3, "leaders")
+        cluster.await_metadata()  # a new producer asks any node, and refuses a partition that it was not told of
         assert cluster.send(name, [b"after"], partition=2)[0].offset() == 0
         assert member.poll(WAIT).value() == b"after"
 

@@ -118,7 +118,7 @@ def test_a_consumer_finds_its_offset_although_the_coordinator_has_just_moved(clu
 
     def move():
         partition = partition_for_key(group.name.encode(), len(cluster.leaders("__groups")))
-        cluster.native.cluster.transfer("__groups", partition, coordinator_of(cluster, group.name) % 3 + 1)
+        cluster.move_leader("__groups", partition, coordinator_of(cluster, group.name) % 3 + 1)
 
     async def committed():
         where = aiokafka.TopicPartition(group.topic, 0)

@@ -9,6 +9,7 @@ from tests.kafka.wire import Wire, request
 
 def test_a_client_finds_all_brokers_and_leaders(cluster):
     name = cluster.topic(3)
+    cluster.await_metadata()
     found = cluster.admin.list_topics(timeout=WAIT)
     assert {one.id: f"{one.host}:{one.port}" for one in found.brokers.values()} == cluster.addresses
     assert found.controller_id in found.brokers

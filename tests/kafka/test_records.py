@@ -138,10 +138,11 @@ def test_offsets_by_time(cluster):
 
 
 def test_a_consumer_that_rewinds_to_an_earlier_leader_epoch_can_commit(cluster):
-    topic = cluster.topic()
+    (leader,) = cluster.leaders(topic := cluster.topic())
     for at in (1000, 2000):
         cluster.send(topic, [{"value": b"x", "timestamp": at}], enable_idempotence=True)
-        cluster.native.cluster.transfer(topic, 0, cluster.leaders(topic)[0] % 3 + 1)
+        cluster.move_leader(topic, 0, leader := leader % 3 + 1)
+    cluster.await_leader(topic, leader)  # offsets_for_times does not look for another one
     with closing(cluster.consumer()) as consumer:
         found = [consumer.offsets_for_times([ck.TopicPartition(topic, 0, at)], WAIT)[0] for at in (1000, 2000)]
         consumer.assign(found[:1])
