@@ -54,7 +54,7 @@ def epoch_end(wire, topic, epoch):
 def test_a_killed_leader_loses_and_doubles_nothing():
     with KafkaCluster() as cluster, closing(cluster.consumer(auto_offset_reset="error")) as consumer:
         topic, reports, read = cluster.topic(), [], []
-        producer = cluster.producer(enable_idempotence=True, batch_num_messages=10)
+        producer = cluster.producer(enable_idempotence=True, batch_num_messages=25)
         consumer.assign([ck.TopicPartition(topic, 0, 0)])
         leader, expected = cluster.leaders(topic)[0], [(number, b"%d" % number) for number in range(6000)]
 

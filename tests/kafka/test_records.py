@@ -162,9 +162,10 @@ def test_log_append_time_replaces_the_producers(cluster):
 @pytest.mark.parametrize("settings", [{"enable_idempotence": True}, {"acks": 1}, {"acks": 0}], ids=str)
 def test_pipelined_batches_keep_their_order(cluster, settings):
     topic = cluster.topic()
-    cluster.send(topic, numbered(1500), batch_num_messages=5, linger_ms=0, **settings)
-    until(lambda: listed(cluster, topic, OffsetSpec.latest())[0] == 1500, "records sent before the client left")
-    assert values(cluster.read(topic)) == numbered(1500)
+    # With idempotence, librdkafka sends batches of five or more records one at a time.
+    cluster.send(topic, numbered(600), batch_num_messages=2, linger_ms=0, **settings)
+    until(lambda: listed(cluster, topic, OffsetSpec.latest())[0] == 600, "records sent before the client left")
+    assert values(cluster.read(topic)) == numbered(600)
 
 
 def test_responses_keep_their_order_behind_a_long_poll(cluster):
