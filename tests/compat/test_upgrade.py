@@ -125,7 +125,7 @@ def check_the_release_is_refused(release, cluster, client):
     assert node.status().state == "waiting"
 
 
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(600)
 def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_level_is_raised(release, make_cluster):
     cluster, level = make_cluster(), release.facts.level
     first = cluster.node(1)

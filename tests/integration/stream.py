@@ -111,6 +111,7 @@ class Stream:
 
 def records_of(node: NodeProcess, topic: str, partitions: int, acks: list[Ack]) -> dict[int, list[pb.Record]]:
     """What a node's own replicas hold, up to the last acknowledged record of each partition at least."""
+    node.until_waiting()  # one that has just been started refuses fetches while it opens its database
     ends = dict.fromkeys(range(partitions), 0)
     for ack in acks:
         ends[ack.partition] = max(ends[ack.partition], ack.offset + 1)

@@ -100,7 +100,13 @@ def test_frozen_leader_is_replaced_and_follows_when_it_thaws(trio: LocalCluster)
     with Stream(trio, "leader-frozen", 1) as stream:
         stream.until_more(SOME)
         frozen = trio.leader("leader-frozen")
+        others = [node for node in trio.nodes if node is not frozen]
         frozen.signal(signal.SIGSTOP)
+        # More acks do not prove an election: they may have been on their way.
+        eventually("another node leads", lambda: any(n.replica("leader-frozen", 0).role == "leader" for n in others))
+        with quorumlog.connect(others[0].client_address) as client:  # or the balancer gives it back after the thaw
+            replicas = [node.node_id for node in (*others, frozen)]
+            client.cluster.reassign({quorumlog.TopicPartition("leader-frozen", 0): replicas})
         stream.until_more(SOME)
         frozen.signal(signal.SIGCONT)
         stream.until_more(SOME)

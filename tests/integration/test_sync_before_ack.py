@@ -44,6 +44,8 @@ def test_no_ack_before_a_majority_has_synced(held: LocalCluster, leader_is_held:
     followers = [node for node in held.nodes if node is not leader]
     first: pb.ProduceResponse = produce(leader, b"free").result()
     assert first.results[0].base_offset == 0
+    for node in followers:  # the ack needed only one of them, and the other would not catch up while it is held
+        node.read(TOPIC, 0, 1)
     files = [hold(node) for node in ([leader, followers[0]] if leader_is_held else followers)]
 
     answer = produce(leader, b"held")

@@ -33,9 +33,8 @@ class Watched(NamedTuple):
         return Scrape(*(self.http_addresses[node.node_id] for node in self.cluster.nodes if node.process is not None))
 
     def commit(self, group: str, topic: str, offset: int) -> None:
-        committed = pb.OffsetAndEpoch(partition=pb.TopicPartition(topic=topic), offset=offset)
-        request = pb.CommitOffsetsRequest(group=group, offsets=[committed])
-        self.cluster.coordinator(group).groups.CommitOffsets(request, timeout=30)
+        with quorumlog.connect(self.cluster.bootstrap) as client:
+            client.groups.reset(group, topic, to={0: offset})
 
 
 @pytest.fixture(scope="module")
@@ -176,7 +175,6 @@ def test_a_node_stops_although_its_collector_never_answers(
 def test_one_trace_leads_from_send_to_the_handler_across_a_change_of_leader(watched: Watched) -> None:
     cluster, collector = watched.cluster, watched.collector
     cluster.create_topic("traced")
-    former = cluster.leader("traced")
     with subprocess.Popen(
         [sys.executable, Path(__file__).with_name("traced_program.py"), cluster.bootstrap],
         env={**os.environ, "OTEL_EXPORTER_OTLP_ENDPOINT": collector.endpoint},
@@ -189,6 +187,7 @@ def test_one_trace_leads_from_send_to_the_handler_across_a_change_of_leader(watc
             assert program.stdout is not None
             print("before", file=program.stdin, flush=True)
             assert [program.stdout.readline(), program.stdout.readline()] == ["buffered\n", "0\n"]
+            former = cluster.leader("traced")
             eventually("the leader tells its part", lambda: collector.spans("append traced"))
             former.signal(signal.SIGSTOP)
             print("meanwhile", file=program.stdin, flush=True)
