@@ -83,6 +83,24 @@ def test_a_forwarded_request_succeeds_although_its_first_response_is_lost(operat
     assert is_done(asker.broker.catalogue.topics)
 
 
+@pytest.mark.parametrize("operation", ["alter_topic", "add_partitions"])
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_a_change_waits_briefly_for_a_node_that_lags(operation, comes_back):
+    world, _ = with_topic()
+    request, is_done = CHANGES[operation]
+    first = controller(world)
+    isolate(world, late := others(world, first)[0])
+    responses = send(first, operation, type(request).FromString(request.SerializeToString()))
+    world.run(0.3)
+    assert is_done(first.broker.catalogue.topics)
+    if comes_back:
+        world.cut.clear()
+    assert not answer(world, responses, 1.0).HasField("error")
+    assert bool(is_done(late.broker.catalogue.topics)) == comes_back
+    world.run(5.0)
+    assert len(responses) == 1
+
+
 def test_a_forwarded_request_reports_refusals_and_unknown_outcomes():
     world, _ = with_topic()
     asker = others(world, controller(world))[0]

@@ -131,7 +131,11 @@ class Cluster:
             raise AmqpError(Code(response.reply_code), response.error.message)
         if self.metadata.applied < response.index:
             await self.sync()
-        await Callback[None](partial(self._await_peers, response.index))
+        await self.await_peers(response.index)
+
+    async def await_peers(self, index: int) -> None:
+        """Wait until the live nodes have applied `__cluster` through `index`, for at most PROPAGATION_SECONDS."""
+        await Callback[None](partial(self._await_peers, index))
 
     def _await_peers(self, index: int, done: Callable[[None], None]) -> None:
         def on_response(node_id: int, _: Response) -> None:
