@@ -26,8 +26,6 @@ SOME = 30
 """Acks per partition between two events."""
 MOVE_SECONDS = 90.0
 
-pytestmark = pytest.mark.timeout(300)
-
 
 def ask(cluster: LocalCluster, call: Callable[[AdminStub], T]) -> T:
     """Ask the leader of the metadata group until it has answered."""
@@ -135,6 +133,7 @@ def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(clust
     assert "ignores the old incarnation" in message
 
 
+@pytest.mark.timeout(300)
 def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitted(cluster: LocalCluster) -> None:
     cluster.create_topic(TOPIC, PARTITIONS)
     until_settled(cluster)
@@ -169,6 +168,7 @@ def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitte
     check_everywhere(cluster, TOPIC, PARTITIONS, stream.acks)
 
 
+@pytest.mark.timeout(300)
 def test_a_node_is_added_takes_its_share_and_another_one_goes(cluster: LocalCluster, tmp_path: Path) -> None:
     cluster.create_topic(TOPIC, PARTITIONS)
     until_settled(cluster)
@@ -256,6 +256,7 @@ def test_a_node_that_is_no_node_or_another_clusters_is_not_added(
             ask(cluster, lambda admin, address=address: admin.AddNode(pb.AddNodeRequest(address=address), timeout=20.0))  # type: ignore[misc]
 
 
+@pytest.mark.timeout(300)
 def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(nodes=2).up()
     cluster.create_topic(TOPIC, 2, replicas=1)
