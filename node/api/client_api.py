@@ -34,7 +34,7 @@ PROTOCOL_VERSION: Final = 1
 FEATURES: Final = ("fetch-sessions",)
 
 T = TypeVar("T")
-_Changed = TypeVar("_Changed", pb.AlterTopicResponse, pb.AddPartitionsResponse)
+_Changed = TypeVar("_Changed", pb.AlterTopicResponse, pb.AddPartitionsResponse, pb.QueueResponse)
 Reply: TypeAlias = Callable[[T], None]
 Cancel: TypeAlias = Callable[[], None]
 
@@ -249,7 +249,7 @@ class ClientApi:
         """Change a topic's configs."""
         with self.serving(context, "alter_topic", request.name) as broker:
             handler = broker.parts.forwarder if forward else broker.parts.admin
-            handler.alter_topic(request, reply if request.validate_only else _once_propagated(broker, reply))
+            handler.alter_topic(request, reply if request.validate_only else once_propagated(broker, reply))
 
     def delete_topic(
         self,
@@ -274,7 +274,7 @@ class ClientApi:
         """Raise a topic's partition count."""
         with self.serving(context, "add_partitions", request.name) as broker:
             handler = broker.parts.forwarder if forward else broker.parts.admin
-            handler.add_partitions(request, reply if request.validate_only else _once_propagated(broker, reply))
+            handler.add_partitions(request, reply if request.validate_only else once_propagated(broker, reply))
 
     def delete_records(
         self,
@@ -401,7 +401,7 @@ class ClientApi:
             broker.parts.recovery.recover(request, reply)
 
 
-def _once_propagated(broker: Broker, reply: Reply[_Changed]) -> Reply[_Changed]:
+def once_propagated(broker: Broker, reply: Reply[_Changed]) -> Reply[_Changed]:
     """Delay a success until the live nodes have the change: one that lags would refuse the caller's next record."""
     cluster = broker.parts.amqp.cluster
 

@@ -7,7 +7,7 @@ from functools import partial
 
 from quorumlog.node.api.activity.connections import DescribedConsumer
 from quorumlog.node.api.authorization import Authorizer, Step, StreamGuard
-from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
+from quorumlog.node.api.client_api import Cancel, ClientApi, Reply, once_propagated
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.filtering import filtered
 from quorumlog.node.api.streams import Working
@@ -157,7 +157,9 @@ class QueuesApi:
 
         def change(broker: Broker) -> None:
             self._check_change(context, request, broker)
-            broker.parts.queue_admin.change(request, answer)
+            # For new tags the client waits at each partition.
+            waits = isinstance(request, pb.AlterQueueRequest) and request.fields != ["tags"]
+            broker.parts.queue_admin.change(request, once_propagated(broker, answer) if waits else answer)
 
         def answer(response: pb.QueueResponse) -> None:
             if response.HasField("queue"):

@@ -12,6 +12,7 @@ from tests.simulation.test_full_disks import find
 from tests.simulation.test_queues import Worker, call, send, small, stats, transfer, with_queue, work  # noqa: F401
 from tests.simulation.test_recovering import recovered
 from tests.simulation.test_scheduling import set_clocks
+from tests.simulation.test_topic_admin import controller
 
 
 def findings(world):
@@ -49,6 +50,19 @@ def test_a_redrive_into_a_full_queue_keeps_the_rest():
     response = redrive(world)
     assert (response.moved, response.failure.code, stats(world).ready, dead(world)) == (2, pb.QUEUE_FULL, 2, 1)
     assert redrive(world, to="t.dead").error.code == pb.INVALID_REQUEST
+
+
+def test_a_raised_limit_applies_to_the_next_message_although_the_leader_lags():
+    world = with_queue(founded(), max_length=1)
+    if leader(world) is (first := controller(world)):
+        transfer(world, "t")
+        world.run(0.3)
+    send(world, b"a")
+    world.cut.add((first.node_id, leader(world).node_id))
+    first.broker.parts.amqp.cluster.later(0.3, world.cut.clear)
+    call(world, first, "change_queue", pb.AlterQueueRequest(name="t", policy={"max_length": 2}, fields=["max_length"]))
+    send(world, b"b")
+    assert stats(world).ready == 2
 
 
 def test_single_letters_leave_and_the_others_outlast_a_failover():

@@ -28,7 +28,7 @@ TRANSIENT_SHARE: Final = 16
 
 
 class AmqpService(Service):
-    """It does nothing, and sends nothing to peers, until AMQP is used or a topic is changed."""
+    """It does nothing, and sends nothing to peers, until AMQP is used or a topic or queue is altered."""
 
     def __init__(
         self, context: BrokerContext, process_id: int, queues: QueuesHandler, producer: InternalProducer
