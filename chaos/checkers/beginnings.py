@@ -47,18 +47,23 @@ def skipped_records(evidence: Evidence) -> Iterator[Anomaly]:
     """K31 of the client's own consumers: one begins behind a visible record that nobody was done with.
 
     A consumer is done with what it was given when it asks for more, or commits: what was in its hands when it was
-    killed has to be given to another one. O(N log N).
+    killed has to be given to another one. A consumer that gets a partition back continues after the records that it is
+    still processing, without committing them. O(N log N).
     """
     asked = evidence.history.asked
     for (group, tp), events in _by_partition(evidence, evidence.history.polls):
         log = evidence.log(tp)
         done = 0
+        processing: dict[str, list[int]] = {}
         for event in events:
             if isinstance(event, Poll):
+                offsets = [record.offset for record in event.records if record.tp == tp]
                 if event.completed <= asked[event.member]:
-                    done = max(done, *(record.offset + 1 for record in event.records if record.tp == tp))
+                    done = max(done, max(offsets) + 1)
+                else:
+                    processing[event.member] = offsets
             elif isinstance(event, Ownership) and tp in event.begins:
-                skipped = log.unseen_between(max(done, log.trimmed), event.begins[tp], [])
+                skipped = log.unseen_between(max(done, log.trimmed), event.begins[tp], processing.get(event.member, []))
                 if skipped is not None:
                     text = (
                         f"{event.member} began at offset {event.begins[tp]} of {tp}, and nobody was done with {skipped}"

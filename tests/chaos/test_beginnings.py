@@ -175,3 +175,15 @@ def test_the_next_consumer_begins_where_the_one_before_was_done(commits: bool, b
     story.consume("killed", 0, 3, commits=commits)
     story.consume("next", begin, 4, commits=True)
     assert judge_history(story.world.history()).counts.keys() == codes
+
+
+@pytest.mark.parametrize(("resumed", "begin", "codes"), [(2, 0, set()), (3, 0, {"K31"}), (2, 2, {"K31"})])
+def test_only_the_consumer_that_is_processing_records_may_continue_after_them(resumed, begin, codes):
+    story = Story()
+    story.consume("paused", 0, 2, commits=False)
+    process, whose = Process(story.world, "callbacks"), {"group": GROUP, "member": "paused", "tps": ["t/0"]}
+    for what, more in (("revoke", {}), ("assign", {"begins": {"t/0": resumed}}), ("revoke", {})):
+        process.tell(what, **whose, gen=story.world.now, **more)
+        story.world.now += 1
+    story.consume("next", begin, 4, commits=True)
+    assert judge_history(story.world.history()).counts.keys() == codes
