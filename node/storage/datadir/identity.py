@@ -35,7 +35,7 @@ from quorumlog.raft.types import NodeId
 
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 3
-READABLE_VERSION = 11
+READABLE_VERSION = 12
 """The newest format that this version opens. Each cluster feature level above 1 is one format above 3."""
 OLDEST_VERSION = 1
 OLDEST_VERSION_ADMITTED = 3
