@@ -4,13 +4,12 @@ import subprocess
 
 import quorumlog
 from tests.compat.release import HERE, RELEASES
-from tests.compat.sample_data import LOGIN, PASSWORD, USER
+from tests.compat.sample_data import LOGIN
 from tests.integration.cluster import eventually, free_ports
 
 RECORDED = HERE / "recorded"
 # Recorded groups must not expire as the recording gets older.
 SETTINGS = {"group_retention_seconds": 1_000_000_000, "retention_check_seconds": 0.2}
-CLI_LOGIN = {"QUORUMLOG_USER": USER, "QUORUMLOG_PASSWORD": PASSWORD}
 
 
 def listen(node, listeners):

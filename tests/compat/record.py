@@ -12,9 +12,9 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.compat.nodes import CLI_LOGIN, RECORDED, listen, start_on_recorded_data
+from tests.compat.nodes import RECORDED, listen, start_on_recorded_data
 from tests.compat.release import Release
-from tests.compat.sample_data import USER
+from tests.compat.sample_data import CLI_LOGIN, USER
 from tests.integration.cluster import LocalCluster
 
 

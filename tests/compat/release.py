@@ -25,6 +25,13 @@ RELEASES = {
         ("log", "kafka", "amqp", "queue"),
         has_backups=True,
     ),
+    "0.3": Facts(
+        "3a805a55e93e55e6bed49ac557ee431833ac3435",
+        9,
+        ("http", "kafka", "amqp", "console", "management"),
+        ("log", "kafka", "amqp", "queue"),
+        has_backups=True,
+    ),
 }
 HERE = Path(__file__).parent
 LAUNCHER = """import os, runpy, sys

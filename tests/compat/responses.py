@@ -12,10 +12,14 @@ from tests.compat.sample_data import PASSWORD, USER, wait_until
 COMMANDS = """topic list; topic describe flushed; topic describe missing; group list; group describe flushed-readers;
     cluster status; queue list; queue describe flushed-queue; schedule list; amqp exchanges; amqp queues; amqp bindings;
     amqp vhosts; user list; acl list; acl status; quota list; limit list; cluster upgrade --dry-run;
-    topic create new; topic delete new"""
+    topic create new; topic delete new; amqp policies; delayed flushed-timers;
+    mirror promote flushed-mirror --force; mirror status flushed-mirror"""
 API_PATHS = """overview cluster topics topics/flushed topics/missing topics/flushed/records?from=start
     topics/flushed/partitions groups groups/flushed-readers queues queues/flushed-queue
     queues/flushed-queue.dead/records schedules amqp"""
+API_PATHS_0_3 = "topics/flushed-timers/delayed topics/flushed/consumers users acls quotas"
+MANAGEMENT_PATHS = """overview cluster-name nodes health/checks/alarms whoami users permissions definitions vhosts
+    queues/flushed-amqp/orders queues/flushed-amqp/missing exchanges bindings policies"""
 USAGE_ERROR = 2
 # What is below these keys depends on the moment.
 VARYING = {"findings", "problems", "totals"}
@@ -65,4 +69,10 @@ def responses(addresses):
         yield request(console, "POST", "/api/topics", {"name": "posted"})
         yield request(console, "POST", "/api/topics/posted/records", {"value": "v"})
         yield request(console, "DELETE", "/api/topics/posted")
+    if management := addresses.get("management"):
+        for path in API_PATHS_0_3.split():
+            yield request(console, "GET", f"/api/{path}")
+        for path in MANAGEMENT_PATHS.split():
+            owner, facts = request(management, "GET", f"/api/{path}")
+            yield f"management {owner}", facts
     yield from command_outputs(addresses["client"])

@@ -5,7 +5,9 @@ A check uses its sample up. Recordings are checked years later, so nothing in a 
 """
 
 import json
+import os
 import signal
+import subprocess
 import sys
 import time
 from contextlib import ExitStack
@@ -13,11 +15,13 @@ from datetime import UTC, datetime
 
 import confluent_kafka as ck
 import pika
+from confluent_kafka import admin
 
 import quorumlog
 
 USER, PASSWORD = "admin", "sample password"
 LOGIN = {} if quorumlog.__version__ == "0.1.0" else {"user": USER, "password": PASSWORD}
+CLI_LOGIN = {"QUORUMLOG_USER": USER, "QUORUMLOG_PASSWORD": PASSWORD}
 FOREVER = {"retention.ms": "-1"}
 CONFIGS = {**FOREVER, "max.message.bytes": "500000"}
 CODECS = (None, "gzip", "snappy", "lz4", "zstd")
@@ -36,8 +40,9 @@ WAIT = 30
 class Part:
     """What one feature stores. It needs feature level `level`, and its names end in `suffix`."""
 
-    def __init__(self, client, addresses, name, held):
+    def __init__(self, client, addresses, name, held, restored):
         self.client, self.addresses, self.name, self.held = client, addresses, name + self.suffix, held
+        self.restored = restored
 
     def read(self, topic=None, **options):
         with self.client.consumer(topic or self.name, start="earliest", stop="latest", **options) as consumer:
@@ -122,8 +127,8 @@ class Kafka(Part):
         login = {"sasl.mechanism": "SCRAM-SHA-512", "sasl.username": USER, "sasl.password": PASSWORD}
         return {"bootstrap.servers": self.addresses["kafka"], "security.protocol": "SASL_PLAINTEXT", **login}
 
-    def consumer(self, protocol):
-        group = {"group.id": f"{self.name}-{protocol}", "group.protocol": protocol, "fetch.wait.max.ms": 10}
+    def consumer(self, protocol, name=None):
+        group = {"group.id": name or f"{self.name}-{protocol}", "group.protocol": protocol, "fetch.wait.max.ms": 10}
         offsets = {"auto.offset.reset": "earliest", "enable.auto.commit": False, "check.crcs": True}
         consumer = ck.Consumer(self.settings() | group | offsets)
         consumer.subscribe([self.name])
@@ -320,19 +325,245 @@ class Compacted(Part):
         assert records == [(1, b"b", b"kept"), (3, b"a", b"new"), (4, b"c", None), (5, b"a", b"tail")]
 
 
-PARTS = (Log, Users, AlteredTopic, Kafka, Queues, AttachedQueue, Timers, Amqp, Transactions, Compacted)
+class TeamSettings(Part):
+    level, suffix = 9, "-team"
+    configs = FOREVER | {"cleanup.policy": "", "message.timestamp.after.max.ms": "60000"}
+
+    def acls(self):
+        return quorumlog.Acl.for_role(self.name, "reader", "topic", "//", prefixed=True)
+
+    def write(self):
+        self.client.topics.create(f"__{self.name}", partitions=1, configs=self.configs)
+        self.client.users.create(self.name, PASSWORD)
+        self.client.acls.add(self.acls())
+        self.client.limits.set(prefix=self.name, partitions=7, stored_bytes=1 << 30)
+        self.client.limits.set(vhost=self.name, queues=8)
+        self.client.limits.set(user=self.name, connections=9)
+
+    def check(self):
+        assert self.configs.items() <= self.client.topics.describe(f"__{self.name}").configs.items()
+        assert set(self.acls()) <= set(self.client.acls.list())
+        limits = {one.name: one.maximum for one in self.client.limits.teams() if one.team == self.name}
+        assert limits == {"partitions": 7, "stored_bytes": 1 << 30, "queues": 8, "connections": 9}
+
+
+class FollowingQueue(AttachedQueue):
+    level, suffix = 9, "-following"
+
+    def write(self):
+        queue = f"{self.name}-eu"
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        self.client.queues.create(queue, topic=self.name, tags=["eu", "uk"], follow_retention=True, dead_letters=None)
+        with self.client.producer() as producer:
+            for value, tag in (("missed", "eu"), ("skipped", "uk"), ("ready", "eu")):
+                producer.send(self.name, value, tag=tag).result()
+        wait_until(lambda: self.client.queues.describe(queue).ready == 3)
+        self.client.topics.delete_records(self.name, before={0: 1})
+        wait_until(lambda: self.client.queues.describe(queue).missed == 1)
+        self.client.queues.alter(queue, tags=["eu"])
+        wait_until(lambda: self.client.queues.describe(queue).totals.get("skipped") == 1)
+
+    def check(self):
+        super().check()
+        queue = self.client.queues.describe(f"{self.name}-eu")
+        assert (queue.follow_retention, queue.tags, queue.missed, queue.totals["skipped"]) == (True, ("eu",), 1, 1)
+
+
+class HeldMessage(Part):
+    """A message with a lease of its own length, copied forward past settled ones; and a long error."""
+
+    level, suffix = 9, "-held"
+    error = "e" * 2500
+
+    def write(self):
+        self.client.queues.create(self.name, backoff=0, max_attempts=None)
+        with self.client.producer() as producer:
+            producer.send_many(self.name, [b"held", b"dead"]).result()
+            self.held.enter_context(self.client.worker(self.name, lease=2)).get(timeout=WAIT).renew(3).result()
+            with self.client.worker(self.name) as worker:
+                worker.get(timeout=WAIT).reject(self.error).result()
+                for _ in range(20):
+                    producer.send(self.name, bytes(1_000_000))
+                    worker.get(timeout=WAIT).ack().result()
+        wait_until(lambda: b"dead" not in self.values())
+
+    def check(self):
+        assert b"dead" not in self.values()
+        with self.client.worker(self.name) as worker, worker.get(timeout=WAIT) as job:
+            assert (job.offset, job.value) == (0, b"held")
+        left = self.client.queues.describe(self.name)
+        assert (left.ready, left.totals["acked"]) == (0, 21)
+        (letter,) = self.client.queues.peek(f"{self.name}.dead")
+        assert dict(letter.headers)["ql-dead-error"] == self.error.encode()
+
+
+class PausedSchedule(Part):
+    level, suffix = 9, "-paused"
+
+    def write(self):
+        self.client.queues.create(self.name, dead_letters=None)
+        with self.client.producer() as producer:
+            producer.send(self.name, "purged", delay=DECADES).result()
+        assert self.client.queues.purge(self.name, delayed=True) == 1
+        self.client.schedules.put("tick", self.name, "run", cron="* * * * * *", skip_if_pending=True)
+        self.client.schedules.pause("tick", self.name)
+        self.client.schedules.resume("tick", self.name)
+        wait_until(lambda: self.client.schedules.list(self.name)[0].skipped)
+        self.client.schedules.pause("tick", self.name)
+
+    def check(self):
+        (schedule,) = self.client.schedules.list(self.name)
+        assert all([schedule.paused, schedule.skip_if_pending, schedule.skipped, schedule.last_run])
+        assert self.client.delayed(self.name) == []
+        (run,) = self.client.queues.peek(self.name)
+        assert (run.value, dict(run.headers)["ql-schedule"]) == (b"run", b"tick")
+
+
+class AmqpExtensions(Amqp):
+    level, suffix = 9, "-policies"
+    policy = (("dead-letter-exchange", ""), ("dead-letter-routing-key", "dead"), ("max-length", 50))
+
+    def write(self):
+        self.client.amqp.create_vhost(self.name, default_queue_type="quorum")
+        self.client.amqp.set_policy("limits", "^orders", dict(self.policy), vhost=self.name)
+        channel = self.channel()
+        channel.exchange_declare("later", "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"})
+        channel.exchange_declare("hashed", "x-consistent-hash", durable=True)
+        channel.exchange_bind("hashed", "later")
+        channel.queue_declare("dead", durable=True)
+        channel.queue_declare("orders", durable=True, arguments={"x-dead-letter-strategy": "at-least-once"})
+        channel.queue_bind("orders", "hashed", "1")
+        self.send_and_reject(channel, b"first")
+
+    def get(self, channel, queue):
+        return wait_until(lambda: (got := channel.basic_get(queue))[0] and got)
+
+    def send_and_reject(self, channel, body):
+        def letters():
+            return channel.queue_declare("dead", passive=True).method.message_count
+
+        before = letters()
+        channel.basic_publish("later", "key", body, pika.BasicProperties(headers={"x-delay": 1}))
+        channel.basic_reject(self.get(channel, "orders")[0].delivery_tag, requeue=False)
+        wait_until(lambda: letters() > before)
+
+    def check(self):
+        topology, channel = self.client.amqp.describe(), self.channel()
+        assert topology.default_queue_types[self.name] == "quorum"
+        assert [one.definition for one in topology.policies if one.vhost == self.name] == [dict(self.policy)]
+        self.send_and_reject(channel, b"next")
+        for expected in (b"first", b"next"):
+            _, properties, body = self.get(channel, "dead")
+            assert (body, properties.headers["x-death"][0]["queue"]) == (expected, "orders")
+
+
+class ShareGroup(Kafka):
+    level, suffix = 9, "-share"
+
+    def accept_one(self, value):
+        with self.client.producer() as producer:
+            producer.send(self.name, value)
+        with ck.ShareConsumer(self.settings() | {"group.id": self.name, "fetch.wait.max.ms": 10}) as consumer:
+            consumer.subscribe([self.name])
+            assert wait_until(lambda: [message.value() for message in consumer.poll(0.1)]) == [value]
+            assert not any(consumer.commit_sync(WAIT).values())
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        entry = admin.ConfigEntry(
+            "share.auto.offset.reset", "earliest", incremental_operation=admin.AlterConfigOpType.SET
+        )
+        kafka = admin.AdminClient(self.settings())
+        group = admin.ConfigResource("group", self.name, incremental_configs=[entry])
+        kafka.incremental_alter_configs([group])[group].result(WAIT)
+        self.accept_one(b"accepted")
+
+    def check(self):
+        kafka, group = admin.AdminClient(self.settings()), admin.ConfigResource("group", self.name)
+        assert kafka.describe_configs([group])[group].result(WAIT)["share.auto.offset.reset"].value == "earliest"
+        self.accept_one(b"next")
+
+
+class SwitchedGroup(Kafka):
+    """A classic group that a member of the new protocol has converted."""
+
+    level, suffix = 9, "-switched"
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        with self.client.producer() as producer:
+            producer.send_many(self.name, [b"read", b"unread"])
+        with self.consumer("classic", self.name) as classic:
+            classic.commit(classic.poll(WAIT), asynchronous=False)
+            with self.consumer("consumer", self.name):
+                wait_until(lambda: len(self.client.groups.describe(self.name).members) == 2)
+
+    def check(self):
+        with self.consumer("consumer", self.name) as consumer:
+            assert consumer.poll(WAIT).value() == b"unread"
+
+
+class Mirror(Part):
+    """A mirrored topic with gaps and a commit, and a promoted one."""
+
+    level, suffix = 9, "-mirror"
+
+    def start(self, verb, *arguments):
+        command = [sys.executable, "-m", "quorumlog", "mirror", verb, self.name, *arguments]
+        return subprocess.Popen([*command, "-b", self.addresses["client"]], env=os.environ | CLI_LOGIN, stdout=2)
+
+    def write(self):
+        from quorumlog.testing import LocalCluster
+
+        with LocalCluster(nodes=1) as cluster, quorumlog.connect(cluster.bootstrap) as source:
+            for topic in (self.name, f"{self.name}-promoted"):
+                source.topics.create(topic, partitions=1, configs=FOREVER)
+            with source.producer(transactional_id="gaps") as producer:
+                for value in ("first", "second"):
+                    with producer.transaction():
+                        producer.send(self.name, value)
+            source.groups.reset(self.name, self.name, to={0: 1})
+            with self.start("run", "--from", cluster.bootstrap) as mirror:
+                try:
+                    wait_until(lambda: self.name in [group.group for group in self.client.groups.list()])
+                    wait_until(lambda: self.committed(self.name) == {0: 1} and len(self.read()) == 2)
+                    assert self.start("promote", f"{self.name}-promoted", "--force").wait() == 0
+                finally:
+                    mirror.terminate()
+
+    def takes_writes(self, topic):
+        try:
+            with self.client.producer() as producer:
+                producer.send(topic, "next").result()
+        except quorumlog.Fatal:
+            return False
+        return True
+
+    def check(self):
+        assert [(record.offset, record.value) for record in self.read()] == [(0, b"first"), (2, b"second")]
+        assert self.committed(self.name) == {0: 1}
+        assert self.takes_writes(f"{self.name}-promoted")
+        if not self.restored:
+            assert not self.takes_writes(self.name)
+            assert self.start("promote", self.name, "--force").wait() == 0
+        assert self.takes_writes(self.name)
+
+
+PARTS = (Log, Users, HeldMessage, AlteredTopic, Kafka, Queues, AttachedQueue, Timers, Amqp, Transactions, Compacted)
+PARTS += (TeamSettings, FollowingQueue, PausedSchedule, AmqpExtensions, ShareGroup, SwitchedGroup, Mirror)
 
 
 def wait_until(condition):
     deadline = time.monotonic() + WAIT
-    while not condition():
+    while not (result := condition()):
         assert time.monotonic() < deadline
         time.sleep(0.05)
+    return result
 
 
-def run(action, name, level, addresses):
+def run(action, name, level, addresses, *, restored=False):
     with quorumlog.connect(addresses["client"], **LOGIN) as client, ExitStack() as held:
-        for part in (kind(client, addresses, name, held) for kind in PARTS if kind.level <= level):
+        for part in (kind(client, addresses, name, held, restored) for kind in PARTS if kind.level <= level):
             {"write": part.write, "hold": part.write, "check": part.check}[action]()
         if action == "hold":
             print("written", flush=True)

@@ -232,11 +232,19 @@ def console_routes():
             yield f"route {one.method} {re.sub('{.*?}', '*', one.path)}", one.parameters.split()
 
 
+def management_routes():
+    for module in existing(".node.web.rabbitmq.routes"):
+        for paths, methods in module.ROUTES.items():
+            yield from ((f"management route {path}", methods) for path in paths.split())
+
+
 def surface(addresses):
     """The facts by owner."""
     parts = (python_names(), admin_objects(addresses["client"]), commands(), protobuf(), settings(), metrics())
     found = {}
-    for owner, facts in itertools.chain(*parts, programs(), console_routes(), responses(addresses)):
+    for owner, facts in itertools.chain(
+        *parts, programs(), console_routes(), management_routes(), responses(addresses)
+    ):
         found.setdefault(owner, {}).update(dict.fromkeys(facts))
     return found
 

@@ -10,7 +10,7 @@ from quorumlog.cli import program
 from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST
 from tests.compat import sample_data
-from tests.compat.nodes import CLI_LOGIN, RECORDED, listen, start_on_recorded_data, start_with_login, unpack
+from tests.compat.nodes import RECORDED, listen, start_on_recorded_data, start_with_login, unpack
 from tests.compat.release import RELEASES
 from tests.compat.surface import surface
 
@@ -19,14 +19,14 @@ SAMPLES = ("flushed", "unflushed")
 
 @pytest.fixture
 def cluster(make_cluster, monkeypatch):
-    for name, value in CLI_LOGIN.items():
+    for name, value in sample_data.CLI_LOGIN.items():
         monkeypatch.setenv(name, value)
     return make_cluster(nodes=1)
 
 
-def check_samples(node, version):
+def check_samples(node, version, *, restored=False):
     for name in SAMPLES:
-        sample_data.run("check", name, RELEASES[version].level, node.addresses)
+        sample_data.run("check", name, RELEASES[version].level, node.addresses, restored=restored)
     if RELEASES[version].level >= sample_data.Users.level:
         with (
             quorumlog.connect(node.client_address, user="flushed-user", password="Grüße") as reader,
@@ -67,7 +67,7 @@ def test_the_backup_is_restored_whole(cluster, version, tmp_path):
     (node,) = cluster.nodes
     listen(node, ("kafka", "amqp"))
     assert main(["backup", "restore", str(unpack("backup", version, tmp_path)), "-b", cluster.up().bootstrap]) == 0
-    check_samples(node, version)
+    check_samples(node, version, restored=True)
 
 
 def can_import(statement):

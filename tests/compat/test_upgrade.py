@@ -24,7 +24,7 @@ LISTENERS = {"kafka", "amqp"}
 TOPIC_WORKLOADS = {"log", "kafka"}
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=list(reversed(RELEASES)))
 def release(request, tmp_path_factory):
     return Release(tmp_path_factory.mktemp("release"), request.param)
 
@@ -125,6 +125,7 @@ def check_the_release_is_refused(release, cluster, client):
     assert node.status().state == "waiting"
 
 
+@pytest.mark.sweep(quick=1)  # the newest release
 @pytest.mark.timeout(600)
 def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_level_is_raised(release, make_cluster):
     cluster, level = make_cluster(), release.facts.level
