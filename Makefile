@@ -224,6 +224,7 @@ lock: ## update the lock files (needs uv); UPGRADE=--upgrade also moves to the n
 	$(COMPILE) $(UPGRADE) --extra dev --extra node --extra fast --output-file $(LOCK) pyproject.toml
 	$(COMPILE) --constraint $(LOCK) --extra node --group demo --output-file $(DEMO_LOCK) pyproject.toml
 	$(COMPILE) --constraint $(LOCK) --group client-tests --output-file .ci/client-tests.lock
+	$(subst 3.11,3.12,$(COMPILE)) $(UPGRADE) --constraint $(LOCK) --group django-tests --output-file .ci/django-tests.lock
 	$(COMPILE) --resolution lowest-direct --upgrade --output-file .ci/oldest.lock pyproject.toml
 	sed -n 's/^grpcio\(==[^ ]*\).*/grpcio-tools\1/p' .ci/oldest.lock | $(COMPILE) --no-deps --output-file requirements-proto.lock -
 	printf '%s\n' 'atheris==3.0.0; python_version < "3.12"' 'atheris==3.1.0; python_version >= "3.12"' \
