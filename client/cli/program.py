@@ -34,7 +34,7 @@ VERBS = {
     "acl": "commands.security",
     "quota": "commands.quota",
     "limit": "commands.quota",
-    "bridge": "commands.bridge",
+    "bridge": "bridge.command",
     "cluster": "commands.cluster",
     "backup": "commands.backup",
     "mirror": "commands.mirror",

@@ -4,8 +4,8 @@ from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.cli.rocketmq import fields, handles, logins, messages
-from quorumlog.cli.rocketmq.status import Refused
+from quorumlog.bridges.rocketmq import fields, handles, logins, messages
+from quorumlog.bridges.rocketmq.status import Refused
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.amqp_headers import ENVELOPE
 from quorumlog.proto.text import TextInvalid, decode_text

@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 import pytest
 
 from quorumlog.aio.cluster import Deadline
+from quorumlog.bridges.rocketmq import filters, polling
+from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.subscriptions import Subscriptions
 from quorumlog.chaos.outages.sites import CLIENTS
-from quorumlog.cli.rocketmq import filters, polling
-from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.subscriptions import Subscriptions
 from quorumlog.errors import UnknownQueue
 from quorumlog.node.api.queues import QueuesApi
 from tests.outages.scenes import SOON_SECONDS, broker_of, play

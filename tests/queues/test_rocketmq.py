@@ -17,12 +17,12 @@ import pytest
 
 from quorumlog import aio
 from quorumlog.aio.cluster import Deadline
+from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.fields import from_ms
+from quorumlog.bridges.rocketmq.messages import to_record
+from quorumlog.bridges.rocketmq.service import METHODS, SERVICE
+from quorumlog.bridges.rocketmq.subscriptions import Subscriptions, queue_of
 from quorumlog.cli.main import main
-from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.fields import from_ms
-from quorumlog.cli.rocketmq.messages import to_record
-from quorumlog.cli.rocketmq.service import METHODS, SERVICE
-from quorumlog.cli.rocketmq.subscriptions import Subscriptions, queue_of
 from quorumlog.proto import rocketmq_pb2 as mq
 from tests.kafka.cluster import WAIT, fresh, until
 from tests.security.site import PASSWORD, Site

@@ -8,14 +8,15 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
+from quorumlog.bridges.rocketmq import sessions
+from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.filters import Demand
+from quorumlog.bridges.rocketmq.handles import Receipt
+from quorumlog.bridges.rocketmq.logins import UsersFile, verify
+from quorumlog.bridges.rocketmq.polling import Poller
+from quorumlog.bridges.rocketmq.status import Refused, status_of
+from quorumlog.cli.bridge import rocketmq
 from quorumlog.cli.main import main
-from quorumlog.cli.rocketmq import run, sessions
-from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.filters import Demand
-from quorumlog.cli.rocketmq.handles import Receipt
-from quorumlog.cli.rocketmq.logins import UsersFile, verify
-from quorumlog.cli.rocketmq.polling import Poller
-from quorumlog.cli.rocketmq.status import Refused, status_of
 from quorumlog.errors import InvalidRequest, NotAuthorized, Outcome
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import rocketmq_pb2 as mq
@@ -56,7 +57,7 @@ def test_grpc_gets_a_certificate_again_only_after_it_was_replaced(tmp_path, monk
     pki = tmp_path / "pki"
     assert main(["cert", str(pki), "--node", "1=127.0.0.1", "--node", "2=127.0.0.1"]) == 0
     monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda _, fetch: fetch)
-    before_handshake = run._credentials(pki / "node-1")
+    before_handshake = rocketmq._credentials(pki / "node-1")
     assert before_handshake() is None
     shutil.copytree(pki / "node-2", pki / "node-1", dirs_exist_ok=True)
     assert isinstance(before_handshake(), grpc.ServerCertificateConfiguration)

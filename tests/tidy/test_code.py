@@ -71,7 +71,7 @@ THIRD_PARTY = {
     "pika": ("chaos/workloads/amqp.py", "chaos/workloads/mixed/", "client/demo/amqp_publisher.py"),
     "obstore": ("client/backup/s3/objects.py",),
     "aiokafka": ("client/mirror/kafka_",),
-    "zmq": ("client/cli/zeromq/sockets.py",),
+    "zmq": ("client/bridges/zeromq/sockets.py",),
     "confluent_kafka": (
         "client/demo/kafka_producer.py",
         "chaos/workloads/kafka.py",

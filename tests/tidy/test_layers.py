@@ -19,7 +19,7 @@ LAYERS = {
     "node/broker": "core < leadership < repair < controller < admin < produce fetch cleanup"
     " < groups queues scheduling < transactions amqp backup share_groups < mirror < health < components < broker",
     "client": "errors records descriptions < util < waiting futures codecs < core < aio < backup sync"
-    " < definitions mirror testing < cli < demo __main__",
+    " < bridges definitions mirror testing < cli < demo __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"
     " < sim < outages",
     "chaos/sim": "cluster < clients < faults < checks < disaster < *",

@@ -2,13 +2,13 @@
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import zmq
 import zmq.asyncio
 
-from quorumlog.cli.errors import CommandFailed
-from quorumlog.cli.zeromq.frames import Frames
+from quorumlog.bridges.zeromq.frames import Frames
+from quorumlog.errors import Fatal
 
 TYPES = {"pull": zmq.PULL, "sub": zmq.SUB, "pub": zmq.PUB, "router": zmq.ROUTER, "jobs": zmq.ROUTER}
 FRAME_BYTES_MAX = 32 << 20
@@ -19,10 +19,11 @@ LINGER_MS = 1000
 
 
 class BridgeSocket:
-    """One socket, of the type that `mode` needs."""
+    """One socket, of the type that `mode` needs. `on_ready` gets its endpoints once it is open."""
 
-    def __init__(self, mode: str, bind: list[str], connect: list[str]) -> None:
+    def __init__(self, mode: str, bind: list[str], connect: list[str], on_ready: Callable[[list[str]], None]) -> None:
         self.stopping = False
+        self._on_ready = on_ready
         self._bind = bind
         self._connect = connect
         self._context = zmq.asyncio.Context()
@@ -39,8 +40,8 @@ class BridgeSocket:
         self._socket.subscribe(prefix)
 
     def open(self) -> None:
-        """Bind or connect, and print the `ready` line. Raises CommandFailed."""
-        print("ready", ",".join(map(self._attach, self._bind or self._connect)), flush=True)
+        """Bind or connect. Raises Fatal."""
+        self._on_ready([self._attach(endpoint) for endpoint in self._bind or self._connect])
 
     def _attach(self, endpoint: str) -> str:
         failed = f"cannot {'bind' if self._bind else 'connect'} to {endpoint!r}"
@@ -48,7 +49,7 @@ class BridgeSocket:
         port = re.fullmatch(r"tcp://.+:([0-9]{1,5}|\*)", endpoint)
         # libzmq would read port 70000 as 4464, and 55x as 55.
         if not endpoint.startswith("ipc://") and not (port and (port[1] == "*" or int(port[1]) < 1 << 16)):
-            raise CommandFailed(f"{failed}: it is not a valid endpoint", hint)
+            raise Fatal(f"{failed}: it is not a valid endpoint", hint=hint)
         self._socket.ipv6 = "[" in endpoint
         try:
             if self._bind:  # libzmq resolves no host names here
@@ -56,7 +57,7 @@ class BridgeSocket:
             else:
                 self._socket.connect(endpoint)
         except zmq.ZMQError as error:
-            raise CommandFailed(f"{failed}: {zmq.strerror(error.errno or 0)}", hint) from None
+            raise Fatal(f"{failed}: {zmq.strerror(error.errno or 0)}", hint=hint) from None
         return self._socket.get_string(zmq.LAST_ENDPOINT)
 
     async def messages(self) -> AsyncIterator[Frames]:

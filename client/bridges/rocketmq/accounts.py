@@ -10,12 +10,12 @@ from typing import Final, NamedTuple
 from quorumlog import aio
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.timers import Checker
-from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.logins import UsersFile, verify
-from quorumlog.cli.rocketmq.messages import CHECKS_PROPERTY, to_message
-from quorumlog.cli.rocketmq.sessions import Session
-from quorumlog.cli.rocketmq.status import Refused
-from quorumlog.cli.rocketmq.subscriptions import Subscriptions
+from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.logins import UsersFile, verify
+from quorumlog.bridges.rocketmq.messages import CHECKS_PROPERTY, to_message
+from quorumlog.bridges.rocketmq.sessions import Session
+from quorumlog.bridges.rocketmq.status import Refused
+from quorumlog.bridges.rocketmq.subscriptions import Subscriptions
 from quorumlog.errors import DeliveryFailed
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.names import NAME_CHARACTERS_MAX

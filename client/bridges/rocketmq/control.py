@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
-from quorumlog.cli.rocketmq.accounts import Caller
-from quorumlog.cli.rocketmq.fields import DEAD_PREFIX, from_ms, topic_of
-from quorumlog.cli.rocketmq.messages import BODY_BYTES_MAX, KINDS, RECORD_BYTES_MAX
-from quorumlog.cli.rocketmq.sessions import PUSH_WAIT_MS, Session
-from quorumlog.cli.rocketmq.status import OK, Refused, status_of
-from quorumlog.cli.rocketmq.subscriptions import ATTEMPTS, BACKOFF_MS
+from quorumlog.bridges.rocketmq.accounts import Caller
+from quorumlog.bridges.rocketmq.fields import DEAD_PREFIX, from_ms, topic_of
+from quorumlog.bridges.rocketmq.messages import BODY_BYTES_MAX, KINDS, RECORD_BYTES_MAX
+from quorumlog.bridges.rocketmq.sessions import PUSH_WAIT_MS, Session
+from quorumlog.bridges.rocketmq.status import OK, Refused, status_of
+from quorumlog.bridges.rocketmq.subscriptions import ATTEMPTS, BACKOFF_MS
 from quorumlog.errors import UnknownTopic
 from quorumlog.proto import rocketmq_pb2 as mq
 

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from quorumlog.cli.rocketmq.status import Refused
+from quorumlog.bridges.rocketmq.status import Refused
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.names import DEAD_SUFFIX, NAME_CHARACTERS_MAX, NameInvalid, check_group_name, check_topic_name
 from quorumlog.proto.queue_headers import TAGS_MAX

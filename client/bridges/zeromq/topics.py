@@ -1,13 +1,12 @@
 """The modes of the bridge that write or read a topic."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 
 from quorumlog import aio
-from quorumlog.cli.errors import CommandFailed
-from quorumlog.cli.output import counted, note
-from quorumlog.cli.zeromq.frames import Frames, error_reply, from_record, split_request, to_record
-from quorumlog.cli.zeromq.sockets import POLL_MS, BridgeSocket
+from quorumlog.bridges.zeromq.frames import Frames, error_reply, from_record, split_request, to_record
+from quorumlog.bridges.zeromq.sockets import POLL_MS, BridgeSocket
 from quorumlog.core.refusals import needing
 from quorumlog.errors import DeliveryFailed, InvalidRequest, QuorumlogError, RecordTooLarge
 from quorumlog.futures import SendFuture
@@ -21,8 +20,11 @@ async def _send(producer: aio.Producer, topic: str, frames: Frames, timeout: flo
     return await producer.send(topic, value, key=key, headers=headers, timeout=timeout)
 
 
-async def append(client: aio.Client, socket: BridgeSocket, topic: str) -> None:
-    """PULL or SUB into a topic. Senders cannot be told of a refusal, so it stops instead of dropping all the rest."""
+async def append(client: aio.Client, socket: BridgeSocket, topic: str, note: Callable[[str], None]) -> int:
+    """PULL or SUB into a topic, and return how many invalid messages were skipped.
+
+    Senders cannot be told of a refusal, so it stops instead of dropping all the rest.
+    """
 
     def on_done(future: SendFuture) -> None:
         socket.stopping |= future.exception() is not None
@@ -38,8 +40,7 @@ async def append(client: aio.Client, socket: BridgeSocket, topic: str) -> None:
             except (RecordTooLarge, InvalidRequest) as error:
                 skipped += 1
                 note(f"skipped a message: {error}")
-    if skipped:
-        raise CommandFailed(f"skipped {counted(skipped, 'message')}", "the router mode tells senders of such errors")
+    return skipped
 
 
 async def append_and_reply(client: aio.Client, socket: BridgeSocket, topic: str) -> None:

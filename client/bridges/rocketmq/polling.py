@@ -10,10 +10,10 @@ from typing import Any, Final, TypeAlias
 
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Deadline
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
-from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.filters import Demand
-from quorumlog.cli.rocketmq.handles import Receipt, by_partition, receipts_of
-from quorumlog.cli.rocketmq.watching import Place, Watcher
+from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.filters import Demand
+from quorumlog.bridges.rocketmq.handles import Receipt, by_partition, receipts_of
+from quorumlog.bridges.rocketmq.watching import Place, Watcher
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.clock import monotonic

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple, Self
 
-from quorumlog.cli.rocketmq.status import Refused
+from quorumlog.bridges.rocketmq.status import Refused
 from quorumlog.core.handles import Handle
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb

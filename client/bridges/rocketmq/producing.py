@@ -1,11 +1,11 @@
 """The calls of producers: send, end a transaction, and recall."""
 
 from quorumlog.aio.timers import HalfMessage
-from quorumlog.cli.rocketmq.accounts import Caller, checker_name
-from quorumlog.cli.rocketmq.fields import check_batch, topic_of
-from quorumlog.cli.rocketmq.handles import is_timer_of, recall_handle, split_recall_handle
-from quorumlog.cli.rocketmq.messages import BODY_BYTES_MAX, Outgoing, to_record
-from quorumlog.cli.rocketmq.status import OK, Refused, overall, status_of
+from quorumlog.bridges.rocketmq.accounts import Caller, checker_name
+from quorumlog.bridges.rocketmq.fields import check_batch, topic_of
+from quorumlog.bridges.rocketmq.handles import is_timer_of, recall_handle, split_recall_handle
+from quorumlog.bridges.rocketmq.messages import BODY_BYTES_MAX, Outgoing, to_record
+from quorumlog.bridges.rocketmq.status import OK, Refused, overall, status_of
 from quorumlog.errors import AlreadyResolved, InvalidRequest, Outcome, QuorumlogError
 from quorumlog.futures import SendFuture
 from quorumlog.proto import rocketmq_pb2 as mq

@@ -9,12 +9,12 @@ from typing import Final
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queues import Queues
-from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.fields import dead_letters_of
-from quorumlog.cli.rocketmq.filters import Demand, Tags, covers, matches, union
-from quorumlog.cli.rocketmq.handles import by_partition
-from quorumlog.cli.rocketmq.polling import Leased, Poller
-from quorumlog.cli.rocketmq.status import Refused
+from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.fields import dead_letters_of
+from quorumlog.bridges.rocketmq.filters import Demand, Tags, covers, matches, union
+from quorumlog.bridges.rocketmq.handles import by_partition
+from quorumlog.bridges.rocketmq.polling import Leased, Poller
+from quorumlog.bridges.rocketmq.status import Refused
 from quorumlog.errors import NotAuthorized, QueueExists, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import rocketmq_pb2 as mq

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog.aio.credentials import Credentials
-from quorumlog.cli.rocketmq.status import Refused
+from quorumlog.bridges.rocketmq.status import Refused
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.text import TextInvalid, read_text

@@ -3,8 +3,8 @@
 from hashlib import md5
 from typing import Final, NamedTuple
 
-from quorumlog.cli.rocketmq.fields import YEAR_MS, from_ms, is_tag, to_ms, topic_of
-from quorumlog.cli.rocketmq.status import Refused
+from quorumlog.bridges.rocketmq.fields import YEAR_MS, from_ms, is_tag, to_ms, topic_of
+from quorumlog.bridges.rocketmq.status import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.amqp_headers import ENVELOPE, plain_headers

@@ -4,8 +4,8 @@ import asyncio
 import secrets
 
 from quorumlog import Job, aio
-from quorumlog.cli.zeromq.frames import Frames, from_record, split_request
-from quorumlog.cli.zeromq.sockets import BridgeSocket
+from quorumlog.bridges.zeromq.frames import Frames, from_record, split_request
+from quorumlog.bridges.zeromq.sockets import BridgeSocket
 from quorumlog.errors import QuorumlogError
 
 GET_SECONDS = 1.0

@@ -12,8 +12,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
-from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.filters import Demand
+from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.filters import Demand
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.clock import monotonic

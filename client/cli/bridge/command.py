@@ -83,7 +83,7 @@ def _add_rocketmq(parser: argparse.ArgumentParser) -> None:
 
 def run_rocketmq(arguments: argparse.Namespace) -> int:
     """Run until a signal."""
-    from quorumlog.cli.rocketmq.run import run
+    from quorumlog.cli.bridge.rocketmq import run
 
     return asyncio.run(run(arguments))
 
@@ -92,6 +92,6 @@ def run_zmq(arguments: argparse.Namespace) -> int:
     """Run until a signal."""
     if find_spec("zmq") is None:
         raise UsageError("bridge zmq needs: pip install '.[zmq]'", "run it in a clone of quorumlog")
-    from quorumlog.cli.zeromq.run import run
+    from quorumlog.cli.bridge.zeromq import run
 
     return asyncio.run(run(arguments))

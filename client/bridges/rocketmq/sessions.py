@@ -5,10 +5,10 @@ from collections import defaultdict
 from typing import Final, NamedTuple
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.cli.rocketmq.background import Background
-from quorumlog.cli.rocketmq.fields import BATCH_MAX
-from quorumlog.cli.rocketmq.handles import Receipt
-from quorumlog.cli.rocketmq.polling import Poller
+from quorumlog.bridges.rocketmq.background import Background
+from quorumlog.bridges.rocketmq.fields import BATCH_MAX
+from quorumlog.bridges.rocketmq.handles import Receipt
+from quorumlog.bridges.rocketmq.polling import Poller
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import rocketmq_pb2 as mq
 

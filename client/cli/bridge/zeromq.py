@@ -1,4 +1,4 @@
-"""Starts the bridge, and stops it on a signal."""
+"""Starts the ZeroMQ bridge, and stops it on a signal."""
 
 import argparse
 import asyncio
@@ -6,12 +6,13 @@ import signal
 from contextlib import closing
 
 from quorumlog import aio
+from quorumlog.bridges.zeromq import topics
+from quorumlog.bridges.zeromq.jobs import JobServer
+from quorumlog.bridges.zeromq.sockets import BridgeSocket
 from quorumlog.cli.arguments import CLIENT_ID
 from quorumlog.cli.errors import INTERRUPTED, CommandFailed
+from quorumlog.cli.output import counted, note
 from quorumlog.cli.waiting import Waiting
-from quorumlog.cli.zeromq import topics
-from quorumlog.cli.zeromq.jobs import JobServer
-from quorumlog.cli.zeromq.sockets import BridgeSocket
 
 STOP_SECONDS = 30.0
 
@@ -30,7 +31,7 @@ async def run(arguments: argparse.Namespace) -> int:
         serving.cancel()
         loop.call_later(0.5, abort)  # closing the producer and the client waits for the cluster too
 
-    with closing(BridgeSocket(arguments.mode, arguments.bind, arguments.connect)) as socket:
+    with closing(BridgeSocket(arguments.mode, arguments.bind, arguments.connect, _print_ready)) as socket:
         serving = asyncio.create_task(_serve(arguments, socket))
         for number in signal.SIGINT, signal.SIGTERM:
             loop.add_signal_handler(number, on_signal, number)
@@ -41,6 +42,10 @@ async def run(arguments: argparse.Namespace) -> int:
                 "stopped before the cluster answered: the last messages may not be stored", "run quorumlog doctor"
             ) from None
     return code
+
+
+def _print_ready(endpoints: list[str]) -> None:
+    print("ready", ",".join(endpoints), flush=True)
 
 
 async def _serve(arguments: argparse.Namespace, socket: BridgeSocket) -> None:
@@ -56,5 +61,7 @@ async def _serve(arguments: argparse.Namespace, socket: BridgeSocket) -> None:
             await topics.append_and_reply(client, socket, name)
         elif mode == "pub":
             await topics.publish(client, socket, name)
-        else:
-            await topics.append(client, socket, name)
+        elif skipped := await topics.append(client, socket, name, note):
+            raise CommandFailed(
+                f"skipped {counted(skipped, 'message')}", "the router mode tells senders of such errors"
+            )

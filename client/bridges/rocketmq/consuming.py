@@ -5,14 +5,14 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from quorumlog.aio.queueing.queue_calls import RemoteQueue, list_queues
-from quorumlog.cli.rocketmq import fields
-from quorumlog.cli.rocketmq.accounts import Caller
-from quorumlog.cli.rocketmq.handles import Receipt
-from quorumlog.cli.rocketmq.messages import to_message
-from quorumlog.cli.rocketmq.polling import Leased, Poller
-from quorumlog.cli.rocketmq.sessions import PUSH_LEASE_MS, PUSH_WAIT_MS, Held
-from quorumlog.cli.rocketmq.status import OK, Refused, overall, status_of
-from quorumlog.cli.rocketmq.subscriptions import queue_of
+from quorumlog.bridges.rocketmq import fields
+from quorumlog.bridges.rocketmq.accounts import Caller
+from quorumlog.bridges.rocketmq.handles import Receipt
+from quorumlog.bridges.rocketmq.messages import to_message
+from quorumlog.bridges.rocketmq.polling import Leased, Poller
+from quorumlog.bridges.rocketmq.sessions import PUSH_LEASE_MS, PUSH_WAIT_MS, Held
+from quorumlog.bridges.rocketmq.status import OK, Refused, overall, status_of
+from quorumlog.bridges.rocketmq.subscriptions import queue_of
 from quorumlog.core.queues.job import headers_of
 from quorumlog.errors import NotAuthorized, QuorumlogError, UnknownPartition, UnknownQueue
 from quorumlog.proto import client_pb2 as pb

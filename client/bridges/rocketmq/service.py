@@ -10,9 +10,9 @@ import grpc
 from google.protobuf.message import Message
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.cli.rocketmq import consuming, control, producing
-from quorumlog.cli.rocketmq.accounts import Accounts
-from quorumlog.cli.rocketmq.status import status_of
+from quorumlog.bridges.rocketmq import consuming, control, producing
+from quorumlog.bridges.rocketmq.accounts import Accounts
+from quorumlog.bridges.rocketmq.status import status_of
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.text import printable

@@ -1,4 +1,4 @@
-"""Opens the bridge's port, and serves until a signal."""
+"""Opens the RocketMQ bridge's port, and serves until a signal."""
 
 import argparse
 import asyncio
@@ -16,11 +16,11 @@ from quorumlog import aio
 from quorumlog.aio.client import CONNECT_SECONDS
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.rpc.tls import ClientTls
+from quorumlog.bridges.rocketmq.accounts import Accounts
+from quorumlog.bridges.rocketmq.logins import UsersFile
+from quorumlog.bridges.rocketmq.messages import BODY_BYTES_MAX
+from quorumlog.bridges.rocketmq.service import Service
 from quorumlog.cli.errors import INTERRUPTED, CommandFailed, UsageError
-from quorumlog.cli.rocketmq.accounts import Accounts
-from quorumlog.cli.rocketmq.logins import UsersFile
-from quorumlog.cli.rocketmq.messages import BODY_BYTES_MAX
-from quorumlog.cli.rocketmq.service import Service
 from quorumlog.errors import AuthenticationFailed
 from quorumlog.util.addresses import is_loopback
 

@@ -1,0 +1,1 @@
+"""Bridges: clients of a cluster that serve programs of other messaging systems."""
