@@ -99,6 +99,7 @@ class Limits:
 
     async def set(
         self,
+        /,
         *,
         prefix: str | None = None,
         vhost: str | None = None,

@@ -1,16 +1,14 @@
 """Transactions for the blocking client."""
 
-import builtins
 from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.transaction import Transaction as AsyncTransaction
-from quorumlog.descriptions import TransactionDescription
+from quorumlog.aio.transactions import Transactions as AsyncTransactions
+from quorumlog.sync.blocking import AdminApi, blocking
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.session import Session, portal_of
-from quorumlog.util.durations import Timeout
 
 
 class Transaction:
@@ -23,19 +21,11 @@ class Transaction:
         self._session = session  # keeps the connection open
         self._create = create  # keeps the producer open
         self._portal = portal_of(session)
-        self._transaction = self._portal.call(in_loop())
+        self._wrapped = self._portal.call(in_loop())
 
-    def begin(self) -> None:
-        """Begin without a `with` block; see `quorumlog.aio.Transaction.begin`."""
-        self._portal.call(self._transaction.begin())
-
-    def commit(self) -> None:
-        """Commit; see `quorumlog.aio.Transaction.commit`."""
-        self._portal.call(self._transaction.commit())
-
-    def abort(self) -> None:
-        """Discard the records. The consumer goes back to its last commit."""
-        self._portal.call(self._transaction.abort())
+    begin = blocking(AsyncTransaction.begin)
+    commit = blocking(AsyncTransaction.commit)
+    abort = blocking(AsyncTransaction.abort)
 
     def __enter__(self) -> Self:
         self.begin()
@@ -44,19 +34,13 @@ class Transaction:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._portal.call(self._transaction.__aexit__(kind, error, trace))
+        self._portal.call(self._wrapped.__aexit__(kind, error, trace))
 
 
-class Transactions:
+class Transactions(AdminApi):
     """Lists and aborts transactions; see `quorumlog.aio.Transactions`."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    _attribute = "transactions"
 
-    def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> "builtins.list[TransactionDescription]":
-        """Return the unfinished transactions, oldest first."""
-        return self._session.call(self._session.client.transactions.list(timeout=timeout), timeout)
-
-    def abort(self, transactional_id: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
-        """Fence a producer, which aborts its open transaction. Returns False, and does nothing, if none is open."""
-        return self._session.call(self._session.client.transactions.abort(transactional_id, timeout=timeout), timeout)
+    list = blocking(AsyncTransactions.list)
+    abort = blocking(AsyncTransactions.abort)

@@ -326,4 +326,4 @@ def test_a_transaction_keeps_its_producer_open(cluster, client, name):
 
     with client.producer(transactional_id=name).transaction() as blocking:
         client.topics.list()
-    assert blocking._transaction._state == asyncio.run(main()) == "committed"
+    assert blocking._wrapped._state == asyncio.run(main()) == "committed"
