@@ -20,7 +20,7 @@ from quorumlog.node.bootstrap.init import ClusterBootstrap
 from quorumlog.node.bootstrap.join import NodeJoin
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.components import Options
-from quorumlog.node.broker.core.outbox import Packet
+from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.broker.health.findings import findings_of_opening
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.budgets import budgets_of

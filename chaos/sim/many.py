@@ -13,7 +13,7 @@ from quorumlog.chaos.sim.cluster.failures import NotConverged, Violation
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import Pace, World
-from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 
 PARTITIONS_PER_TOPIC: Final = 1000

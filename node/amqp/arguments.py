@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from quorumlog.node.amqp.errors import refusing_invalid
-from quorumlog.node.ignored import log_ignored
+from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import (
     ALTERNATE,

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from quorumlog.node.amqp.arguments import STORED_BYTES_MAX, in_effect, policy_of
 from quorumlog.node.amqp.errors import refused, refusing_invalid
-from quorumlog.node.ignored import log_ignored
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
 from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.node.patterns import compile_pattern
+from quorumlog.node.util.ignored import log_ignored
+from quorumlog.node.util.patterns import compile_pattern
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import (
     ALTERNATE,

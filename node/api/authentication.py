@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.api.host import ApiHost
-from quorumlog.node.broker.core.metadata_group import Outcome
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.security.backoff import LoginBackoff
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import RECOVERY_USER, USER_CHARACTERS_MAX

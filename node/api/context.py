@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorumlog.node.broker.core.request_memory import ITEM_BYTES, UNLIMITED, MemoryPool, Reservation
+from quorumlog.node.broker.core.resources.request_memory import ITEM_BYTES, UNLIMITED, MemoryPool, Reservation
 from quorumlog.proto import client_pb2
 
 __all__ = [

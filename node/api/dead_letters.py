@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.metadata.permissions import redriven_to
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import Account
 from quorumlog.node.clock import Clock
 
 

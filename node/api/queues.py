@@ -12,7 +12,7 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.filtering import filtered
 from quorumlog.node.api.streams import Working
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.request_memory import UNLIMITED
+from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.queues.admin import QueueChange
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.metadata.permissions import dead_letter_refusal

@@ -9,9 +9,9 @@ from typing import Final
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.counts import all_counts, all_team_counts
-from quorumlog.node.broker.core.metadata_group import Outcome
-from quorumlog.node.broker.core.rate_limiter import RETRY_SECONDS_MAX, Ticket, UserLimiter
+from quorumlog.node.broker.core.cluster.counts import all_counts, all_team_counts
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
+from quorumlog.node.broker.core.resources.rate_limiter import RETRY_SECONDS_MAX, Ticket, UserLimiter
 from quorumlog.node.broker.fetch.handler import FETCH_SIZE_BYTES_DEFAULT
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.proto import client_pb2 as pb

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS, produce_limits
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS, produce_limits
 from quorumlog.node.broker.fetch.partition_reader import epoch_end
 from quorumlog.node.broker.produce.handler import PRESSURE_MAX
-from quorumlog.node.conversions import Conversions
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.replica.leader_epochs import epoch_at, kafka_epoch, term_of
+from quorumlog.node.util.conversions import Conversions
 from quorumlog.proto import client_pb2 as pb
 
 __all__ = [

@@ -10,7 +10,7 @@ from typing import Final
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.metadata_group import Outcome
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide, for_recovery, new_feature
 from quorumlog.proto import client_pb2 as pb

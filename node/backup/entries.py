@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 from quorumlog.node.queues.message import Message
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.state_machine import parse_whole
 from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.entry import decode_header, encode_entry, payload_of
 from quorumlog.node.storage.log.reads import unpack_segment
 from quorumlog.node.transactions.markers import read_marker
+from quorumlog.node.util.state_machine import parse_whole
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.backup_pb2 import LogEntries, LogEntry
 from quorumlog.proto.batch import CONTROL, TRANSACTIONAL, header_of, pack_stored

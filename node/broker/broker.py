@@ -13,11 +13,11 @@ from dataclasses import replace
 from typing import Final
 
 from quorumlog.node.broker.components import Components, Options
-from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
+from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import Outcome
-from quorumlog.node.broker.core.outbox import Lane, Outbox, Packet
-from quorumlog.node.broker.core.replica_manager import ReplicaManager
+from quorumlog.node.broker.core.peers.outbox import Lane, Outbox, Packet
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.leadership.change_log import LeaderChangeLog
 from quorumlog.node.broker.repair.quarantine import Quarantine
 from quorumlog.node.broker.repair.rollback_detection import Statement

@@ -20,10 +20,10 @@ from quorumlog.node.broker.controller.reassignment import Reassigner
 from quorumlog.node.broker.controller.removed_nodes import RemovedNodes
 from quorumlog.node.broker.controller.scheduler import ReassignmentScheduler
 from quorumlog.node.broker.controller.upgrade import ClusterUpgrade
-from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.rate_limiter import RateLimiter
-from quorumlog.node.broker.core.replica_manager import ReplicaManager
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader
+from quorumlog.node.broker.core.resources.rate_limiter import RateLimiter
 from quorumlog.node.broker.fetch.handler import FetchHandler
 from quorumlog.node.broker.fetch.list_offsets import ListOffsetsHandler
 from quorumlog.node.broker.fetch.subscribe import SubscribeHandler

@@ -6,8 +6,8 @@ import random
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from quorumlog.node.broker.core.cluster.counts import refuse_new_key
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.counts import refuse_new_key
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.groups.group import Group

@@ -9,11 +9,11 @@ from typing import Final
 
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
-from quorumlog.node.broker.core.batch_limits import COPY_BYTES_MAX, produce_limits
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.metadata_group import Outcome
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX, produce_limits
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.produce.append import Appender, Prepared

@@ -18,7 +18,7 @@ from quorumlog.node.groups.kafka.errors import GroupError, group_error
 from quorumlog.node.groups.kafka.fencing import fence_commit, fence_transactional_commit
 from quorumlog.node.groups.kafka.messages import Sender
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.node.state_machine import UnknownCommand, parse_whole
+from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error

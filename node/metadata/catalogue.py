@@ -33,7 +33,7 @@ from quorumlog.node.metadata.topics import (
     Topic,
     hosted_groups,
 )
-from quorumlog.node.state_machine import UnknownCommand, parse_whole
+from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from quorumlog.node.ignored import log_ignored
 from quorumlog.node.metadata.features import FeatureLevel, require_level
+from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from quorumlog.node.broker.core.request_memory import Account, MemoryPool
+from quorumlog.node.broker.core.resources.request_memory import Account, MemoryPool
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.net.shedding import (
     LAST_RESORT_SHARE,

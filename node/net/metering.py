@@ -16,7 +16,7 @@ from urllib.parse import unquote
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from quorumlog.node.broker.core.request_memory import (
+from quorumlog.node.broker.core.resources.request_memory import (
     COPIES,
     ITEM_BYTES,
     NO_ROOM_RETRY_MS,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.core.request_memory import CALL_BYTES
+from quorumlog.node.broker.core.resources.request_memory import CALL_BYTES
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, USUAL_MEMORY_BYTES, NodeConfig
 

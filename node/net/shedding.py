@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.core.request_memory import Account, MemoryPool
+from quorumlog.node.broker.core.resources.request_memory import Account, MemoryPool
 from quorumlog.node.net.sockets import Accepted
 
 # Shares of memory_bytes.

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorumlog.node.broker.core.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import Account
 from quorumlog.node.clock import Clock
 
 COSTLY_SECONDS: Final = 0.05

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.node.broker.core.outbox import Packet
+from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.storage.log.configurations import to_configuration
 from quorumlog.node.storage.log.entry import check_entry, payload_of

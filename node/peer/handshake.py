@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.outbox import Lane
+from quorumlog.node.broker.core.peers.outbox import Lane
 from quorumlog.node.metadata.features import ADVERTISED, refuse_old_node
 from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import internal_pb2, peer_pb2

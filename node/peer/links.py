@@ -11,7 +11,7 @@ from typing import Final
 
 import grpc
 
-from quorumlog.node.broker.core.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.net.http2.client import ClientCall
 from quorumlog.node.net.options import HELLO_SECONDS, PATIENT_PING_TIMEOUT_SECONDS, PING_TIMEOUT_SECONDS
 from quorumlog.node.net.transport import Transport

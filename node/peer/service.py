@@ -9,7 +9,7 @@ from typing import Final, Protocol, cast
 import grpc
 from google.protobuf.message import DecodeError
 
-from quorumlog.node.broker.core.outbox import Packet
+from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.net.access import certified_node
 from quorumlog.node.net.http2.stream import Stream as Http2Stream

@@ -10,10 +10,10 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.clock import Clock
-from quorumlog.node.drops import Drop
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.message import Message, Status
 from quorumlog.node.queues.table import MessageTable
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
 

@@ -16,7 +16,6 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.clock import ClusterClock
-from quorumlog.node.drops import Drop, Drops
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.queues.backlog import Backlog, Backlogs
@@ -33,6 +32,7 @@ from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.queues.workers import Worker, Workers
 from quorumlog.node.timers import Timer, Timers
+from quorumlog.node.util.drops import Drop, Drops
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 

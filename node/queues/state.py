@@ -11,7 +11,7 @@ from collections import Counter
 from typing import Final
 
 from quorumlog.node.queues.lazy_heap import LazyHeap
-from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import internal_pb2
 
 BLOCK_OFFSETS: Final = 1024

@@ -6,7 +6,8 @@ After `cluster recover` the upper bits of a term hold the time and the node, whi
 from bisect import bisect_right
 from typing import Final
 
-from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
+from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
+from quorumlog.node.replica.replica import Replica
 
 _ERAS_PER_SECOND: Final = 8
 _FIRST_SECOND: Final = 1_600_000_000

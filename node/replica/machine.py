@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from quorumlog.node.state_machine import AnyStateMachine
 from quorumlog.node.storage.log.entry import EntryHeader, payload_of
+from quorumlog.node.util.state_machine import AnyStateMachine
 from quorumlog.raft.types import EntryKind
 
 

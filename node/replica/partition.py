@@ -21,10 +21,10 @@ from quorumlog.node.replica.producers import (
     judge,
 )
 from quorumlog.node.scheduling.state import PartitionTimers
-from quorumlog.node.state_machine import parse_whole
 from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, payload_of
 from quorumlog.node.transactions.markers import read_marker
 from quorumlog.node.transactions.partition import PartitionTransactions
+from quorumlog.node.util.state_machine import parse_whole
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.batch import CONTROL, PACKED_HEADER_BYTES, TRANSACTIONAL, BatchHeader, read_stored_header
 from quorumlog.raft.types import EntryKind

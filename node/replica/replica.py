@@ -13,37 +13,37 @@ that the server and a simulator drive the same durability ordering. One turn goe
 from __future__ import annotations
 
 import random
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from quorumlog.node.errors import EntryDamaged, LogLost, ReplicaStopped, StorageCorrupt
+from quorumlog.node.errors import EntryDamaged, ReplicaStopped
 from quorumlog.node.replica.core_log import CoreLog, EntryLoader, Readers
 from quorumlog.node.replica.hooks import Activity, ReplicaHooks
+from quorumlog.node.replica.log_start import LogStart, find_cut, trim_of
 from quorumlog.node.replica.machine import Machine
 from quorumlog.node.replica.partition import PartitionMachine, Trimmed
+from quorumlog.node.replica.read_requests import ReadRequests
+from quorumlog.node.replica.recovery_epochs import is_left_behind
 from quorumlog.node.replica.searches import LogSearches, Missed
 from quorumlog.node.replica.snapshots import SnapshotStore
-from quorumlog.node.replica.tail import LeaderTail
-from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.replica.tail import LeaderTail, scan_tail, unapplied_tail
 from quorumlog.node.storage.datadir.repair_flags import mark_whole
 from quorumlog.node.storage.datadir.votes import VoteRecord, put_hard_state
 from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
 from quorumlog.node.storage.kv.keys import MetaRow, meta_key
 from quorumlog.node.storage.log import configurations
-from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, decode_header, payload_of, why_unknown
+from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, decode_header, why_unknown
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.node.storage.log.sparse_index import Milestone
-from quorumlog.node.storage.log.view import LogView
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import read_stored_header
 from quorumlog.raft import (
     CommittedContradicted,
     Config,
     Configuration,
-    ConfigurationRow,
     Entry,
     EntryKind,
     HardState,
@@ -62,17 +62,6 @@ APPLY_SIZE_BYTES_MAX: Final = 4 << 20
 
 APPLY_ENTRIES_MAX: Final = 1024
 """Likewise: small entries cost by their number."""
-
-TAIL_ENTRIES_MAX: Final = 4096
-"""A new leader scans at most so many unapplied entries. With more, it applies some before it takes writes."""
-
-RECOVERED_TERMS: Final = 1 << 20
-"""Terms left out, at least, when an operator lets a group go on from one replica. Half of that is more than the voters
-left behind can have had elections, and more than that replica can have missed.
-"""
-
-RECOVERED_AT_ONCE_MAX: Final = 8
-"""Nodes that may be made to go on with one group within one second, and yet in terms that can be told apart."""
 
 Result = object
 Reply = Callable[[Result], None]
@@ -136,22 +125,21 @@ class Replica:
         self.activity = Activity()
         log.on_damage = self.activity.notify
         self.tail = LeaderTail(log, self._entry_at)
-        self._storage = storage
         self._repair_id = repair_id
         self._hooks = hooks
         self._waiting: dict[int, list[Reply]] = {}
-        self._reads: dict[int, Callable[[bool], None]] = {}
-        self._confirmed: deque[tuple[int, Callable[[bool], None]]] = deque()
-        self._next_context = 1
+        self._reads = ReadRequests()
         self._leads_term = Term(0)
         self._hint_stored = 0
         self._hint_key = meta_key(self.group_id, MetaRow.COMMIT_HINT)
-        self._unkept_snapshot: internal_pb2.GroupSnapshot | None = None
         self._incoming: internal_pb2.GroupSnapshot | None = None
         self._cut: Milestone | None = None  # where the next turn lets the log begin
         self._installed = False
 
         self.snapshots = SnapshotStore(storage, self.group_id, log.first_index(), log.last_index())
+        self.log_start = LogStart(
+            descriptor, node_id, storage, log, self.snapshots, is_partition=self.partition is not None
+        )
         self.applied = self._restore()
         """The index that the machine's state is of. To the core a snapshot is applied as soon as it is stepped; the
         machine has it a turn later, or many where the database pushes back."""
@@ -164,7 +152,7 @@ class Replica:
             config,
             self._core_log,
             hard_state=hard_state,
-            configurations=self._stored_configurations(),
+            configurations=self.log_start.stored_configurations(),
             commit_index=LogIndex(commit_index),
             applied=self.applied,
             rng=rng,
@@ -198,35 +186,11 @@ class Replica:
         """Whether this replica's word counts: False in REPAIR."""
         return self.raft.counting
 
-    def _stored_configurations(self) -> list[ConfigurationRow]:
-        """The configurations that the log holds. Before it held any: the initial one, which is empty for a replica
-        added later.
-        """
-        last = self.log.last_index()
-        stored = configurations.read(self._storage, self.group_id)
-        rows = [
-            ConfigurationRow(LogIndex(index), configurations.to_configuration(row))
-            for index, row in stored
-            if index <= last
-        ]
-        if not stored:
-            voters = tuple(NodeId(voter) for voter in self.descriptor.voters)
-            learners = tuple(NodeId(learner) for learner in self.descriptor.learners)
-            rows.insert(0, ConfigurationRow(LogIndex(0), Configuration(voters, learners)))
-        if not rows or rows[0].index >= self.log.first_index():
-            raise LogLost(
-                self.group_id,
-                f"no Raft configuration is stored for index {self.log.first_index()}, where the log begins",
-            )
-        return rows
-
     # ------------------------------------------------------------------------------------------------------ snapshots
 
     def _restore(self) -> LogIndex:
         """Restore the newest snapshot that the log still stands behind; the rest is replayed. Returns its index."""
-        newest = self.snapshots.newest()
-        if newest is None and self.log.first_index() > 1:
-            newest = self._unkept_snapshot = self._snapshot_before_log()
+        newest = self.log_start.snapshot_to_restore()
         if newest is None:
             return LogIndex(0)
         try:
@@ -234,36 +198,6 @@ class Replica:
         except UnknownCommand as error:
             self.stopped = f"group {self.group_id} stopped at the stored snapshot of index {newest.index}: {error}"
         return LogIndex(newest.index)
-
-    @property
-    def _votes_alone(self) -> bool:
-        """Whether nobody else votes, as the stored log says."""
-        now = self._stored_configurations()[-1].configuration
-        return {*now.voters, *now.outgoing} == {self.node_id}
-
-    @property
-    def _lacks_first_snapshot(self) -> bool:
-        """Whether the state that a partition's log begins with is lost, though a later one is there."""
-        first = self.log.first_index()
-        return self.partition is not None and first > 1 and first <= min(self.snapshots.indexes, default=0)
-
-    def _snapshot_before_log(self) -> internal_pb2.GroupSnapshot:
-        """What can be told of the state before the first entry when no snapshot is left: all but the producers that
-        have written nothing since. Raises LogLost where another voter has the whole state, and for a state machine.
-        """
-        index, rows = self.log.first_index() - 1, self._stored_configurations()
-        if self.partition is None or not self._votes_alone:
-            why = f": {self.snapshots.unreadable}" if self.snapshots.unreadable else ""
-            raise LogLost(self.group_id, f"no snapshot of the state before index {index + 1} is left{why}")
-        snapshot = self.log.snapshot_at(LogIndex(index))
-        before = [row.configuration for row in rows if row.index <= index]
-        snapshot.configuration.CopyFrom(configurations.to_stored(before[-1]))
-        # Without a log start, which may lie lower: the last trim and the last compaction are still in the log.
-        snapshot.state = internal_pb2.PartitionSnapshot(
-            next_offset=snapshot.next_offset,
-            last_append_time_ms=snapshot.append_time_ms,
-        ).SerializeToString(deterministic=True)
-        return snapshot
 
     def take_snapshot(self, batch: WriteBatch) -> None:
         """Write the present state down, so that the log before it is not needed for it."""
@@ -283,22 +217,6 @@ class Replica:
         self.take_snapshot(batch)
         # Not the core's commit index: between turns that may speak of entries in whose place the log has others yet.
         self._store_hint(batch, self.applied)
-
-    def snapshot_to_send(self) -> int | None:
-        """Index of the stored snapshot for a peer that entries cannot help. None before the first one, also where it
-        has to be made again. Raises StorageCorrupt.
-
-        Of a partition the oldest: its log behind that is what the peer shall have. Of a state machine the newest, for
-        its log is only the way to its state.
-        """
-        if not self.snapshots.indexes:
-            return None
-        if self._lacks_first_snapshot:
-            if not self._votes_alone:
-                raise StorageCorrupt(f"the state before the first entry of group {self.group_id} is lost")
-            self._unkept_snapshot = self._snapshot_before_log()
-            return None
-        return self.snapshots.indexes[0 if self.partition is not None else -1]
 
     def install(self, snapshot: internal_pb2.GroupSnapshot, leader: NodeId, term: Term) -> None:
         """Take over a snapshot that the leader of `term` sent, unless the log goes as far already. Raises StepError."""
@@ -347,7 +265,7 @@ class Replica:
 
         if cuts := [index for index in self.snapshots.indexes if self.log.first_index() <= index <= upto]:
             dirty_offset = self.partition.dirty_offset if self.partition is not None else None
-            searches.submit(self, partial(_find_cut, cuts, dirty_offset), on_found)
+            searches.submit(self, partial(find_cut, cuts, dirty_offset), on_found)
 
     def _drop_prefix(self, batch: WriteBatch, prefix: Milestone) -> None:
         """Cut the log and drop older snapshots, unless the snapshot at the cut was replaced since the search."""
@@ -367,7 +285,7 @@ class Replica:
         try:
             self.raft.step(message)
         except CommittedContradicted as error:
-            if not self._is_left_behind(message.term):
+            if not is_left_behind(self.log, message.term):
                 raise
             # Whoever recovered the group has accepted that what it lacked is gone.
             self.log_lost = True
@@ -417,10 +335,7 @@ class Replica:
         self.notice_role()
         if not self.leads:
             raise NotLeader(self.raft.leader_id)
-        context = self._next_context
-        self._next_context += 1
-        self._reads[context] = reply
-        self.raft.read_index(context)
+        self.raft.read_index(self._reads.add(reply))
 
     @property
     def leads(self) -> bool:
@@ -476,9 +391,9 @@ class Replica:
 
     def collect(self, batch: WriteBatch, votes: list[VoteRecord], readers: Readers) -> Ready | None:
         """Put what is to be written into `batch` and `votes`. None when there is nothing to do, nor to apply."""
-        if self._unkept_snapshot is not None:
-            self.snapshots.begin_with(batch, self._unkept_snapshot)  # a new replica is to be given the whole log
-            self._unkept_snapshot = None
+        if self.log_start.rebuilt is not None:
+            self.snapshots.begin_with(batch, self.log_start.rebuilt)  # a new replica is to be given the whole log
+            self.log_start.rebuilt = None
         if self.snapshots.due and self.stopped is None:
             self.take_snapshot(batch)
         raft = self.raft
@@ -529,10 +444,8 @@ class Replica:
             self._hooks.on_installed(self)
         for peer in ready.snapshots_wanted:
             self._hooks.on_snapshot_wanted(self, peer)
-        for state in ready.read_states:
-            self._confirmed.append((state.index, self._reads.pop(state.context)))
-        for context in ready.reads_lost:
-            self._reads.pop(context)(False)
+        if ready.read_states or ready.reads_lost:
+            self._reads.on_ready(ready)
         if self._cut is not None:
             self._drop_prefix(next_batch, self._cut)
         entries: Sequence[Entry] | None = ()
@@ -543,8 +456,8 @@ class Replica:
                 self._plan_cut(min(trim.upto_index, self.applied), readers.searches)
             if not self._leads_term:
                 self.notice_role()  # it may have been elected with a tail that it could not scan
-        while self._confirmed and self._confirmed[0][0] <= self.applied:
-            self._confirmed.popleft()[1](True)
+        if self._reads.confirmed:
+            self._reads.on_applied(self.applied)
         self._withhold()
         if entries is None:
             return False  # the loader or the repair gives it its next turn
@@ -559,43 +472,6 @@ class Replica:
         """A read met a damaged entry. Until it is repaired this replica does not lead, for it could not send it."""
         self.log.note_damage(LogIndex(index))
         self._withhold()
-
-    def last_sound_index(self) -> LogIndex:
-        """Up to where the log can be applied: the entry before the first damaged one behind the applied ones. Reads all
-        of these.
-        """
-        last = self.log.last_index()
-        index = min(self.raft.applied, last)
-        try:
-            while index < last:
-                index = self.log.entries(LogIndex(index + 1), last, APPLY_SIZE_BYTES_MAX)[-1].index
-        except EntryDamaged as damage:
-            self.note_damage(damage.index)
-        return index
-
-    def drop_unsound(self, batch: WriteBatch) -> None:
-        """Cut the log behind `last_sound_index`: nobody is left who could repair what follows."""
-        last = self.last_sound_index()
-        next_offset = None
-        if last == self.raft.applied:  # it may be damaged as well, but the state says where it ended
-            next_offset = self.high_watermark if self.partition is not None else 0
-        self.log.truncate(batch, LogIndex(last + 1), next_offset)
-        self.snapshots.drop_behind(batch, last)
-
-    def recovered_term(self, wall_ms: int) -> Term:
-        """The term in which the group goes on from this replica alone: far above that of an election, and above that of
-        an earlier recovery that this replica may not have heard of. The later one is to stand.
-        """
-        moment = wall_ms // 1000 * RECOVERED_AT_ONCE_MAX + self.node_id % RECOVERED_AT_ONCE_MAX
-        return Term(max(self.raft.term, moment * RECOVERED_TERMS) + RECOVERED_TERMS)
-
-    def append_unled(self, batch: WriteBatch, term: Term, kind: EntryKind, payload: bytes) -> LogIndex:
-        """Add an entry to the log of a stopped replica, in a term that nobody leads. Returns its index."""
-        index = LogIndex(self.log.last_index() + 1)
-        self.tail.offset, self.tail.time_ms = self.log.log_end_offset, self.log.last_append_time_ms
-        _, data = self.tail.make(kind, index, term, payload)
-        self.log.append(batch, (Entry(index, term, kind, data),))
-        return index
 
     def repair_entries(self, batch: WriteBatch, entries: Sequence[Entry]) -> int:
         """Put entries of another replica in the place of damaged ones. Returns how many were repaired."""
@@ -646,17 +522,7 @@ class Replica:
     @property
     def left_behind(self) -> bool:
         """Whether the group was recovered from another replica, and this one has nothing of that yet."""
-        return self._is_left_behind(self.raft.term)
-
-    def _is_left_behind(self, term: Term) -> bool:
-        """Whether an operator has let the group go on from another replica, and nothing of that is in the log here: no
-        number of elections leads from its last entry to `term`.
-        """
-        if term < RECOVERED_TERMS // 2:
-            return False
-        last_term = self.log.term(self.log.last_index())
-        assert last_term is not None, "a log knows the term it ends with"
-        return term - last_term >= RECOVERED_TERMS // 2
+        return is_left_behind(self.log, self.raft.term)
 
     def _withhold(self) -> None:
         """Lead only while nobody else was made to go on with the group, and every entry can be applied, and sent; where
@@ -700,7 +566,7 @@ class Replica:
             self._applied_to(entry.index)
             self.snapshots.note_applied(len(entry.data))
             if header.kind is EntryKind.CONTROL:
-                trim = value if isinstance(value, Trimmed) else _trim_of(entry.data) or trim
+                trim = value if isinstance(value, Trimmed) else trim_of(entry.data) or trim
             self._hooks.on_applied(self, header, value)
             for reply in self._waiting.pop(entry.index, ()):
                 reply(Committed(header, value))
@@ -736,19 +602,12 @@ class Replica:
     def _begin_leadership(self, term: Term) -> bool:
         """False when the tail cannot be scanned, or has an entry of a later release: any of it may be a batch whose
         producer is about to send it again. The core leads meanwhile, so the tail is committed, applied, and shrinks."""
-        tail = self._tail() if self.partition is not None else []
+        tail = unapplied_tail(self.raft) if self.partition is not None else []
         if tail is None or any(entry.kind is EntryKind.UNKNOWN for entry in tail):
             return False
         self._leads_term = term
-        if self.partition is None:
-            return True
-        for entry in tail:
-            header = decode_header(entry.data)
-            if header.kind is EntryKind.RECORDS:
-                self.partition.snapshot_tail(header, read_stored_header(entry.data, HEADER_BYTES))
-            elif header.kind is EntryKind.QUEUE:
-                command = internal_pb2.QueueCommand.FromString(payload_of(entry.data))
-                self.partition.timers_in_tail(header, command.timers.store)
+        if self.partition is not None:
+            scan_tail(self.partition, tail)
         return True
 
     def _end_leadership(self) -> None:
@@ -760,44 +619,8 @@ class Replica:
             for reply in replies:
                 reply(LOST)
         if self.stopped is not None:
-            reads, self._reads = self._reads, {}
-            confirmed, self._confirmed = self._confirmed, deque()
-            for read in (*reads.values(), *(read for _, read in confirmed)):
-                read(False)
-
-    def _tail(self) -> list[Entry] | None:
-        """Entries after the applied ones, handed out or not; None when they are too many, or not all cached."""
-        if self.raft.last_index - self.raft.applied > TAIL_ENTRIES_MAX:
-            return None
-        tail: list[Entry] = []
-        index = LogIndex(self.raft.applied + 1)
-        while index <= self.raft.last_index:
-            entries = self.raft.entries(index, APPLY_SIZE_BYTES_MAX)
-            if entries is None:
-                return None
-            tail.extend(entries)
-            index = LogIndex(tail[-1].index + 1)
-        return tail
+            self._reads.fail_all()
 
     def _entry_at(self, index: LogIndex) -> Sequence[Entry] | None:
         """The entry at `index` alone, handed out or not; None when it is cut off or not cached."""
         return self.raft.entries(index, 1) if index >= self.raft.first_index else None
-
-
-def _find_cut(cuts: list[int], dirty_offset: int | None, log: LogView) -> Milestone | None:
-    """The milestone after the last of `cuts` that drops no record from `dirty_offset` on. Raises EntryDamaged."""
-    try:
-        first_readable = log.locate(dirty_offset) if dirty_offset is not None else None
-    except EntryDamaged as damage:
-        first_readable = LogIndex(damage.index)  # it may be that one; those before it are not
-        log.note_damage(first_readable)
-    cuts = [cut for cut in cuts if first_readable is None or cut < first_readable]
-    return log.prefix_through(cuts[-1]) if cuts else None
-
-
-def _trim_of(data: bytes) -> Trimmed | None:
-    """The trim that a control entry of an internal topic holds, None for another one."""
-    control = internal_pb2.ControlRecord.FromString(payload_of(data))
-    if control.WhichOneof("control") != "log_start":
-        return None
-    return Trimmed(control.log_start.log_start_offset, control.log_start.upto_index)

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Final
 
+from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.storage.log.configurations import to_configuration, to_stored
-from quorumlog.node.storage.log.entry import EntryHeader, decode_header, encode_entry, payload_of
+from quorumlog.node.storage.log.entry import HEADER_BYTES, EntryHeader, decode_header, encode_entry, payload_of
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.proto import internal_pb2
+from quorumlog.proto.batch import read_stored_header
 from quorumlog.proto.crc32c import crc32c
-from quorumlog.raft import Configuration, Entry, EntryKind, LogIndex, Term
+from quorumlog.raft import Configuration, Entry, EntryKind, LogIndex, RawNode, Term
+
+TAIL_ENTRIES_MAX: Final = 4096
+"""A new leader scans at most so many unapplied entries. With more, it applies some before it takes writes."""
+
+SCAN_SIZE_BYTES_MAX: Final = 4 << 20
 
 
 class LeaderTail:
@@ -78,3 +86,29 @@ class LeaderTail:
     def read_configuration(self, entry: Entry) -> Configuration:
         """Who votes, by an entry of this or another replica."""
         return to_configuration(internal_pb2.GroupConfiguration.FromString(payload_of(entry.data)))
+
+
+def unapplied_tail(raft: RawNode) -> list[Entry] | None:
+    """Entries after the applied ones, handed out or not; None when they are too many, or not all cached."""
+    if raft.last_index - raft.applied > TAIL_ENTRIES_MAX:
+        return None
+    tail: list[Entry] = []
+    index = LogIndex(raft.applied + 1)
+    while index <= raft.last_index:
+        entries = raft.entries(index, SCAN_SIZE_BYTES_MAX)
+        if entries is None:
+            return None
+        tail.extend(entries)
+        index = LogIndex(tail[-1].index + 1)
+    return tail
+
+
+def scan_tail(partition: PartitionMachine, tail: Sequence[Entry]) -> None:
+    """Note the batches and timers of unapplied entries, so that a new leader recognizes their duplicates."""
+    for entry in tail:
+        header = decode_header(entry.data)
+        if header.kind is EntryKind.RECORDS:
+            partition.snapshot_tail(header, read_stored_header(entry.data, HEADER_BYTES))
+        elif header.kind is EntryKind.QUEUE:
+            command = internal_pb2.QueueCommand.FromString(payload_of(entry.data))
+            partition.timers_in_tail(header, command.timers.store)

@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from quorumlog.node.broker.core.gate import ProduceGate
+from quorumlog.node.broker.core.resources.gate import ProduceGate
 from quorumlog.node.errors import StorageFailed
 
 log = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from copy import copy
 from typing import Final
 
 from quorumlog.node.scheduling.table import DUE, ENTRY, NEVER, TimerTable
-from quorumlog.node.state_machine import UnknownCommand
 from quorumlog.node.storage.log.entry import EntryHeader
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import EntryKind

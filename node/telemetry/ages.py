@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.replica import Replica

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.telemetry.metrics import Metric, Names, Sample
+from quorumlog.node.util.drops import Drop
 
 
 def survey_queues(broker: Broker, sample: Sample) -> None:

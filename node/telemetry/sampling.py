@@ -10,7 +10,7 @@ from typing import NamedTuple
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.groups import survey_groups

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.counts import all_counts, all_team_counts
+from quorumlog.node.broker.core.cluster.counts import all_counts, all_team_counts
 from quorumlog.node.coordination.plane import CoordinationPlane
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.replica.replica import Replica

@@ -17,7 +17,7 @@ from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.observer import Observer
 from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.http.server import HttpServer, Page

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-from quorumlog.node.state_machine import UnknownCommand, parse_whole
+from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto.internal_pb2 import TransactionsCommand, TransactionsSnapshot, TransactionState
 
 UNFINISHED: Final = (TransactionState.OPEN, TransactionState.COMMITTING, TransactionState.ABORTING)

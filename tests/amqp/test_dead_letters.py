@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 import quorumlog
-from quorumlog.node.drops import Drop
+from quorumlog.node.util.drops import Drop
 from tests.amqp.site import counts, holds, send, take
 
 

@@ -26,8 +26,8 @@ from quorumlog.core.producer.batch import PendingBatch
 from quorumlog.core.producer.core import ProducerCore
 from quorumlog.core.producer.partition_sender import Attempt
 from quorumlog.errors import QuorumlogError
-from quorumlog.node.broker.core.request_memory import Reservation
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.broker.fetch.list_offsets import Done, ListOffsetsHandler
 from quorumlog.node.broker.fetch.subscribe import Subscription
 from quorumlog.node.broker.repair.scrubber import Scrubber

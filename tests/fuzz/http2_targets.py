@@ -11,7 +11,7 @@ import grpc
 
 from quorumlog.aio.http2.channel import Channel
 from quorumlog.aio.http2.connection import Http2Connection
-from quorumlog.node.broker.core.request_memory import MemoryPool
+from quorumlog.node.broker.core.resources.request_memory import MemoryPool
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.net.http2 import server
 from quorumlog.node.net.http2.client import ClientCall, _ClientConnection

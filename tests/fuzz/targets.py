@@ -31,7 +31,6 @@ from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.broker.fetch.down_conversion import down_convert
 from quorumlog.node.config.settings import ConfigError
 from quorumlog.node.config.sources import load_config
-from quorumlog.node.conversions import Conversions
 from quorumlog.node.coordination import commands, wire
 from quorumlog.node.errors import EntryCorrupt, StorageCorrupt
 from quorumlog.node.groups.state import GroupsState
@@ -44,9 +43,10 @@ from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.mirror.entries import adopt
 from quorumlog.node.peer.codec import frame_of, packet_of
 from quorumlog.node.replica.partition import PartitionMachine
-from quorumlog.node.state_machine import UnknownCommand
 from quorumlog.node.storage.datadir import identity, votes, watermark
 from quorumlog.node.storage.log import entry
+from quorumlog.node.util.conversions import Conversions
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.amqp_headers import ENVELOPE, NOTES, set_plain_headers
 from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, seal, unpack_stored

@@ -18,7 +18,7 @@ from typing import ClassVar, TypeVar
 import grpc
 
 from quorumlog import TopicPartition, connect
-from quorumlog.node.dev import PEER_PORT_DISTANCE
+from quorumlog.node.dev.cluster import PEER_PORT_DISTANCE
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub, GroupsStub, LogStub
 

@@ -211,7 +211,7 @@ def test_dev_that_does_not_get_ready_says_what_is_in_the_way(make_dev: MakeDev, 
     late = tmp_path / "late"
     # It leaps one reading late, so that dev gives up with a status that is newer than the file.
     clock_that_leaps = (
-        "import itertools, os; from quorumlog.node.dev import SystemClock\n"
+        "import itertools, os; from quorumlog.node.dev.cluster import SystemClock\n"
         "readings = itertools.count()\n"
         f"SystemClock.now = lambda self: 1000.0 * (os.path.exists({str(late)!r}) and next(readings) > 0)"
     )

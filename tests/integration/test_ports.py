@@ -9,7 +9,7 @@ from itertools import islice
 import pytest
 
 from quorumlog.chaos.run.setup import _proxied
-from quorumlog.node import dev_ports
+from quorumlog.node.dev import ports as dev_ports
 from quorumlog.node.errors import NodeError
 from tests.integration.cluster import PORTS, _own_ports, free_ports
 

@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.broker.fetch.down_conversion import down_convert
-from quorumlog.node.conversions import Conversions
 from quorumlog.node.listeners.kafka.batches import parse_batch, to_kafka
 from quorumlog.node.listeners.kafka.refusals import REMEMBERED_SECONDS, Refusals
 from quorumlog.node.telemetry.contexts import contexts_in
+from quorumlog.node.util.conversions import Conversions
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import check_batch, header_for, open_batch, seal
 from quorumlog.proto.errors import make_error

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction import cleaner, superseded
 from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.reads import unpack_segment

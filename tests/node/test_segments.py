@@ -6,7 +6,7 @@ import pytest
 from kafka.record import MemoryRecords
 
 from quorumlog.node.amqp.message import Message
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.segments import SegmentWriter
 from quorumlog.node.listeners.kafka.batches import to_kafka
 from quorumlog.node.storage.log.batches import entry_to_wire

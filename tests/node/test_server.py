@@ -20,8 +20,8 @@ from quorumlog import aio
 from quorumlog.cli.doctor.examine import examine, judge
 from quorumlog.errors import NotYetAvailable
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.metadata_group import CATCH_UP_SECONDS
-from quorumlog.node.broker.core.node_health import NodeHealth
+from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS
+from quorumlog.node.broker.core.cluster.node_health import NodeHealth
 from quorumlog.node.broker.repair.quarantine_restore import RestoreJob
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import OlderCopy, PortTaken, StorageBusy, StorageFailed

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorumlog.node import tasks
+from quorumlog.node.util import tasks
 
 
 def test_an_operation_that_fails_to_start_raises_at_the_await_and_its_late_result_is_ignored():

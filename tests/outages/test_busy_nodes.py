@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from quorumlog.chaos.outages.machine import Machine
-from quorumlog.node.broker.core.outbox import Packet
+from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS, LAG_REMEMBERED_ROUNDS, OFFER_AGAIN_SECONDS
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.raft import NodeId, RawNode

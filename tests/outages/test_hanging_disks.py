@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from quorumlog.chaos.outages.process import Blocks
-from quorumlog.node.broker.core.cold_reads import HANGING_SECONDS
+from quorumlog.node.broker.core.resources.cold_reads import HANGING_SECONDS
 from quorumlog.node.server import LAST_SYNC_SECONDS
 from quorumlog.node.storage.datadir.opened import Opened
 from tests.outages.scenes import SOON_SECONDS, Scene, play

@@ -3,7 +3,7 @@
 from pamqp import frame as their_frame
 
 from quorumlog.node.amqp.message import Message
-from quorumlog.node.broker.core.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import Account
 from quorumlog.node.listeners.amqp.codec import PROTOCOL_HEADER, Method, add_content, method_frame
 from quorumlog.node.listeners.amqp.connection import Connection
 from quorumlog.node.net.connection import ListenerContext, Overdraft

@@ -5,9 +5,9 @@ import random
 import pytest
 
 from quorumlog.node.broker.produce import exemptions, internal_producer
-from quorumlog.node.drops import Drops
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues import dead_letters
+from quorumlog.node.util.drops import Drops
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table
 from quorumlog.proto.batch import encode_columns, header_for, seal

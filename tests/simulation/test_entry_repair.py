@@ -420,7 +420,7 @@ def test_the_only_replica_of_a_trimmed_log_keeps_it_when_its_folds_cannot_be_rea
         world.run(2.0)
     assert values_on(world, node, start=start) == values
     replica = replica_of(node)
-    index = replica.snapshot_to_send()
+    index = replica.log_start.snapshot_to_send()
     assert replica.snapshots.read(index) is not None
     assert index == replica.raft.first_index - 1, "another one would be given all of it"
     reassign(world, [others(world, node)[0].node_id])
@@ -527,7 +527,7 @@ def test_no_record_goes_that_may_still_be_read_here(monkeypatch: pytest.MonkeyPa
     assert replica.partition is not None
     replica.note_damage(7)
     replica.partition.log_start_offset = 0
-    found = own.snapshots.read(own.snapshot_to_send())
+    found = own.snapshots.read(own.log_start.snapshot_to_send())
     assert found is not None
     snapshot = internal_pb2.GroupSnapshot.FromString(found)
     assert one.broker is not None

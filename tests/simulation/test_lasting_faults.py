@@ -9,7 +9,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS, UNANSWERED_SECONDS
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb

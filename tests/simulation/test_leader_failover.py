@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import Pace, World
-from quorumlog.node.broker.core.liveness import SILENT_SECONDS
+from quorumlog.node.broker.core.peers.liveness import SILENT_SECONDS
 from quorumlog.raft import Role
 from tests.simulation.scenes import acked, batch, find_replica, leader, leaders, others, produce, replica_of, with_topic
 

@@ -13,8 +13,8 @@ from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.broker.controller import reassignment
-from quorumlog.node.broker.core import ticker
-from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.core.peers import ticker
+from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from tests.simulation.scenes import founded, leaders, replica_of
 
 PARTITIONS = 100

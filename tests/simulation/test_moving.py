@@ -14,7 +14,7 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.controller.reassignment import MOVE_SECONDS, Reassigner
 from quorumlog.node.broker.controller.scheduler import LEADERLESS_SECONDS
-from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, GROUPS_TOPIC, HostedGroup
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Family

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.clients.members import Delivery, SimMember
 from quorumlog.core.consumer.fetcher import FetchSettings
-from quorumlog.node.replica.replica import RECOVERED_TERMS
+from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
 from tests.simulation.scenes import (

@@ -13,10 +13,10 @@ from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.controller.reassignment import Reassigner
-from quorumlog.node.broker.core.liveness import GONE_SECONDS
+from quorumlog.node.broker.core.peers.liveness import GONE_SECONDS
 from quorumlog.node.broker.repair.unsafe_recovery import IDS_SKIPPED_MIN
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
-from quorumlog.node.replica.replica import RECOVERED_TERMS
+from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.storage.datadir.votes import VOTES_NAME
 from quorumlog.node.storage.kv.interface import Family, RecoveryMode
 from quorumlog.node.storage.kv.keys import MetaRow, group_range, index_of_log_key, meta_key, state_key

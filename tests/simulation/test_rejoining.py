@@ -6,7 +6,7 @@ from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import Pace, World
-from quorumlog.node.broker.core.liveness import GONE_SECONDS
+from quorumlog.node.broker.core.peers.liveness import GONE_SECONDS
 from quorumlog.raft import NodeId, Role
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
 

@@ -11,7 +11,7 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.cleanup import retention
 from quorumlog.node.broker.cleanup.retention import Retention
-from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.broker.repair import snapshot_transfer
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.replica import snapshots

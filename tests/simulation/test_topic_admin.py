@@ -6,8 +6,8 @@ from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.features import NEWEST, data_format
-from quorumlog.node.state_machine import UnknownCommand
 from quorumlog.node.storage.datadir.identity import READABLE_VERSION
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from tests.simulation.scenes import (

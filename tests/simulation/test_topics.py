@@ -10,7 +10,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import Pace, World
-from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import MetaRow, group_range, meta_key
 from quorumlog.proto import client_pb2 as pb

@@ -3,8 +3,8 @@
 import pytest
 
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.node.broker.core import replica_manager
-from quorumlog.node.broker.core.replica_manager import ReplicaManager
+from quorumlog.node.broker.core.cluster import replica_manager
+from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import group_range
 from quorumlog.proto import client_pb2 as pb

@@ -42,7 +42,7 @@ NOT_FOR_CHAOS = (
 THIRD_PARTY = {
     "rocksdict": ("node/storage/",),
     "cryptography": ("node/tls/",),
-    "re2": ("node/patterns.py",),
+    "re2": ("node/util/patterns.py",),
     "gevent": ("client/sync/greenlets.py",),
     "greenlet": ("client/sync/greenlets.py",),
     "typing_extensions": ("client/records.py",),  # for type checkers only

@@ -9,15 +9,16 @@ from tests.tidy.test_code import SOURCES, Source
 
 # A unit imports only from its own layer and those to its left. `*` stands for all units that are not named.
 LAYERS = {
-    "node": "conversions errors drops ignored patterns clock tasks timers state_machine"
+    "node": "errors clock timers < util"
     " < config < tls < storage < security transactions"
     " < metadata < amqp groups queues scheduling"
     " < compaction < replica < backup mirror coordination < broker < api < net < peer < listeners web < telemetry"
     " < bootstrap < runtime < server"
-    " < dev dev_bridges dev_ports commands __main__",
+    " < dev < commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < admin < produce fetch cleanup"
     " < groups queues scheduling < transactions amqp backup share_groups < mirror < health < components < broker",
+    "node/broker/core": "resources < peers < leader < service registry < cluster < context",
     "client": "errors records descriptions < util < waiting futures codecs < core < aio < backup sync"
     " < bridges definitions mirror testing < cli < demo __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"
@@ -114,9 +115,9 @@ def test_a_cycle_through_a_typing_import_is_found(name, module, depth):
     ("name", "code"),
     [
         ("node/storage/kv/x.py", "from quorumlog.node.replica import replica"),
-        ("node/broker/core/x.py", "def f():\n  import quorumlog.node.broker.fetch.handler"),
+        ("node/broker/core/peers/x.py", "def f():\n  import quorumlog.node.broker.fetch.handler"),
         ("node/listeners/http/x.py", "from quorumlog.node.broker.broker import Broker"),
-        ("client/core/x.py", "from quorumlog.aio import Client"),
+        ("client/core/peers/x.py", "from quorumlog.aio import Client"),
     ],
 )
 def test_a_violation_is_found(name, code):

@@ -40,8 +40,8 @@ def _queues(broker: Broker, dead: set[int]) -> dict[str, Sized]:
     }
     for group_id, replica in broker.multi.replicas.items():
         queues[f"proposers of group {group_id}"] = replica._waiting
-        queues[f"reads of group {group_id}"] = replica._reads
-        queues[f"confirmed reads of group {group_id}"] = replica._confirmed
+        queues[f"reads of group {group_id}"] = replica._reads.unconfirmed
+        queues[f"confirmed reads of group {group_id}"] = replica._reads.confirmed
     for group_id, coordinator in broker.parts.groups._coordinators.items():
         queues[f"joins at group {group_id}"] = coordinator._adding
     return queues

@@ -13,7 +13,7 @@ from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.chaos.workloads.compaction import CONFIGS, TOPIC, describe_read, draw_record
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.proto import client_pb2 as pb

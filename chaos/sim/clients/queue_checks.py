@@ -21,7 +21,7 @@ from functools import partial
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.queues.job import Job
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.state import CompactionState
 from quorumlog.node.queues.message import Message
 from quorumlog.node.queues.state import QueueState

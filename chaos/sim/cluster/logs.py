@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import Replica

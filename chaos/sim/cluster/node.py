@@ -16,7 +16,7 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.components import Options
-from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.broker.repair.entry_repair import ENTRY_COST_BYTES
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import StorageCorrupt, StorageError, StorageFailed

@@ -10,7 +10,7 @@ from typing import Final
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.stage import Stage
-from quorumlog.node.broker.core.outbox import Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.metadata import decisions

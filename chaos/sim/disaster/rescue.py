@@ -11,7 +11,7 @@ from quorumlog.chaos.sim.disaster.recoveries import CLUSTER, Recoveries
 from quorumlog.chaos.sim.faults.context import FaultContext
 from quorumlog.chaos.sim.faults.operators import decide
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.replica_manager import era_of
+from quorumlog.node.broker.core.cluster.replica_manager import era_of
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import Replica

@@ -13,7 +13,7 @@ from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.faults.atlas import Flip
 from quorumlog.chaos.sim.faults.context import FaultContext
 from quorumlog.chaos.sim.faults.networks import around
-from quorumlog.node.broker.core.outbox import Lane
+from quorumlog.node.broker.core.peers.outbox import Lane
 from quorumlog.node.broker.repair.rollback_detection import RollbackDetector
 from quorumlog.node.errors import StorageFailed
 from quorumlog.node.peer.handshake import Handshake

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.api.context import MemoryPool, RequestContext
-from quorumlog.node.broker.core.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import Account
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto import activity_pb2 as ap

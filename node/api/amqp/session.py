@@ -18,10 +18,10 @@ from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.quotas import UserLimiter, limiter_of
 from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS
 from quorumlog.node.broker.amqp.subscription import Subscription
-from quorumlog.node.ignored import log_ignored
 from quorumlog.node.metadata.amqp_bindings import Binding
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.amqp.arguments import DELAYED, HASH

@@ -9,7 +9,7 @@ from functools import partial
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.discovery import live_endpoints
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata.topics import TRANSACTIONS_TOPIC
 from quorumlog.node.replica.partition import PartitionMachine

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Final, Protocol, Self, TypeVar
 
 from quorumlog.node.broker.admin.topics import AdminHandler
+from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata.configs import LEVEL_9_CONFIGS
 from quorumlog.node.metadata.decisions import draw_id

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from quorumlog.node.broker.admin.forwarding import encoding
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import Outcome
 from quorumlog.node.metadata import reassigning
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TypeVar
 
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
+from quorumlog.node.broker.core.cluster.serial_queue import SerialQueue
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import Outcome
-from quorumlog.node.broker.core.serial_queue import SerialQueue
 from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import CatalogueChange

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from quorumlog.node.amqp.decisions import decide
 from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
+from quorumlog.node.broker.core.cluster.serial_queue import SerialQueue
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import Outcome
 from quorumlog.node.broker.core.registry import AdminReply
-from quorumlog.node.broker.core.serial_queue import SerialQueue
 from quorumlog.node.metadata.queues import PlaceTopic, deleted_by
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import AmqpRequest, AmqpResponse, ClusterCommand

@@ -9,15 +9,15 @@ from itertools import count
 from math import inf
 from typing import Final
 
-from quorumlog.node import tasks
 from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.routing import Queue, Routes
 from quorumlog.node.broker.amqp.relay import Relay
+from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import CATCH_UP_SECONDS
-from quorumlog.node.tasks import Callback, Task
 from quorumlog.node.timers import Timer
+from quorumlog.node.util import tasks
+from quorumlog.node.util.tasks import Callback, Task
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import AmqpRequest, AmqpResponse
 from quorumlog.proto.peer_pb2 import AdminRequest

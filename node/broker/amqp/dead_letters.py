@@ -12,10 +12,10 @@ from quorumlog.node.amqp.routing import Queue, Target
 from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
 from quorumlog.node.broker.produce.internal_producer import Done
-from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.dead_letters import Progress
-from quorumlog.node.tasks import Callback
+from quorumlog.node.util.drops import Drop
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import STRATEGY
 from quorumlog.proto.amqp_fields import to_text

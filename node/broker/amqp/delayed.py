@@ -10,10 +10,10 @@ from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
 from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, Write, dead_letters_overflow
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption
 from quorumlog.node.broker.produce.internal_producer import Done
-from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.queues.dead_letters import Progress, Route
-from quorumlog.node.tasks import Callback
+from quorumlog.node.util.drops import Drop
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
 from quorumlog.proto.errors import RECORD_ERRORS, make_error

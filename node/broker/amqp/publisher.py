@@ -13,10 +13,10 @@ from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, d
 from quorumlog.node.broker.amqp.delayed import DelayedRouter
 from quorumlog.node.broker.produce.exemptions import Exempt, size_limit
 from quorumlog.node.broker.produce.internal_producer import Done, InternalProducer
-from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.dead_letters import Progress, Route
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import NOTES
 from quorumlog.proto.murmur2 import partition_for_key

@@ -12,10 +12,10 @@ from quorumlog.node.broker.amqp.relay import OnResponse, Session, failure
 from quorumlog.node.broker.amqp.served_queue import ServedQueue, Stream
 from quorumlog.node.broker.amqp.transient import TransientQueues
 from quorumlog.node.broker.queues.service import QueuesHandler
-from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.queues import calls
 from quorumlog.node.queues.dispatcher import Dispatcher
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.relay_pb2 import Request, Response

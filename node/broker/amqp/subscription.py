@@ -15,9 +15,9 @@ from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, retry_seconds, unavailable
 from quorumlog.node.broker.amqp.relay import Session
-from quorumlog.node.broker.core.request_memory import Reservation
+from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.tasks import Callback
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.relay_pb2 import Consume, Request, Response
 

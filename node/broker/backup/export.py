@@ -9,8 +9,8 @@ from typing import Final
 from quorumlog.node.backup.entries import export_entries
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.request_memory import NO_ROOM_RETRY_MS, Reservation
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.resources.request_memory import NO_ROOM_RETRY_MS, Reservation
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.replica.replica import Replica

@@ -12,12 +12,12 @@ from quorumlog.node.backup.decisions import decide
 from quorumlog.node.backup.entries import import_entry
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.metadata_group import Outcome
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.replica.replica import Committed, Replica
-from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error

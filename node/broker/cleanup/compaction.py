@@ -14,10 +14,10 @@ from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from quorumlog.node.broker.cleanup.held_messages import Gains, HeldMessages, Thresholds, gain_search
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
-from quorumlog.node.broker.core.cold_reads import ColdReader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.compaction.cleaner import Cleaner, PassPlan
 from quorumlog.node.compaction.queue_cleaner import QueueCleaner, QueuePassPlan

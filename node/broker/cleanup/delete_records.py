@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.routing import Found
-from quorumlog.node.drops import Drop
+from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.groups.freshness import once_certain
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Committed
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error

@@ -7,7 +7,7 @@ from dataclasses import replace
 from math import inf
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.queue_cleaner import QueuePassPlan
 from quorumlog.node.queues.unsettled import Unsettled, estimate_open_bytes, estimate_waiting_bytes
 from quorumlog.node.replica.records import Extent, extent_of

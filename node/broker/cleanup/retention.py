@@ -21,15 +21,15 @@ from typing import Final, NamedTuple
 from quorumlog.node.broker.cleanup.expiry import IDLE_MS, Expiry, ExpirySearch
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.replica_progress import ReplicaProgress
+from quorumlog.node.broker.core.peers.replica_progress import ReplicaProgress
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.repair.snapshot_transfer import SnapshotTransfer
-from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import TopicConfig, effective
 from quorumlog.node.replica.records import extent_of
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.replica.searches import Missed
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.raft import EntryKind

@@ -11,8 +11,8 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import Outcome
 from quorumlog.node.broker.repair.rollback_detection import RollbackDetector
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID

@@ -12,9 +12,9 @@ import contextlib
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
+from quorumlog.node.broker.core.cluster.replica_manager import era_of
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import Outcome
-from quorumlog.node.broker.core.replica_manager import era_of
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, HostedGroup, Partition, hosted_group

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import Outcome
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.changes import CatalogueChange

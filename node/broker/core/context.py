@@ -5,32 +5,32 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from quorumlog.node.broker.core.cold_reads import ColdReader, TimedReads
-from quorumlog.node.broker.core.gate import ProduceGate
+from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
+from quorumlog.node.broker.core.cluster.node_health import NodeHealth
+from quorumlog.node.broker.core.cluster.producer_ids import ProducerIds
+from quorumlog.node.broker.core.cluster.stored_bytes import StoredBytes
 from quorumlog.node.broker.core.leader import Leaders
-from quorumlog.node.broker.core.leader_calls import LeaderCalls
-from quorumlog.node.broker.core.leader_lookup import LeaderLookup
-from quorumlog.node.broker.core.liveness import Liveness
-from quorumlog.node.broker.core.loop_lag import LoopLag
-from quorumlog.node.broker.core.mailbox import Mailbox
-from quorumlog.node.broker.core.metadata_group import MetadataGroup
-from quorumlog.node.broker.core.node_health import NodeHealth
-from quorumlog.node.broker.core.outbox import Outbox
-from quorumlog.node.broker.core.producer_ids import ProducerIds
+from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls
+from quorumlog.node.broker.core.peers.leader_lookup import LeaderLookup
+from quorumlog.node.broker.core.peers.liveness import Liveness
+from quorumlog.node.broker.core.peers.mailbox import Mailbox
+from quorumlog.node.broker.core.peers.outbox import Outbox
+from quorumlog.node.broker.core.peers.routing import Router
+from quorumlog.node.broker.core.peers.ticker import Ticker
 from quorumlog.node.broker.core.registry import Registry
-from quorumlog.node.broker.core.routing import Router
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader, TimedReads
+from quorumlog.node.broker.core.resources.gate import ProduceGate
+from quorumlog.node.broker.core.resources.loop_lag import LoopLag
 from quorumlog.node.broker.core.service import Services
-from quorumlog.node.broker.core.stored_bytes import StoredBytes
-from quorumlog.node.broker.core.ticker import Ticker
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import NodeConfig
-from quorumlog.node.conversions import Conversions
 from quorumlog.node.coordination.view import CoordinationView
-from quorumlog.node.drops import Drops
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.timers import Timers
+from quorumlog.node.util.conversions import Conversions
+from quorumlog.node.util.drops import Drops
 
 
 class BrokerContext:

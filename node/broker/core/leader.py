@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from quorumlog.node.broker.core.routing import Router
+from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.clock import Clock
 from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.storage.log.entry import EntryHeader

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from quorumlog.node.broker.core.leader import Done
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.queues.dead_letters import Route
 from quorumlog.node.replica.machine import Machine
 from quorumlog.proto import client_pb2 as pb

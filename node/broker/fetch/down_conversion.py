@@ -6,8 +6,8 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
-from quorumlog.node.conversions import Conversions, Slice
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.util.conversions import Conversions, Slice
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import (
     SEQUENCES,

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.request_memory import UNLIMITED, Reservation
+from quorumlog.node.broker.core.resources.request_memory import UNLIMITED, Reservation
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader
 from quorumlog.node.broker.fetch.results import Results

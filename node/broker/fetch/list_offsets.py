@@ -9,10 +9,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.request_memory import UNLIMITED, Reservation, no_room
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.request_memory import UNLIMITED, Reservation, no_room
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader, why_unread
 from quorumlog.node.broker.fetch.visible_end import find_visible_end
 from quorumlog.node.errors import StorageCorrupt

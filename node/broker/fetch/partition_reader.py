@@ -7,14 +7,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.request_memory import Reservation, no_room
-from quorumlog.node.broker.core.routing import Found, Router
+from quorumlog.node.broker.core.peers.routing import Found, Router
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.request_memory import Reservation, no_room
 from quorumlog.node.broker.fetch.down_conversion import down_convert
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.replica.records import cached_records, plan_read
-from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
+from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
+from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.entry import decode_header, payload_of

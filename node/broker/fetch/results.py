@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorumlog.node.broker.core.request_memory import Reservation
+from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.broker.fetch.partition_reader import advance, parsed_bytes, readable_end, turn_share
 from quorumlog.node.broker.fetch.session import Position
 from quorumlog.proto import client_pb2 as pb

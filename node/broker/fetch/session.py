@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from quorumlog.node.broker.core.request_memory import COPIES, ITEM_BYTES, Reservation
+from quorumlog.node.broker.core.resources.request_memory import COPIES, ITEM_BYTES, Reservation
 from quorumlog.node.broker.fetch.watchers import PartitionKey, Watchers, key_of
 from quorumlog.proto import client_pb2 as pb
 

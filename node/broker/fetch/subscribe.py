@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.request_memory import UNLIMITED, Reservation
+from quorumlog.node.broker.core.resources.request_memory import UNLIMITED, Reservation
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.fetch.handler import PARTITIONS_MAX, TURN_READS_MAX, check_fetch
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader, advance, parsed_bytes, turn_share

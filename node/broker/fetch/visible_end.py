@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorumlog.node.broker.core.request_memory import Reservation
+from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.broker.fetch.partition_reader import READ_SIZE_BYTES_MAX, PartitionReader
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb

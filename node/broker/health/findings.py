@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 from quorumlog.node.broker.cleanup.retention import Held, Retention
-from quorumlog.node.broker.core.cold_reads import HANGING_SECONDS
+from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager, era_of
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.loop_lag import LAGGING_MS
-from quorumlog.node.broker.core.replica_manager import ReplicaManager, era_of
+from quorumlog.node.broker.core.resources.cold_reads import HANGING_SECONDS
+from quorumlog.node.broker.core.resources.loop_lag import LAGGING_MS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.health.placement_findings import nodes_named, placement_findings, some
 from quorumlog.node.broker.repair.entry_repair import EntryRepair

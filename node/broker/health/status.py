@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator
 
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.cleanup.compaction import Compactor
+from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
-from quorumlog.node.broker.core.replica_manager import ReplicaManager
 from quorumlog.node.broker.health.findings import Findings, has_forgotten
 from quorumlog.node.broker.produce.stats import ProduceStats
 from quorumlog.node.broker.repair.entry_repair import EntryRepair

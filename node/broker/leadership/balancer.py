@@ -8,7 +8,7 @@ from collections import deque
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.loop_lag import LAGGING_MS, lags_behind
+from quorumlog.node.broker.core.resources.loop_lag import LAGGING_MS, lags_behind
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.replica import Replica

@@ -10,7 +10,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.timers import Timer

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS, produce_limits
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import Done, LeaderTerm
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS, produce_limits
 from quorumlog.node.broker.produce.exemptions import DiskReserve
 from quorumlog.node.broker.produce.stats import ProduceStats
 from quorumlog.node.metadata.catalogue import Catalogue

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.cluster.counts import refuse_new_producer
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.counts import refuse_new_producer
 from quorumlog.node.broker.core.leader import THROTTLE_MS, LeaderTerm
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.leadership.controlled_shutdown import ControlledShutdown
 from quorumlog.node.broker.produce.append import Appender, Reply
 from quorumlog.node.broker.produce.exemptions import Exempt

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.node.broker.core.batch_limits import COPY_BYTES_MAX, OPEN_LIMITS
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.leader_calls import RETRY_SECONDS
+from quorumlog.node.broker.core.peers.leader_calls import RETRY_SECONDS
+from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX, OPEN_LIMITS
 from quorumlog.node.broker.produce.append import Appender, Reply
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler

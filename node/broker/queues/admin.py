@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Final
 
 from quorumlog.node.broker.admin.forwarding import encoding, forward
+from quorumlog.node.broker.core.cluster.metadata_group import Outcome
+from quorumlog.node.broker.core.cluster.serial_queue import SerialQueue
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.metadata_group import Outcome
 from quorumlog.node.broker.core.registry import AdminReply
-from quorumlog.node.broker.core.serial_queue import SerialQueue
 from quorumlog.node.metadata import queues, share_groups
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb

@@ -10,10 +10,10 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.node import tasks
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util import tasks
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.peer_pb2 import Forwarded

@@ -7,16 +7,17 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.request_memory import UNLIMITED
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.fetch.partition_reader import try_read_records
 from quorumlog.node.broker.queues.cache import LOADS_MAX, PartitionCache, RecordCache, Segment
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.queues.log import NO_RECORD, NotLoaded
 from quorumlog.node.replica.records import cached_records, plan_read
-from quorumlog.node.replica.replica import RECOVERED_TERMS, Committed
+from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
+from quorumlog.node.replica.replica import Committed
 from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.reads import ReadPlan
 from quorumlog.proto import client_pb2 as pb

@@ -10,10 +10,10 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
 from quorumlog.node.broker.produce.internal_producer import Done, InternalProducer
@@ -21,7 +21,6 @@ from quorumlog.node.broker.queues.cache import RecordCache
 from quorumlog.node.broker.queues.findings import queue_findings
 from quorumlog.node.broker.queues.log import ReplicaQueueLog
 from quorumlog.node.config.budgets import budgets_of
-from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
@@ -34,6 +33,7 @@ from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.queues.message import Message
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.replica.replica import Replica
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.acls import amqp_resource

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from quorumlog.node.broker.core.cold_reads import ColdReader
+from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.replica_manager import ReplicaManager
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.repair.quarantine import UNREADABLE, NothingToTake, Quarantine, Row, Salvaged
 from quorumlog.node.metadata.topics import HostedGroup
 from quorumlog.node.replica.replica import Replica

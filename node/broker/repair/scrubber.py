@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.core.cold_reads import ColdReader
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.replica.replica import Replica

@@ -58,7 +58,7 @@ SnapshotRead = StoredSnapshot | StorageCorrupt | None
 def read_snapshot(searches: LogSearches, replica: Replica, done: Callable[[SnapshotRead], None]) -> None:
     """Read the replica's `snapshot_to_send` in a thread. Where there is none, `done` is called at once."""
     try:
-        index = replica.snapshot_to_send()
+        index = replica.log_start.snapshot_to_send()
     except StorageCorrupt as error:
         done(error)
         return

@@ -14,17 +14,19 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.repair.quarantine_restore import QuarantineRestore, RestoreJob
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, HostedGroup, hosted_group
+from quorumlog.node.replica.recovery import last_sound_index
+from quorumlog.node.replica.recovery_epochs import recovered_term
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.state_machine import UnknownCommand
 from quorumlog.node.storage.datadir.identity import Identity
 from quorumlog.node.storage.log.entry import payload_of
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import NO_NODE, EntryKind, LogIndex, Term
@@ -71,7 +73,7 @@ class UnsafeRecovery(Service):
         self._recovering[replica.group_id] = lambda: reply(response)
 
     def _go_on_from(self, replica: Replica) -> None:
-        term = replica.recovered_term(self._clock.wall_ms())
+        term = recovered_term(replica.raft.term, replica.node_id, self._clock.wall_ms())
         self._replica_manager.recover(replica, term, *self._note(replica, term))
 
     def _retrieve(self, request: client_pb2.RecoverRequest, reply: Reply) -> None:
@@ -204,7 +206,7 @@ class UnsafeRecovery(Service):
         catalogue = Catalogue()
         catalogue.restore(self._router.catalogue.snapshot())
         with suppress(UnknownCommand):  # the replica would stop there as well
-            for index in map(LogIndex, range(cluster.applied + 1, cluster.last_sound_index() + 1)):
+            for index in map(LogIndex, range(cluster.applied + 1, last_sound_index(cluster) + 1)):
                 (entry,) = cluster.log.entries(index, index, 0)
                 if entry.kind is EntryKind.COMMAND:
                     catalogue.apply(index, catalogue.decode(bytes(payload_of(entry.data))))
@@ -238,7 +240,7 @@ class UnsafeRecovery(Service):
 
 def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverResponse:
     """What a group has that goes on from this replica."""
-    last = replica.last_sound_index()
+    last = last_sound_index(replica)
     # A state machine needs no entry that it has applied; those of a partition are its records.
     damaged = replica.log.damaged if replica.partition is not None else ()
     in_doubt, topic = _first_offset_in_doubt(replica), catalogue.topic_by_id(replica.descriptor.topic_id)
@@ -259,7 +261,7 @@ def _outlook(replica: Replica, catalogue: Catalogue) -> client_pb2.RecoverRespon
 
 def _reach(replica: Replica) -> tuple[int, int]:
     """Term and index of the last entry that it could go on from: the greater is the later, as in an election."""
-    index = replica.last_sound_index()
+    index = last_sound_index(replica)
     return replica.log.term(index) or 0, index
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorumlog.node.broker.core.request_memory import Reservation
-from quorumlog.node.drops import Drop, Drops
+from quorumlog.node.broker.core.resources.request_memory import Reservation
+from quorumlog.node.util.drops import Drop, Drops
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.replies import reply_too_large

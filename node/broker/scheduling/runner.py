@@ -12,12 +12,11 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Final
 
-from quorumlog.node.broker.core.batch_limits import BATCH_HEADERS_MAX
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import Done, LeaderTerm
-from quorumlog.node.broker.core.request_memory import UNLIMITED
+from quorumlog.node.broker.core.resources.batch_limits import BATCH_HEADERS_MAX
+from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.produce.append import Appender
-from quorumlog.node.drops import Drop
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.metadata.configs import effective
 from quorumlog.node.metadata.features import FeatureLevel
@@ -30,6 +29,7 @@ from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.entry import EntryHeader, payload_of
 from quorumlog.node.storage.log.reads import read_entries
 from quorumlog.node.timers import Timer
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.invalid import BatchInvalid

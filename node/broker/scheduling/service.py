@@ -6,22 +6,22 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from quorumlog.node.broker.core.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import Done, LeaderTerm
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.produce.append import Appender
 from quorumlog.node.broker.scheduling import listing
 from quorumlog.node.broker.scheduling.findings import half_message_findings
 from quorumlog.node.broker.scheduling.runner import Loaded, TimerRunner
-from quorumlog.node.drops import Drop
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX, effective
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Committed, Replica
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.node.scheduling.owners import Caller, may_write, set_owner
 from quorumlog.node.scheduling.requests import store_command
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.amqp_headers import ENVELOPE_BYTES_MAX

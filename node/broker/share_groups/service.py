@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from quorumlog.node import tasks
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
@@ -28,6 +27,7 @@ from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Topic
+from quorumlog.node.util import tasks
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import PositionQuery, ShareGroupRequest

@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from quorumlog.node.broker.core.cluster.counts import refuse_new_key
+from quorumlog.node.broker.core.cluster.replica_manager import era_of
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.counts import refuse_new_key
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.replica_manager import era_of
-from quorumlog.node.broker.core.routing import Found
+from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.transactions.findings import transaction_findings
 from quorumlog.node.broker.transactions.participants import Participants

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import Final
 
-from quorumlog.node.patterns import compile_pattern
+from quorumlog.node.util.patterns import compile_pattern
 
 STEPS_PER_CALL: Final = 2_000_000
 """Characters times program size, which is RE2's worst case."""

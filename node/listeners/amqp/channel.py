@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from quorumlog.node import tasks
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.api.quotas import Ticket
 from quorumlog.node.listeners.amqp.client import Client
@@ -18,7 +17,8 @@ from quorumlog.node.listeners.amqp.content import Content
 from quorumlog.node.listeners.amqp.declarations import Declarations
 from quorumlog.node.listeners.amqp.publishing import Publishing
 from quorumlog.node.listeners.amqp.throttling import enqueue, wait_for_turn
-from quorumlog.node.tasks import Task
+from quorumlog.node.util import tasks
+from quorumlog.node.util.tasks import Task
 
 log = logging.getLogger(__name__)
 

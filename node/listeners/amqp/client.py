@@ -13,7 +13,7 @@ from quorumlog.node.api.context import Reservation
 from quorumlog.node.clock import Clock
 from quorumlog.node.listeners.amqp.codec import Method, method_frame
 from quorumlog.node.net.link import Link
-from quorumlog.node.tasks import Callback
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto.amqp_fields import Table
 
 FRAME_MAX: Final = 131_072

@@ -9,7 +9,6 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from quorumlog.node import tasks
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.message import BODY_BYTES_MAX
 from quorumlog.node.api.activity.connections import ClientConnection, DescribedConsumer
@@ -24,6 +23,7 @@ from quorumlog.node.listeners.amqp.handshake import Handshake
 from quorumlog.node.listeners.amqp.throttling import BLOCKED_BYTES, BLOCKED_SECONDS
 from quorumlog.node.net.connection import TIME_SLICE_SECONDS, BaseConnection, ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler, other_protocol
+from quorumlog.node.util import tasks
 from quorumlog.proto import activity_pb2 as ap
 
 BASE_BYTES: Final = 8 << 10

@@ -13,12 +13,12 @@ from quorumlog.node.amqp.message import Message, from_record
 from quorumlog.node.amqp.routing import REPLY_TO, Queue
 from quorumlog.node.api.activity.connections import DescribedConsumer
 from quorumlog.node.api.amqp import Action, Delivery, Subscription
-from quorumlog.node.drops import Drop
-from quorumlog.node.ignored import log_ignored
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import Method, add_content, deliver_frame
 from quorumlog.node.listeners.amqp.delivering import Consumer, Delivering
-from quorumlog.node.tasks import Task
+from quorumlog.node.util.drops import Drop
+from quorumlog.node.util.ignored import log_ignored
+from quorumlog.node.util.tasks import Task
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import decode_table, to_text

@@ -8,7 +8,7 @@ from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.routing import REPLY_TO
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import Method
-from quorumlog.node.tasks import Task
+from quorumlog.node.util.tasks import Task
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import sorted_table
 

@@ -11,10 +11,10 @@ from quorumlog.node.amqp.errors import AmqpError, Code, from_error
 from quorumlog.node.amqp.message import Message
 from quorumlog.node.amqp.routing import REPLY_TO, Target
 from quorumlog.node.api.amqp import FAN_OUT_BYTES_MAX
-from quorumlog.node.drops import Drop
 from quorumlog.node.listeners.amqp.client import Client
 from quorumlog.node.listeners.amqp.codec import Method, add_content
-from quorumlog.node.tasks import Callback, Task
+from quorumlog.node.util.drops import Drop
+from quorumlog.node.util.tasks import Callback, Task
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 

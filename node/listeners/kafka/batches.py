@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from quorumlog.node.api.records import OPEN_LIMITS
-from quorumlog.node.conversions import Slice
 from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.node.transactions.markers import read_marker
+from quorumlog.node.util.conversions import Slice
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import plain_headers, with_plain_headers
 from quorumlog.proto.batch import (

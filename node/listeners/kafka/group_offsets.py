@@ -7,11 +7,11 @@ from typing import Final
 
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.messages import BatchResult, NamedPartition, Offset, OffsetsResult, Sender
-from quorumlog.node.ignored import log_ignored
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
 from quorumlog.node.listeners.kafka.group_calls import by_topic, for_each, groups_api
 from quorumlog.node.listeners.kafka.transactions import producer_of
+from quorumlog.node.util.ignored import log_ignored
 
 
 def _offset_commit(call: Call) -> None:

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable
 from typing import Any, Final
 
-from quorumlog.node.patterns import compile_pattern
+from quorumlog.node.util.patterns import compile_pattern
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.rabbitmq.call import Fields

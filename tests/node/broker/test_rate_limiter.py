@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from quorumlog.node.broker.core.rate_limiter import RateLimiter
+from quorumlog.node.broker.core.resources.rate_limiter import RateLimiter
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue

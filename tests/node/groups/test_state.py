@@ -8,7 +8,7 @@ from quorumlog.node.groups import state
 from quorumlog.node.groups.group import Committed, Group, stored_offset
 from quorumlog.node.groups.state import CHANGED_GROUPS, GroupChange, GroupsState, Result
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 

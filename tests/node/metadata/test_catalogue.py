@@ -5,7 +5,7 @@ import pytest
 from quorumlog.node.metadata import catalogue, decisions
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC, Topic
-from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from tests.node.metadata.founded import NOW_MS, Cluster, bad, descriptor, good, incarnation, settled

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.broker.core.request_memory import CALL_BYTES, Account, MemoryPool
+from quorumlog.node.broker.core.resources.request_memory import CALL_BYTES, Account, MemoryPool
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.net.memory_watch import MemoryWatch

@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorumlog.node.broker.core.outbox import Packet
+from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt
 from quorumlog.node.peer.codec import LARGE_ENTRY_BYTES, encode_frame, frame_of, packet_of
 from quorumlog.node.storage.log.entry import encode_entry

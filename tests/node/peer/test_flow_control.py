@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from quorumlog.node.broker.core.liveness import SILENT_SECONDS
+from quorumlog.node.broker.core.peers.liveness import SILENT_SECONDS
 from quorumlog.node.peer.flow_control import WINDOW_FRAMES_MAX, WINDOW_FRAMES_MIN, Receipts, Window
 from quorumlog.proto import peer_pb2
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from quorumlog.node.broker.core.outbox import Lane
+from quorumlog.node.broker.core.peers.outbox import Lane
 from quorumlog.node.peer.handshake import Handshake, KnownPeers, descriptor_of
 from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import internal_pb2, peer_pb2

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from quorumlog.chaos.faults.proxy import Proxy
-from quorumlog.node.broker.core.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
+from quorumlog.node.broker.core.peers.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.net.binding import stop_listening
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.flow_control import WINDOW_FRAMES_MIN

@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 
 from quorumlog.node.api.context import MemoryPool
-from quorumlog.node.broker.core.outbox import Packet
+from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX, NodeConfig
 from quorumlog.node.net.http2.server import PeerServer

@@ -13,7 +13,8 @@ from quorumlog.node.replica import snapshots as snapshots_module
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.producers import Verdict
-from quorumlog.node.replica.replica import LOST, RECOVERED_TERMS, Committed
+from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
+from quorumlog.node.replica.replica import LOST, Committed
 from quorumlog.node.replica.snapshots import SNAPSHOTS_MAX
 from quorumlog.node.storage.kv.interface import Family, WriteBatch
 from quorumlog.node.storage.kv.keys import INDEX_MAX, log_key, state_key
@@ -421,7 +422,7 @@ def test_a_fold_is_sent_to_nobody_before_it_is_written(rig: Rig) -> None:
     rig.settle()
     pushed_back = rig.storage.new_batch()
     replica.snapshot_now(pushed_back)
-    assert replica.snapshot_to_send() == replica.raft.applied
+    assert replica.log_start.snapshot_to_send() == replica.raft.applied
     assert replica.snapshots.read(replica.raft.applied) is None
     rig.storage.write(pushed_back)
     assert replica.snapshots.read(replica.raft.applied) is not None

@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from quorumlog.node import tasks
 from quorumlog.node.api.context import AccessDenied, RequestContext
-from quorumlog.node.ignored import log_ignored
 from quorumlog.node.listeners.kafka.call import Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import TEXT_LENGTH_MAX, Code, code_of, text_of
 from quorumlog.node.listeners.kafka.group_calls import by_topic
+from quorumlog.node.util import tasks
+from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 
 CONCURRENT_ITEMS_MAX: Final = 16

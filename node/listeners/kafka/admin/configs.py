@@ -8,10 +8,8 @@ from enum import IntEnum
 from functools import partial
 from typing import Final
 
-from quorumlog.node import tasks
 from quorumlog.node.api.context import ITEM_BYTES
 from quorumlog.node.api.kafka.share_groups import ShareGroupsApi
-from quorumlog.node.ignored import log_ignored
 from quorumlog.node.listeners.kafka.admin.batch import ItemFailed, as_task, ask, check, run_batch
 from quorumlog.node.listeners.kafka.admin.broker_configs import GROUP_CONFIGS, THROTTLES, broker_configs
 from quorumlog.node.listeners.kafka.call import Api, Call
@@ -20,6 +18,8 @@ from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.listeners.kafka.metadata import cluster_id_text, controller_id, operations_if_asked
 from quorumlog.node.metadata import share_groups
 from quorumlog.node.metadata.configs import CONFIGS, LIST_CONFIGS, MESSAGE_BYTES_MAX, describe_configs, list_items
+from quorumlog.node.util import tasks
+from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ShareGroupRequest
 

@@ -16,8 +16,8 @@ from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.group_calls import by_topic
 from quorumlog.node.listeners.kafka.partitions import partition_number, read_code_of, topic_name
 from quorumlog.node.replica.partition import PartitionMachine
-from quorumlog.node.tasks import Callback, pause
 from quorumlog.node.transactions.state import UNFINISHED
+from quorumlog.node.util.tasks import Callback, pause
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import SEQUENCES
 from quorumlog.proto.internal_pb2 import TransactionState

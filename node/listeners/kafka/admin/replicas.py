@@ -13,7 +13,7 @@ from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.partitions import partition_number, read_code_of, topic_name
 from quorumlog.node.metadata.topics import Partition
 from quorumlog.node.replica.leader_epochs import kafka_epoch
-from quorumlog.node.tasks import Callback
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 
 METADATA_TOPIC: Final = "__cluster_metadata"

@@ -15,7 +15,7 @@ from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
 from quorumlog.node.listeners.kafka.layout import NO_UUID
 from quorumlog.node.listeners.kafka.metadata import POLL_SECONDS
 from quorumlog.node.metadata.decisions import PARTITIONS_MAX
-from quorumlog.node.tasks import Callback
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 
 DEFAULT: Final = -1

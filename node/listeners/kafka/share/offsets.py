@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from quorumlog.node import tasks
 from quorumlog.node.api.context import ITEM_BYTES, AccessDenied
 from quorumlog.node.api.kafka.share_groups import Failure, ShareGroupsApi
 from quorumlog.node.groups.kafka.errors import GroupError
@@ -16,6 +15,7 @@ from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.layout import NO_UUID
 from quorumlog.node.replica.leader_epochs import kafka_epoch
+from quorumlog.node.util import tasks
 from quorumlog.proto.internal_pb2 import Position
 
 _UNKNOWN: Final = ItemFailed(Code.UNKNOWN_TOPIC_OR_PARTITION, "the topic or partition does not exist").result

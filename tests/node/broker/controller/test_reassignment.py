@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from quorumlog.node.broker.controller import reassignment
-from quorumlog.node.broker.core.replica_manager import era_of
+from quorumlog.node.broker.core.cluster.replica_manager import era_of
 from quorumlog.raft import NodeId
 from tests.node.broker.lone_broker import LoneBroker
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorumlog.node.broker.core.liveness import GONE_SECONDS, SILENT_SECONDS, Liveness
+from quorumlog.node.broker.core.peers.liveness import GONE_SECONDS, SILENT_SECONDS, Liveness
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import Message, MessageType, NodeId, Term
 from tests.node.replica.rig import Answers, Rig, append

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorumlog.node.broker.core.loop_lag import LAGGING_MS, LoopLag
+from quorumlog.node.broker.core.resources.loop_lag import LAGGING_MS, LoopLag
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.timers import Timers
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from random import Random
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.outbox import Outbox
+from quorumlog.node.broker.core.peers.outbox import Outbox
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.coordination.view import NoCoordination

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from quorumlog.node.broker.core.leader_calls import ATTEMPT_BITS
+from quorumlog.node.broker.core.peers.leader_calls import ATTEMPT_BITS
 from quorumlog.node.coordination.view import LeaderHint, NoCoordination
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.proto import client_pb2 as pb

@@ -6,16 +6,16 @@ import pytest
 from kafka.record import MemoryRecords
 
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.broker.core.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import Account
 from quorumlog.node.broker.fetch import down_conversion, handler, partition_reader
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader
 from quorumlog.node.broker.fetch.subscribe import Subscription
-from quorumlog.node.conversions import Conversions
 from quorumlog.node.listeners.kafka import batches, fetch_sessions
 from quorumlog.node.listeners.kafka.codec import Reader, decoder
 from quorumlog.node.listeners.kafka.connection import kafka_connections
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.net.connection import ListenerContext
+from quorumlog.node.util.conversions import Conversions
 from quorumlog.proto import client_pb2 as pb
 from tests.kafka.batches import batch_of, produce_fields
 from tests.kafka.wire import BY_NAME, request

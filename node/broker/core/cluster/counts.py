@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from typing import Final
 
-from quorumlog.node.broker.core.stored_bytes import StoredBytes
+from quorumlog.node.broker.core.cluster.stored_bytes import StoredBytes
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.quotas import Team

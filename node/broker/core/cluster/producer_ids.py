@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from quorumlog.node.broker.core.metadata_group import MetadataGroup, Outcome
+from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup, Outcome
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.proto import client_pb2, internal_pb2

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorumlog.node.broker.core.mailbox import Mailbox
+from quorumlog.node.broker.core.peers.mailbox import Mailbox
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.features import FeatureLevel

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.core.leader_lookup import LeaderLookup
-from quorumlog.node.broker.core.liveness import Liveness
+from quorumlog.node.broker.core.peers.leader_lookup import LeaderLookup
+from quorumlog.node.broker.core.peers.liveness import Liveness
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.freshness import CatchUp
 from quorumlog.node.metadata.catalogue import Catalogue

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from quorumlog.node.broker.core.request_memory import Account, Reservation
+from quorumlog.node.broker.core.resources.request_memory import Account, Reservation
 from quorumlog.node.clock import Clock
 from quorumlog.node.storage.kv.interface import Storage
 

@@ -14,8 +14,8 @@ from itertools import islice
 from typing import Final
 
 from quorumlog.node.broker.core.leader import Leaders
-from quorumlog.node.broker.core.liveness import Liveness
-from quorumlog.node.broker.core.mailbox import Mailbox
+from quorumlog.node.broker.core.peers.liveness import Liveness
+from quorumlog.node.broker.core.peers.mailbox import Mailbox
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from quorumlog.node.dev_ports import is_free
+from quorumlog.node.dev.ports import is_free
 from quorumlog.node.errors import NodeError
 
 ROCKETMQ_PORT: Final = 8081

@@ -9,18 +9,18 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.leader import Leaders
-from quorumlog.node.broker.core.leader_calls import LeaderCalls
-from quorumlog.node.broker.core.mailbox import Mailbox
-from quorumlog.node.broker.core.outbox import Outbox
+from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls
+from quorumlog.node.broker.core.peers.mailbox import Mailbox
+from quorumlog.node.broker.core.peers.outbox import Outbox
+from quorumlog.node.broker.core.peers.replica_progress import ReplicaProgress
+from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.broker.core.registry import Registry
-from quorumlog.node.broker.core.replica_progress import ReplicaProgress
-from quorumlog.node.broker.core.routing import Router
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import CatalogueChange
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Committed, Replica
-from quorumlog.node.state_machine import UnknownCommand
+from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import EntryKind

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorumlog.node.broker.core.liveness import Liveness
-from quorumlog.node.broker.core.loop_lag import LoopLag, lags_behind
+from quorumlog.node.broker.core.peers.liveness import Liveness
+from quorumlog.node.broker.core.resources.loop_lag import LoopLag, lags_behind
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.multi_raft import MultiRaft
 

@@ -31,7 +31,9 @@ from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, Host
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import Machine
 from quorumlog.node.replica.multi_raft import MultiRaft
-from quorumlog.node.replica.replica import RECOVERED_TERMS, Replica
+from quorumlog.node.replica.recovery import append_unled, drop_unsound
+from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
+from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.datadir.identity import FormatTooNew
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.node.storage.datadir.repair_flags import is_whole, mark_whole
@@ -207,7 +209,7 @@ class ReplicaManager:
         self._multi.remove(group_id)
         replica.stop("it is the source of an unsafe recovery")
         self._on_removed(replica)
-        replica.drop_unsound(batch)
+        drop_unsound(replica, batch)
         replica.take_snapshot(batch)  # its newest snapshot may be older than damage among what was applied since
         if group_id == CLUSTER_GROUP_ID:
             # What was carried out behind its end is no more; and all before it may have been, where that was forgotten.
@@ -220,9 +222,9 @@ class ReplicaManager:
         # Who votes comes first: others that have one entry of the new term believe that they may elect in it.
         version = replica.configuration.version
         alone = internal_pb2.GroupConfiguration(voters=[self.node_id], placement_version=version)
-        since = replica.append_unled(batch, term, EntryKind.CONFIGURATION, alone.SerializeToString(deterministic=True))
+        since = append_unled(replica, batch, term, EntryKind.CONFIGURATION, alone.SerializeToString(deterministic=True))
         configurations.write(batch, group_id, [(replica.log.first_index() - 1, alone), (since, alone)])
-        replica.append_unled(batch, term, kind, payload)
+        append_unled(replica, batch, term, kind, payload)
         self.lost.pop(group_id, None)
         self._recovered[group_id] = replica.descriptor
         self._recovered_sequence = None

@@ -19,8 +19,8 @@ from quorumlog.node.clock import Clock, SystemClock
 from quorumlog.node.config.listeners import WEB_LISTENERS, Listener
 from quorumlog.node.config.settings import FIELDS, USUAL_MEMORY_BYTES, NodeConfig, split_address
 from quorumlog.node.config.sources import load_config
-from quorumlog.node.dev_bridges import DevBridges
-from quorumlog.node.dev_ports import DEV_TCP_LISTENERS, PortClaims, configured_addresses, with_ports
+from quorumlog.node.dev.bridges import DevBridges
+from quorumlog.node.dev.ports import DEV_TCP_LISTENERS, PortClaims, configured_addresses, with_ports
 from quorumlog.node.errors import NodeError
 from quorumlog.node.runtime.file_modes import private_files
 from quorumlog.node.runtime.pidfile import serving_pid

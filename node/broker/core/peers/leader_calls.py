@@ -10,7 +10,7 @@ from itertools import count
 from random import Random
 from typing import Any, Final
 
-from quorumlog.node.broker.core.routing import Router
+from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2 as pb

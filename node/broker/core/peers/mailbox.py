@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from quorumlog.node.broker.core.outbox import Outbox, Packet
+from quorumlog.node.broker.core.peers.outbox import Outbox, Packet
 from quorumlog.proto.peer_pb2 import Forwarded
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from quorumlog.node.broker.core.gate import ProduceGate
-from quorumlog.node.broker.core.liveness import Liveness
-from quorumlog.node.broker.core.metadata_group import MetadataGroup
-from quorumlog.node.broker.core.routing import Router
+from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
+from quorumlog.node.broker.core.peers.liveness import Liveness
+from quorumlog.node.broker.core.peers.routing import Router
+from quorumlog.node.broker.core.resources.gate import ProduceGate
 from quorumlog.node.clock import Clock
 from quorumlog.raft import NodeId
 

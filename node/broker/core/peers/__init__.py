@@ -1,0 +1,1 @@
+"""The other nodes: which are alive, which lead, and how messages reach them."""

@@ -1,0 +1,1 @@
+"""`quorumlog dev`: a local cluster, its ports and its bridges."""
