@@ -46,6 +46,7 @@ class Consumer(Subscription, Typed[V, K]):
         self._records: Iterator[Record[Any, Any]] = iter(())
         self._plain = type(self).take_record is Consumer.take_record
         """Whether iteration may save the call of `take_record`, which telemetry overrides."""
+        self._table_read: TableRead | None = None
         self._close_requested = False
         self._commit_in_doubt = False
         """Whether a transaction is committing its offsets, and the program has not heard the outcome."""
@@ -238,7 +239,10 @@ class Consumer(Subscription, Typed[V, K]):
         self.end_handling(error)
 
     def batches(self) -> AsyncIterator[list[Record[V, K]]]:
-        """Iterate over lists of records, each from one partition. Asking for a list marks the previous one as done."""
+        """Iterate over lists of records, each from one partition. Asking for a list marks the previous one as done.
+
+        Batches that have arrived are merged until a list has 500 records or 1 MiB. A larger batch is not split.
+        """
         step = partial(_unless_empty, partial(self.next_list, _NO_DEADLINE, None))
         return self._iterate(step)
 
@@ -259,17 +263,31 @@ class Consumer(Subscription, Typed[V, K]):
         """Read until the consumer's `stop`, `max_records` or `timeout`, and return a `pyarrow.Table`.
 
         The columns are the fields of `Record`. Keys and values are binary; with a codec their type is inferred.
-        If the call fails, the consumer goes back to where the call started.
+        If the call fails, the consumer goes back to where the call started. Rows cannot be committed before they are
+        returned. If a rebalance takes a partition during the call, its rows are left to the next owner.
 
         Raises:
             InvalidRequest: the `arrow` extra is missing, nothing would end the read, or the consumer is in a group
                 without `commit="manual"`.
         """
-        read = TableRead(self._settings, max_records, timeout)
-        with read.rewind_on_error(self.seek):
+        read = TableRead(self._settings, max_records, timeout, self._rewound)
+        try:
+            self._table_read = read
             while not read.done:
                 read.add(await self.next_list(read.deadline, read.remaining))
-            return read.builder.take()
+                if read.remaining == 0:
+                    read.drop_lost()
+            return read.finish(read.builder.take())
+        except BaseException:
+            read.abort()
+            raise
+        finally:
+            self._table_read = None
+
+    def _rewound(self) -> None:
+        if self._membership is not None:
+            self._membership.handed_back()
+        self._changed()
 
     @staticmethod
     def check_max_records(max_records: int) -> None:
@@ -286,6 +304,8 @@ class Consumer(Subscription, Typed[V, K]):
             return []
         self.hand_back()
         chunk.cursor.in_hand = True
+        if self._table_read is not None:
+            self._table_read.withhold(chunk)
         return chunk.next_list(max_records)
 
     def take_values(self) -> list[V | None]:

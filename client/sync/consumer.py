@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -12,7 +13,7 @@ from quorumlog.aio.consumer import Pausable
 from quorumlog.aio.consuming.table_read import TableRead
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.handlers import check_handler, check_result
-from quorumlog.errors import leaving
+from quorumlog.errors import QuorumlogError, leaving
 from quorumlog.records import K, Record, TopicPartition, Typed, V
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.session import Session, portal_of
@@ -72,7 +73,7 @@ class Consumer(Typed[V, K]):
             raise
 
     def batches(self) -> Iterator[list[Record[V, K]]]:
-        """Iterate over lists of records as they were fetched; see `quorumlog.aio.Consumer.batches`."""
+        """Iterate over lists of records, each from one partition; see `quorumlog.aio.Consumer.batches`."""
         return self._loop(self._next_batch)
 
     def _next_batch(self) -> list[Record[V, K]]:
@@ -98,11 +99,21 @@ class Consumer(Typed[V, K]):
 
     def to_arrow(self, *, max_records: int | None = None, timeout: Timeout = None) -> Any:
         """Read records into a `pyarrow.Table`; see `quorumlog.aio.Consumer.to_arrow`."""
-        read = TableRead(self._consumer._settings, max_records, timeout)
-        with read.rewind_on_error(self.seek):
+        consumer = self._consumer
+        read = TableRead(consumer._settings, max_records, timeout, consumer._rewound)
+        try:
+            consumer._table_read = read
             while not read.done:
                 read.add(self._list(read.deadline, read.remaining))
-            return read.builder.take()
+                if read.remaining == 0:
+                    self._portal.call(_run(read.drop_lost))
+            return self._portal.call(_run(partial(read.finish, read.builder.take())))
+        except BaseException:
+            with suppress(QuorumlogError):  # the client is closed
+                self._portal.call(_run(read.abort))
+            raise
+        finally:
+            consumer._table_read = None
 
     def _list(self, deadline: Deadline, max_records: int | None) -> list[Record[V, K]]:
         consumer = self._consumer
@@ -181,5 +192,5 @@ class Consumer(Typed[V, K]):
             self.close()
 
 
-async def _run(function: Callable[[], None]) -> None:
-    function()
+async def _run(function: Callable[[], _T]) -> _T:
+    return function()

@@ -206,8 +206,8 @@ def test_a_batch_whose_opening_was_interrupted_is_not_skipped(
         interrupted.setattr("quorumlog.core.consumer.cursor.open_batch", Mock(side_effect=interruption))
         with pytest.raises(interruption):
             read(chunk)
-    assert len(read(chunk)) == 3
-    assert cursor.next_offset() == 3
+    assert len(read(chunk)) == 6
+    assert cursor.next_offset() == 6
 
 
 @pytest.mark.parametrize("interruption", [KeyboardInterrupt, MemoryError])

@@ -1,22 +1,41 @@
 """The state of one `Consumer.to_arrow` call, shared by the blocking and the asyncio consumer."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consuming.subscription import ConsumerSettings
+from quorumlog.core.consumer.cursor import Chunk, Cursor, Mark, Reading
 from quorumlog.core.consumer.positions import whole_number
-from quorumlog.errors import InvalidRequest, QuorumlogError
+from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
 from quorumlog.util.arrow import TableBuilder
 from quorumlog.util.durations import Timeout, limit
 
 
-class TableRead:
-    """Collects records until a count or a deadline. Raises InvalidRequest if the read is endless or unsafe."""
+@dataclass(slots=True)
+class _Source:
+    """A partition that rows were collected from, and the last record that the program got from it before."""
 
-    def __init__(self, settings: ConsumerSettings, max_records: int | None, timeout: Timeout) -> None:
+    cursor: Cursor
+    given: Record | Mark | None
+    rows: int = 0
+    dropped: bool = False
+
+
+class TableRead:
+    """Collects records until a count or a deadline, and keeps them from being committed until `finish`.
+
+    `drop_lost`, `finish` and `abort` must run on the event loop, where partitions are revoked and committed.
+
+    Raises:
+        InvalidRequest: the read is endless or unsafe.
+    """
+
+    def __init__(
+        self, settings: ConsumerSettings, max_records: int | None, timeout: Timeout, on_rewind: Callable[[], None]
+    ) -> None:
         if all(end is None for end in (settings.fetch.stop, settings.fetch.stop_offset, max_records, timeout)):
             raise InvalidRequest(
                 "to_arrow() would never return",
@@ -30,25 +49,70 @@ class TableRead:
         self.builder = TableBuilder()
         self.deadline = Deadline(limit("timeout", timeout))
         self.remaining = None if max_records is None else whole_number("max_records", max_records)
-        self.done = self.remaining == 0
-        self._starts: dict[tuple[str, int], int] = {}
+        self._in_group = settings.group is not None
+        self._on_rewind = on_rewind
+        self._ended = False
+        self._sources: dict[Reading, _Source] = {}
+        self._current: _Source | None = None
+        self._lists: list[tuple[_Source, int]] = []
+        """The source and length of each list, in the table's order."""
+
+    @property
+    def done(self) -> bool:
+        """Whether the count, the deadline or the consumer's stop is reached."""
+        return self._ended or self.remaining == 0
+
+    def withhold(self, chunk: Chunk) -> None:
+        """Call before each list is taken from `chunk`."""
+        reading = chunk.reading
+        self._current = self._sources.setdefault(reading, _Source(chunk.cursor, reading.handed))
+        reading.withheld = (self._current.given,)
 
     def add(self, records: list[Record[Any, Any]]) -> None:
         """Take the next records of one partition. An empty list ends the read."""
         if records:
-            self._starts.setdefault((records[0].topic, records[0].partition), records[0].offset)
+            assert self._current is not None
+            self._current.rows += len(records)
+            self._lists.append((self._current, len(records)))
         self.builder.add(records)
         if self.remaining is not None:
             self.remaining -= len(records)
-        self.done = not records or self.remaining == 0 or self.deadline.passed
+        self._ended = not records or self.deadline.passed
 
-    @contextmanager
-    def rewind_on_error(self, seek: Callable[[str, int, int], None]) -> Iterator[None]:
-        """Seek back if the block fails, so that a later read or commit does not skip the records collected so far."""
-        try:
-            yield
-        except BaseException:
-            for (topic, partition), offset in self._starts.items():
-                with suppress(QuorumlogError):  # the consumer is closed, or the partition was revoked
-                    seek(topic, partition, offset)
-            raise
+    def drop_lost(self) -> None:
+        """Drop the rows of partitions that the group has taken away. They no longer count towards `max_records`."""
+        for reading, source in list(self._sources.items()):
+            if self._in_group and not source.cursor.active:
+                self._drop(reading)
+
+    def finish(self, table: Any) -> Any:
+        """Return `table` without the rows of lost partitions, and let the others be committed."""
+        self.drop_lost()
+        if any(source.dropped for source, _ in self._lists):
+            kept, start = [], 0
+            for source, rows in self._lists:
+                if not source.dropped:
+                    kept += table.slice(start, rows).to_batches()
+                start += rows
+            table = table.from_batches(kept, table.schema)
+        for reading in self._sources:
+            reading.withheld = None
+        return table
+
+    def abort(self) -> None:
+        """Go back to where the call started."""
+        for reading in list(self._sources):
+            self._drop(reading)
+
+    def _drop(self, reading: Reading) -> None:
+        source = self._sources.pop(reading)
+        source.dropped = True
+        if self.remaining is not None:
+            self.remaining += source.rows
+        # Also for a lost partition: if it comes back, it continues from this reading.
+        reading.handed = reading.done = source.given
+        reading.withheld = None
+        if source.cursor.reading is reading:
+            source.cursor.rewind()
+        source.cursor.in_hand = False
+        self._on_rewind()

@@ -45,10 +45,13 @@ def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
     """Make the consumer's current position the one to commit."""
     reading = cursor.reading
     reading.chosen = None
-    if reading.handed is not None and include_in_hand:
-        reading.done = reading.handed
-    if reading.done is not None:
-        cursor.told = reading.done
+    handed, done, withheld = reading.handed, reading.done, reading.withheld  # in this order: see `Reading.given`
+    if withheld is not None:
+        (done,) = withheld
+    elif handed is not None and include_in_hand:
+        done = reading.done = handed
+    if done is not None:
+        cursor.told = done
     elif reading.sought:
         choose(cursor, reading.position)
 
@@ -67,7 +70,7 @@ def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
 
 def is_uncommitted(cursor: Cursor) -> bool:
     """Whether records were delivered beyond the committed position."""
-    position = _after(cursor.handed)
+    position = _after(cursor.reading.given)
     return position is not None and position.offset != cursor.committed
 
 

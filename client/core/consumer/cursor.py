@@ -5,6 +5,7 @@ import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from operator import index
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from quorumlog.core.consumer.opened import OpenedBatch
@@ -21,6 +22,10 @@ Start: TypeAlias = Literal["earliest", "latest"] | int
 
 # A node accepts far smaller batches; these keep a broken or hostile one from filling the memory.
 LIMITS = BatchLimits(size_bytes_max=64 << 20, inflated_size_bytes_max=64 << 20, ratio_max=10_000.0)
+
+# Batches are merged into one list until it has this many records, or this many uncompressed bytes.
+LIST_RECORDS = 500
+LIST_BYTES = 1 << 20
 
 _log = logging.getLogger("quorumlog")
 
@@ -43,7 +48,7 @@ class Reading:
     asked again would be told another one, and skip what is between them.
     """
 
-    __slots__ = ("chosen", "done", "handed", "looked_up", "position", "sought")
+    __slots__ = ("chosen", "done", "handed", "looked_up", "position", "sought", "withheld")
 
     def __init__(self, position: Offset, *, looked_up: bool = False) -> None:
         self.position = position
@@ -53,6 +58,14 @@ class Reading:
         """A position that was committed explicitly, and `done` at that time. It stands until `done` changes."""
         self.handed: Record | Mark | None = None
         self.done: Record | Mark | None = None
+        self.withheld: tuple[Record | Mark | None] | None = None
+        """While `to_arrow` collects records: `handed` from before that call. Nothing after it may be committed."""
+
+    @property
+    def given(self) -> Record | Mark | None:
+        """The last record that has reached the program."""
+        handed, withheld = self.handed, self.withheld  # the reading thread writes them in the opposite order
+        return handed if withheld is None else withheld[0]
 
     def next_offset(self) -> int:
         """Return the offset of the next record to hand out."""
@@ -227,7 +240,12 @@ class Chunk:
         self.batches: deque[pb.RecordBatch] = deque()
         self._generation = cursor.generation
         self._reading = cursor.reading
-        self._opened: OpenedBatch | None = None
+        self._opened: deque[OpenedBatch] = deque()
+
+    @property
+    def reading(self) -> Reading:
+        """Where it records what it hands out."""
+        return self._reading
 
     @property
     def valid(self) -> bool:
@@ -244,7 +262,7 @@ class Chunk:
         cursor, reading = self.cursor, self._reading
         generation = self._generation
         while self._fill():
-            for record in self._pending(None):
+            for record in self._pending():
                 if cursor.generation != generation:
                     return
                 reading.handed = record
@@ -252,30 +270,21 @@ class Chunk:
                 reading.done = record
 
     def next_list(self, max_records: int | None = None) -> list[Record[Any, Any]]:
-        """Hand out the next records, at most a batch of them; an empty list at the end; `mark_done` when they are."""
-        if not self._fill():
-            return []
-        if records := list(self._pending(max_records)):
+        """Hand out the next records; an empty list at the end. Call `mark_done` when they are done."""
+        if records := self._peek(max_records):
             self._reading.handed = records[-1]
         return records
 
     def next_values(self) -> list[Any]:
-        """Hand out the values of the next batch; an empty list at the end; `mark_done` when they are."""
-        if self._unhanded():
-            return [record.value for record in self.next_list()]
-        while self.valid and self.batches:
-            batch = self.batches[0]
-            columns, offsets, first, last = self._open(batch)
-            if first < last:
-                whole = first == 0 and last == len(columns.values)
-                values = columns.values if whole else columns.values[first:last]
-                mark = Mark(offsets[last - 1], batch.leader_epoch)
-                # No call from here on, for Python runs signal handlers between calls: as in `_fill`.
-                del self.batches[0]
-                self._reading.handed = mark
-                return values
-            del self.batches[0]
-        return []
+        """Like `next_list`, without creating records."""
+        if not self._fill():
+            return []
+        values: list[Any] = []
+        for opened, first, last in self._merge(None):
+            values += opened.columns.values[first:last]
+        # No call after this: a signal handler that raised there would lose the values.
+        self._reading.handed = Mark(opened.offsets[last - 1], opened.leader_epoch)
+        return values
 
     def mark_done(self) -> None:
         """The user is done with everything that was handed out."""
@@ -295,45 +304,93 @@ class Chunk:
             self.take_back()
 
     def _unhanded(self) -> bool:
-        """Whether the opened batch has records that were not handed out."""
+        """Whether the opened batches have records that were not handed out. Drops the batches that have none."""
         opened = self._opened
-        return opened is not None and self.valid and opened.offsets[-1] >= self._reading.next_offset()
+        while opened and opened[0].offsets[-1] < self._reading.next_offset():
+            del opened[0]
+        return bool(opened) and self.valid
 
-    def _pending(self, max_records: int | None) -> Iterable[Record]:
-        """Return those records."""
-        opened = self._opened
-        return () if opened is None else opened.records(self._reading.next_offset(), max_records)
+    def _pending(self) -> Iterable[Record]:
+        """Return the rest of the first opened batch."""
+        return self._opened[0].records(self._reading.next_offset())
 
     def _fill(self) -> bool:
-        return self._unhanded() or self._open_next()
-
-    def _keep(self, opened: OpenedBatch) -> None:
-        self._opened = opened
-
-    def _open_next(self) -> bool:
+        """Open batches until there is a record to hand out; False at the end."""
+        if self._unhanded():
+            return True
         while self.valid and self.batches:
-            batch = self.batches[0]
-            columns, offsets, first, last = self._open(batch)
-            if first < last:
-                self._keep(OpenedBatch(self.cursor.tp, batch.leader_epoch, columns, offsets[:last]))
-            # Not before its records are kept: a signal handler may raise in the middle, or memory run out, and whoever
-            # reads on then would pass over the batch.
-            del self.batches[0]
-            if first < last:
-                return True
+            if self.batches[0].flags & CONTROL:
+                self._skip(self.batches[0])
+                del self.batches[0]
+                continue
+            try:
+                if self._open_next(self._reading.next_offset()):
+                    return True
+            except QuorumlogError:
+                self._give_up()
+                raise
         return False
 
-    def _open(self, batch: pb.RecordBatch) -> tuple[RecordColumns, Sequence[int], int, int]:
-        """Open a batch: its columns and offsets, and the range of them between the position and the stop."""
+    def _peek(self, max_records: int | None) -> list[Record]:
+        """Return the next list without handing it out, so that an exception on the way loses nothing."""
+        records: list[Record] = []
+        if self._fill():
+            for opened, first, last in self._merge(max_records):
+                records += opened.records(opened.offsets[first], last - first)
+        return records
+
+    def _merge(self, max_records: int | None) -> Iterator[tuple[OpenedBatch, int, int]]:
+        """Yield the batches of the next list, each with its index range. Only a limit splits the first batch."""
+        opened, number, size_bytes = self._opened[0], 0, 0
+        first = bisect_left(opened.offsets, self._reading.next_offset())
+        left = max(LIST_RECORDS, len(opened.offsets) - first) if max_records is None else index(max_records)
+        while True:
+            last = min(len(opened.offsets), first + left)
+            yield opened, first, last
+            left -= last - first
+            number += 1
+            is_open = number < len(self._opened)
+            if not left or not (is_open or self.batches):
+                return
+            size_bytes += opened.size_bytes(first)
+            if size_bytes >= LIST_BYTES or not (is_open or self._open_ahead(opened.offsets[-1] + 1)):
+                return
+            position, opened = opened.offsets[-1] + 1, self._opened[number]
+            first = bisect_left(opened.offsets, position)  # compaction may have merged it with the one before
+
+    def _open_ahead(self, position: int) -> bool:
+        """Open one more batch, while the records before `position` are not handed out yet."""
+        while self.valid and self.batches:
+            if self.batches[0].flags & CONTROL:
+                stop = self.cursor.stop
+                if len(self.batches) == 1 or (stop is not None and self.batches[1].base_offset >= stop):
+                    return False  # no later record moves the position past this marker, so `_fill` must
+                del self.batches[0]
+                continue
+            try:
+                if self._open_next(position):
+                    return True
+            except QuorumlogError:
+                return False  # `_fill` raises it, after the earlier records
+        return False
+
+    def _open_next(self, position: int) -> bool:
+        """Open the next batch, and return whether it has records between `position` and the stop."""
+        batch = self.batches[0]
+        columns, offsets, first, last = self._open(batch, position)
+        if first < last:
+            self._opened.append(OpenedBatch(self.cursor.tp, batch.leader_epoch, columns, offsets[:last]))
+        # Only now: after an exception from a signal handler, the next read would otherwise skip the batch.
+        del self.batches[0]
+        return first < last
+
+    def _open(self, batch: pb.RecordBatch, position: int) -> tuple[RecordColumns, Sequence[int], int, int]:
+        """Open a batch: its columns and offsets, and the range of them between `position` and the stop."""
         cursor = self.cursor
-        if batch.flags & CONTROL:
-            self._skip(batch)
-            return RecordColumns([], [], [], []), (), 0, 0
         try:
             columns = with_plain_headers(open_batch(batch, LIMITS))
             offsets = offsets_of(batch, LIMITS)
         except BatchInvalid as error:
-            self._give_up()
             cls = BatchCorrupt if kind_of(error.code).retriable else Fatal
             raise cls(
                 f"{cursor.tp}: the batch at offset {batch.base_offset} cannot be read: {error.message}",
@@ -341,11 +398,9 @@ class Chunk:
                 code=kind_of(error.code).name,
             ) from error
         except CodecUnavailable as error:
-            self._give_up()
             raise Fatal(f"{cursor.tp}: {error}", hint=error.hint) from error
         if not self.valid:  # opening takes long enough for another thread to seek
             return columns, offsets, 0, 0
-        position = self._reading.next_offset()
         first, last = bisect_left(offsets, position), len(offsets)
         if cursor.stop is not None and offsets[-1] >= cursor.stop:
             last = bisect_left(offsets, cursor.stop)
@@ -364,6 +419,6 @@ class Chunk:
             reading.handed = mark
 
     def _give_up(self) -> None:
-        self._opened = None
+        self._opened.clear()
         self.batches.clear()
         self.cursor.unreadable = True

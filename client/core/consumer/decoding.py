@@ -3,13 +3,12 @@
 import logging
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from operator import attrgetter
 from typing import Any, Literal, TypeAlias
 
 from quorumlog.codecs import Codec, CodecLike, codec_for
 from quorumlog.core.consumer.cursor import Chunk, Cursor
-from quorumlog.core.consumer.opened import OpenedBatch
 from quorumlog.core.consumer.positions import one_of
 from quorumlog.errors import DecodeFailed, InvalidRequest
 from quorumlog.proto.text import printable
@@ -29,6 +28,7 @@ class Deserializer:
         self._value = None if value_codec is None else codec_for(value_codec, "value_codec")
         self._key = None if key_codec is None else codec_for(key_codec, "key_codec")
         self._on_error = on_error if callable(on_error) else one_of("on_decode_error", on_error, ("raise", "skip"))
+        self.skips = on_error == "skip"
 
     def chunk(self, cursor: Cursor) -> Chunk:
         """Return an empty chunk that decodes its records, if there is a codec."""
@@ -47,7 +47,7 @@ class Deserializer:
                 raise InvalidRequest(
                     "on_decode_error cannot be a coroutine function", hint="catch DecodeFailed and seek() instead"
                 ) from error
-        elif self._on_error == "skip":
+        elif self.skips:
             _log.warning("skipped a record: %s", error.message)
         else:
             raise error
@@ -71,58 +71,62 @@ def _decode(name: str, codec: Codec[Any] | None, data: bytes | None, raw: Record
 class _DecodingChunk(Chunk):
     """Delivers the records before a bad one first, so that the failure comes at its place in the partition."""
 
-    __slots__ = ("_deserializer", "_raw", "_records")
+    __slots__ = ("_deserializer", "_records")
 
     def __init__(self, cursor: Cursor, deserializer: Deserializer) -> None:
         super().__init__(cursor)
         self._deserializer = deserializer
-        self._raw: deque[Record] = deque()
         self._records: list[Record] = []
-
-    @property
-    def unfinished(self) -> bool:
-        return super().unfinished or self._has_raw()
+        """The records of the opened batches that are decoded already."""
 
     def next_values(self) -> list[Any]:
-        if not self._fill():
-            return []
-        values = [record.value for record in self._records]
-        self._reading.handed = self._records[-1]
+        records = self._peek(None)
+        values = [record.value for record in records]
+        if records:
+            self._reading.handed = records[-1]
         return values
 
-    def _keep(self, opened: OpenedBatch) -> None:
-        self._raw = deque(opened.records(self._reading.next_offset()))
+    def _pending(self) -> list[Record]:
+        return self._records
 
-    def _unhanded(self) -> bool:
-        start = bisect_left(self._records, self._reading.next_offset(), key=attrgetter("offset"))
-        self._records = self._records[start:] if self.valid else []
-        return bool(self._records)
-
-    def _pending(self, max_records: int | None) -> list[Record]:
-        return self._records[:max_records]
+    def _peek(self, max_records: int | None) -> list[Record]:
+        if not self._fill():
+            return []
+        parts, start = list(self._merge(max_records)), self._records[-1].offset + 1
+        count = sum(last - first for _, first, last in parts)
+        if len(self._records) < count:
+            self._decode(raw for one, first, _ in parts for raw in one.records(max(start, one.offsets[first])))
+        return self._records[:count]
 
     def _give_up(self) -> None:
         self._records = []
-        self._raw.clear()
         super()._give_up()
 
-    def _has_raw(self) -> bool:
-        position = self._reading.next_offset()
-        while self._raw and self._raw[0].offset < position:
-            self._raw.popleft()
-        return self.valid and bool(self._raw)
-
     def _fill(self) -> bool:
-        while not self._unhanded():
-            if not self._has_raw() and not self._open_next():
-                return False
-            decoded = []
+        while super()._fill():
+            start = bisect_left(self._records, self._reading.next_offset(), key=attrgetter("offset"))
+            self._records = self._records[start:]
+            error = None if self._records else self._decode(super()._pending())
+            if self._records:
+                return self.valid
+            if error is not None:
+                self._deserializer.reject(error)
+                self._reading.handed = self._reading.done = error.record
+        return False
+
+    def _decode(self, raws: Iterable[Record]) -> DecodeFailed | None:
+        """Decode up to a bad record, and return its error. With "skip", bad records between good ones end no list."""
+        deserializer, records = self._deserializer, self._records
+        skipped: deque[DecodeFailed] = deque()
+        for raw in raws:
             try:
-                for raw in self._raw:
-                    decoded.append(self._deserializer.decode(raw))  # noqa: PERF401 - kept when a later one fails
+                record = deserializer.decode(raw)
             except DecodeFailed as error:
-                if not decoded:
-                    self._deserializer.reject(error)
-                    self._reading.handed = self._reading.done = error.record
-            self._records = decoded
-        return True
+                if not (records and deserializer.skips):
+                    return error
+                skipped.append(error)
+                continue
+            while skipped:
+                deserializer.reject(skipped.popleft())
+            records.append(record)
+        return None

@@ -3,7 +3,6 @@
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import repeat
-from operator import index
 from typing import NamedTuple
 
 from quorumlog.proto.batch import RecordColumns
@@ -21,8 +20,8 @@ class OpenedBatch(NamedTuple):
     def records(self, offset: int, max_records: int | None = None) -> Iterator[Record]:
         """Iterate from `offset` on. Records are created one by one: a list of them would start the cycle collector."""
         first = bisect_left(self.offsets, offset)
-        part = slice(first, None if max_records is None else first + index(max_records))
-        whole = first == 0 and max_records is None
+        part = slice(first, None if max_records is None else first + max_records)
+        whole = first == 0 and max_records in (None, len(self.offsets))
         values, keys, stamps, headers = self.columns
         if not whole:
             values, keys, stamps, headers = values[part], keys[part], stamps[part], headers[part]
@@ -40,3 +39,12 @@ class OpenedBatch(NamedTuple):
         )
         # Record(*row) would run a Python frame per record; this runs none.
         return map(tuple.__new__, repeat(Record), rows)
+
+    def size_bytes(self, first: int) -> int:
+        """Return the size of the keys, values and headers from index `first` on."""
+        values, keys, _, headers = self.columns
+        size = sum(map(len, filter(None, values[first:] + keys[first:])))
+        for pairs in filter(None, headers[first:]):
+            for name, value in pairs:
+                size += len(name) + len(value or b"")
+        return size

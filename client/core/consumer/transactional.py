@@ -30,9 +30,9 @@ class TransactionalPositions:
         if gone := [str(tp) for tp, cursor in self._removed.items() if not cursor.active and _has_progress(cursor)]:
             raise Fenced(f"a rebalance has taken {', '.join(gone)} from the consumer", code="PARTITION_NOT_OWNED")
         return {
-            cursor: Offset(cursor.handed.offset + 1, cursor.handed.leader_epoch)
+            cursor: Offset(given.offset + 1, given.leader_epoch)
             for cursor in cursors
-            if cursor.handed is not None and _has_progress(cursor)
+            if (given := cursor.reading.given) is not None and _has_progress(cursor)
         }
 
     def committed(self, positions: Mapping[Cursor, Offset], cursors: Iterable[Cursor]) -> None:
@@ -68,4 +68,5 @@ def _start(cursor: Cursor) -> Offset:
 
 
 def _has_progress(cursor: Cursor) -> bool:
-    return cursor.handed is not None and cursor.next_offset() != _start(cursor).offset
+    given = cursor.reading.given
+    return given is not None and given.offset + 1 != _start(cursor).offset
