@@ -526,7 +526,8 @@ class Client:
 class Connecting:
     """What `connect` returns: `await` it for a client, or use it with `async with`."""
 
-    def __init__(self, client: Callable[[], Client], timeout: Timeout) -> None:
+    def __init__(self, client: Callable[[], Client], timeout: Timeout, lazy: bool = False) -> None:
+        self._lazy = lazy
         self._make = client
         self._timeout = timeout
         self._client: Client | None = None
@@ -534,7 +535,7 @@ class Connecting:
     async def _connect(self) -> Client:
         client = self._make()
         try:
-            await client.connect(timeout=self._timeout)
+            await (client._start() if self._lazy else client.connect(timeout=self._timeout))
         except BaseException as error:
             await client.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -564,6 +565,7 @@ def connect(
     client_id: str = "quorumlog-python",
     timeout: Timeout = CONNECT_SECONDS,
     on_waiting: OnWaiting | None = None,
+    lazy: bool = False,
 ) -> Connecting:
     """Connect to a cluster and return a client.
 
@@ -580,6 +582,8 @@ def connect(
         timeout: how long to try.
         on_waiting: called repeatedly with a `Wait` while the client retries. It must not block. Without it, failures
             that last are logged as warnings.
+        lazy: return at once, and connect at first use, so that the program can start before the cluster. Each call then
+            waits for its own timeout, and reports a wrong address or login.
 
     Raises:
         ConnectionFailed: no node answered. The message gives the cause for each address.
@@ -587,7 +591,14 @@ def connect(
         InvalidRequest: an address or a TLS file is invalid.
     """
     login = credentials_of(bootstrap, user, password, insecure)
-    return Connecting(lambda: Client(bootstrap, client_id, on_waiting, tls, login), timeout)
+    check_connect_timeout(timeout, lazy)
+    return Connecting(lambda: Client(bootstrap, client_id, on_waiting, tls, login), timeout, lazy)
+
+
+def check_connect_timeout(timeout: Timeout, lazy: bool) -> None:
+    """Warn of a timeout that has no effect."""
+    if lazy and limit("timeout", timeout) != CONNECT_SECONDS:
+        log_ignored("connect(timeout=)", "with lazy=True")
 
 
 def tls_of(bootstrap: str | Sequence[str] | None, folder: TlsFolder | None) -> ClientTls | None:

@@ -109,10 +109,12 @@ class Cluster(Requests):
             await asyncio.sleep(KEEP_UP_SECONDS)
             if (cluster := reference()) is None:
                 return
-            await cluster._refresh_nodes()
+            if cluster.cache.nodes or cluster.pool.used:  # a lazy client connects only at its first use
+                await cluster.refresh_nodes()
             del cluster
 
-    async def _refresh_nodes(self) -> None:
+    async def refresh_nodes(self) -> None:
+        """Ask who the nodes are. Each known node is tried once, and failures are ignored."""
         call = self._metadata_call(pb.MetadataRequest(no_topics=True))
         for address in self._candidates():
             with contextlib.suppress(QuorumlogError):

@@ -172,6 +172,8 @@ class ClusterAdmin:
             return await connection.admin.RemoveNode(request, timeout=seconds)
 
         deadline = Deadline(limit("timeout", timeout))
+        if not self._cluster.cache.nodes:  # a lazy client
+            await self._cluster.connect(deadline.left())
         was_member = node_id in self._cluster.cache.nodes
         try:
             await self._cluster.ask_cluster_leader(call, deadline.left())

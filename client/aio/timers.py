@@ -155,6 +155,8 @@ class Checker:
 
     async def _run(self) -> None:
         while not self._cluster.pool.closed:
+            if not self._cluster.cache.nodes:  # a lazy client
+                await self._cluster.refresh_nodes()
             addresses = self._cluster.cache.addresses() or self._cluster.bootstrap
             await asyncio.gather(*map(self._poll, addresses), asyncio.sleep(POLL_SECONDS))
 

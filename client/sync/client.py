@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
-from quorumlog.aio.client import CONNECT_SECONDS, CompressionName, Isolation
+from quorumlog.aio.client import CONNECT_SECONDS, CompressionName, Isolation, check_connect_timeout
 from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.consuming.membership import Callback as AsyncCallback
 from quorumlog.aio.consuming.membership import callback_failed
@@ -58,8 +58,9 @@ class Client:
         on_waiting: OnWaiting | None = None,
         tls: TlsFolder | None = None,
         login: Credentials | None = None,
+        lazy: bool = False,
     ) -> None:
-        self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls, login), timeout)
+        self._session = Session(AsyncClient(bootstrap, client_id, on_waiting, tls, login), timeout, lazy)
         self.topics = TopicsFace(self._session)
         self.quotas = Quotas(self._session)
         self.limits = Limits(self._session)
@@ -301,7 +302,10 @@ def connect(
     client_id: str = "quorumlog-python",
     timeout: Timeout = CONNECT_SECONDS,
     on_waiting: OnWaiting | None = None,
+    lazy: bool = False,
 ) -> Client:
     """Connect to a cluster: `with connect("localhost:7070") as client`; for the arguments see
     `quorumlog.aio.connect`."""
-    return Client(bootstrap, client_id, timeout, on_waiting, tls, credentials_of(bootstrap, user, password, insecure))
+    login = credentials_of(bootstrap, user, password, insecure)
+    check_connect_timeout(timeout, lazy)
+    return Client(bootstrap, client_id, timeout, on_waiting, tls, login, lazy)

@@ -82,10 +82,12 @@ class _Backend:
 class Session:
     """Shared by a blocking client and everything created from it. The connection closes when nothing refers to it."""
 
-    def __init__(self, client: AsyncClient, timeout: Timeout) -> None:
+    def __init__(self, client: AsyncClient, timeout: Timeout, lazy: bool = False) -> None:
         self._closed = False
         self._backends: dict[int, _Backend] = {}
         self._latest = backend = self._add_backend(client)
+        if lazy:
+            return
         try:
             backend.portal.call(client.connect(timeout=timeout), timeout)
         except BaseException:

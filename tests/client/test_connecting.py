@@ -327,3 +327,33 @@ def test_every_public_name_is_there() -> None:
     assert [name for name in quorumlog.__all__ if not hasattr(quorumlog, name)] == []
     with pytest.raises(AttributeError, match="nonsense"):
         quorumlog.nonsense  # noqa: B018 - looking it up is what is tested
+
+
+def test_a_lazy_client_starts_before_its_cluster(cluster):
+    cluster.create("orders", 2)
+    cluster.stop()
+    waiting = threading.Event()
+    with (
+        quorumlog.connect(cluster.addresses[0], lazy=True, on_waiting=lambda _: waiting.set()) as client,
+        client.producer() as producer,
+        client.consumer("orders", group="g") as consumer,
+        ThreadPoolExecutor() as threads,
+    ):
+        sent = threads.submit(producer.send, "orders", "early", partition=1)
+        assert waiting.wait(30)
+        cluster.restart()
+        sent.result().result()
+        assert next(consumer).value == b"early"
+
+
+def test_a_lazy_client_connects_only_at_first_use(cluster, monkeypatch):
+    cluster.create("orders", 1)
+    monkeypatch.setattr("quorumlog.aio.cluster.KEEP_UP_SECONDS", 0.01)
+
+    async def use():
+        async with quorumlog.aio.connect(cluster.bootstrap, lazy=True) as client, client.producer():
+            await asyncio.sleep(0.1)
+            assert not client._cluster.pool.used
+            assert await client.offsets("orders") == {0: 0}
+
+    asyncio.run(use())

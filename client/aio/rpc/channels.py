@@ -250,6 +250,11 @@ class Pool:
         self._outdated: list[Connection] = []
         """Not closed before the pool is: that would cancel whoever still waits on one."""
 
+    @property
+    def used(self) -> bool:
+        """Whether any connection was attempted."""
+        return bool(self._connections)
+
     async def get(self, address: str, timeout: float, *, producing: bool = False) -> Connection:
         """Return the connection to `address`, greeted.
 
