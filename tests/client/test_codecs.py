@@ -100,7 +100,7 @@ def test_a_record_that_does_not_decode_stops_the_consumer_until_it_is_skipped(cl
         consumer.seek("t", 0, 2)
         assert next(consumer).value == 2
 
-    assert list(client.consumer("t", group="skips", on_decode_error="skip", **options).values()) == [[0], [2]]
+    assert list(client.consumer("t", group="skips", on_decode_error="skip", **options).values()) == [[0, 2]]
     assert cluster.groups["skips"].committed["t", 0][0] == 4
     assert caplog.text.count("skipped a record") == 2
     bad = []

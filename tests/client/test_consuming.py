@@ -144,11 +144,11 @@ def test_a_seek_by_another_thread_while_a_batch_is_opened_skips_nothing(
     with quorumlog.connect(cluster.bootstrap) as client:
         with client.producer() as producer:
             for _ in range(3):
-                producer.send_many("orders", [b"v"] * 10)
+                producer.send_many("orders", [b"v"] * 500)
                 producer.flush()
         consumer = client.consumer("orders", stop="latest")
         lists = getattr(consumer, way)()
-        assert len(next(lists)) == 10
+        assert len(next(lists)) == 500
         others = [threading.Thread(target=consumer.seek, args=("orders", 0, 3))]
 
         def open_slowly(*args: Any) -> RecordColumns:
@@ -159,7 +159,7 @@ def test_a_seek_by_another_thread_while_a_batch_is_opened_skips_nothing(
             return open_batch(*args)
 
         monkeypatch.setattr("quorumlog.core.consumer.cursor.open_batch", open_slowly)
-        assert [len(part) for part in lists] == [7, 10, 10], "from 3 on"
+        assert [len(part) for part in lists] == [500, 500, 497], "from 3 on"
 
 
 def test_an_offset_out_of_range_raises_unless_told_otherwise(cluster: FakeCluster) -> None:

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from quorumlog import JSON
 from quorumlog.core.consumer.cursor import LIST_BYTES, Cursor
 from quorumlog.core.consumer.decoding import Deserializer
 from quorumlog.errors import BatchCorrupt, DecodeFailed
@@ -16,7 +17,7 @@ from quorumlog.records import Offset
 from tests.client.signals import signal_at
 from tests.client.test_fetching import ID, TP, batch
 
-codecs = pytest.mark.parametrize("codec", [None, "json"])
+codecs = pytest.mark.parametrize("codec", [None, JSON])
 ways = pytest.mark.parametrize("way", ["next_list", "next_values"])
 
 
@@ -90,12 +91,12 @@ def test_a_damaged_batch_fails_after_the_records_before_it(codec, way):
 @ways
 def test_a_record_that_the_codec_rejects_ends_a_list_unless_it_is_skipped(way, caplog):
     batches = list(itertools.starmap(single, enumerate([b"0", b"1", b"{", b"3", b"{"])))
-    read = getattr(chunk_of(batches, "json"), way)
+    read = getattr(chunk_of(batches, JSON), way)
     assert numbers(read()) == [0, 1]
     with pytest.raises(DecodeFailed):
         read()
 
-    chunk = chunk_of(batches, "json", "skip")
+    chunk = chunk_of(batches, JSON, "skip")
     assert numbers(getattr(chunk, way)()) == [0, 1, 3]
     assert chunk.cursor.done is None
     assert getattr(chunk, way)() == []
