@@ -3,11 +3,17 @@
 import gc
 import os
 import signal
+import sys
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.entropy import deterministic_PRNG
+
+# Helpers are imported as tests.*. Last, so that the top-level folders hide no installed package.
+sys.path.append(str(Path(__file__).parents[1]))
+pytest_plugins = ["tests.harness.fixtures"]
 
 # How long an example takes says how busy the machine is, not whether the code is right.
 settings.register_profile("quorumlog", deadline=None, suppress_health_check=[HealthCheck.too_slow])

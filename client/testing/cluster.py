@@ -149,9 +149,11 @@ class DevCluster:
         self._started_again[node_id] = process
         self.nodes[node_id] = replace(node, pid=process.pid)
 
-    def has_ended_again(self, node_id: int) -> bool:
-        """Whether a node has ended since `start_again`."""
-        return self._started_again[node_id].poll() is not None
+    def has_ended(self, node_id: int) -> bool:
+        """Whether the latest process of a node has exited."""
+        if node_id in self._started_again:
+            return self._started_again[node_id].poll() is not None
+        return self._exited[node_id].is_set()
 
     def stop(self) -> None:
         """Stop the nodes in order and remove the folder, unless `keep_folder`."""

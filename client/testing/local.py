@@ -1,9 +1,9 @@
 """A local cluster whose nodes a test can kill, pause and restart."""
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Self
+from typing import Protocol, Self
 
 import grpc
 
@@ -23,6 +23,43 @@ _STATUS_SECONDS = 2.0
 _REFUSED = "refused"
 
 
+class _Process(Protocol):
+    """A node, however it is started."""
+
+    node_id: int
+    client_address: str
+
+    def start(self) -> None: ...
+    def is_alive(self) -> bool: ...
+    def signal(self, number: signal.Signals) -> None: ...
+    def kill(self) -> None: ...
+    def output(self) -> str: ...
+
+
+class _DevProcess:
+    """A node of `quorumlog dev`."""
+
+    def __init__(self, dev: DevCluster, node_id: int) -> None:
+        self.node_id = node_id
+        self.client_address = dev.nodes[node_id].address
+        self._dev = dev
+
+    def start(self) -> None:
+        self._dev.start_again(self.node_id)
+
+    def is_alive(self) -> bool:
+        return not self._dev.has_ended(self.node_id)
+
+    def signal(self, number: signal.Signals) -> None:
+        self._dev.signal(self.node_id, number)
+
+    def kill(self) -> None:
+        self._dev.kill(self.node_id)
+
+    def output(self) -> str:
+        return self._dev.nodes[self.node_id].config.with_name("node.log").read_text(errors="replace")
+
+
 class LocalCluster:
     """Real node processes on free loopback ports, with their data in a temporary folder. Use it in a `with` block.
 
@@ -36,19 +73,21 @@ class LocalCluster:
         if not 1 <= nodes <= _NODES_MAX:
             raise InvalidRequest(f"nodes={nodes} is out of range", hint=f"use 1 to {_NODES_MAX}; failover needs 3")
         self.nodes = tuple(range(1, nodes + 1))
-        self._states = dict.fromkeys(self.nodes, "running")
+        self._processes: Sequence[_Process] = ()
+        self._paused: set[int] = set()
         self._login: Credentials | None = None
 
     def __enter__(self) -> Self:
         self._dev = DevCluster(len(self.nodes), "quorumlog-test-").__enter__()
+        self._processes = [_DevProcess(self._dev, node) for node in self.nodes]
         return self
 
     def __exit__(self, *_: object) -> None:
         # The data is deleted anyway, so a controlled shutdown would only cost time.
-        for node in self.nodes:
-            if self._states[node] != "killed":
+        for process in self._processes:
+            if process.is_alive():
                 with suppress(ProcessLookupError):
-                    self._dev.signal(node, signal.SIGKILL)
+                    process.signal(signal.SIGKILL)
         self._dev.stop()
 
     @property
@@ -78,8 +117,7 @@ class LocalCluster:
 
     def log(self, node: int) -> str:
         """Return what a node has logged so far."""
-        self._state(node)
-        return self._dev.nodes[node].config.with_name("node.log").read_text(errors="replace")
+        return self._process(node).output()
 
     def leader(self, topic: str | None = None, partition: int = 0, *, timeout: Duration = 30) -> int:
         """Wait until a running node leads a partition, and return its id.
@@ -92,7 +130,8 @@ class LocalCluster:
             AuthenticationFailed: permissions are on, and `log_in` was not given a user who may see the leaders.
         """
         for _ in _attempts(timeout):
-            statuses = {node: self._status(node) for node in self.nodes if self._states[node] == "running"}
+            alive = [process.node_id for process in self._processes if process.is_alive()]
+            statuses = {node: self._status(node) for node in alive if node not in self._paused}
             if statuses and all(status.state == _REFUSED for status in statuses.values()):
                 raise AuthenticationFailed(
                     "finding a leader needs a login with the describe permission on the cluster",
@@ -118,47 +157,47 @@ class LocalCluster:
 
     def kill(self, node: int) -> None:
         """Crash a node with SIGKILL and wait until its process is gone. Its data stays."""
-        if self._state(node) != "killed":
-            self._dev.kill(node)
-            self._states[node] = "killed"
+        if (process := self._process(node)).is_alive():
+            process.kill()
+        self._paused.discard(node)
 
     def pause(self, node: int) -> None:
         """Freeze a node with SIGSTOP: its connections stay open, but it does not answer."""
-        self._signal(node, signal.SIGSTOP, "paused")
+        self._signal(node, signal.SIGSTOP)
+        self._paused.add(node)
 
     def resume(self, node: int) -> None:
         """Let a paused node continue."""
-        self._signal(node, signal.SIGCONT, "running")
+        self._signal(node, signal.SIGCONT)
+        self._paused.discard(node)
 
     def restart(self, node: int, *, timeout: Duration = 60) -> None:
         """Start a node again with its data and address, and wait until it answers. A live node is killed first."""
         self.kill(node)
-        self._dev.start_again(node)
-        self._states[node] = "running"
+        self._process(node).start()
         for _ in _attempts(timeout):
             if self._status(node).state in ("member", "repair", _REFUSED):  # only a member asks for a login
                 return
-            if self._dev.has_ended_again(node):
-                self._states[node] = "killed"
+            if not self._process(node).is_alive():
                 break
         raise DevClusterFailed(f"node {node} did not start; its log ends with: {self.log(node)[-500:]}")
 
-    def _signal(self, node: int, number: signal.Signals, state: str) -> None:
-        if self._state(node) == "killed":
+    def _signal(self, node: int, number: signal.Signals) -> None:
+        if not (process := self._process(node)).is_alive():
             raise InvalidRequest(f"node {node} was killed", hint=f"call restart({node}) first")
-        self._dev.signal(node, number)
-        self._states[node] = state
+        process.signal(number)
 
-    def _state(self, node: int) -> str:
-        if node not in self._states:
-            raise InvalidRequest(f"there is no node {node!r}", hint=f"node ids are 1 to {len(self.nodes)}")
-        return self._states[node]
+    def _process(self, node: int) -> _Process:
+        for process in self._processes:
+            if process.node_id == node:
+                return process
+        raise InvalidRequest(f"there is no node {node!r}", hint=f"node ids are 1 to {len(self.nodes)}")
 
     def _status(self, node: int) -> pb.StatusResponse:
         """Ask one node directly, because a client would wait for the paused ones. Empty if it does not answer."""
         options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
         metadata = self._login.metadata if self._login else ()
-        with grpc.insecure_channel(self._dev.nodes[node].address, options) as channel:
+        with grpc.insecure_channel(self._process(node).client_address, options) as channel:
             try:
                 return AdminStub(channel).Status(pb.StatusRequest(), timeout=_STATUS_SECONDS, metadata=metadata)
             except grpc.RpcError as error:

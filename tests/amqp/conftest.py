@@ -10,11 +10,10 @@ from tests.kafka.cluster import KafkaCluster
 def cluster():
     with KafkaCluster() as started:
         yield started
-        assert "Traceback" not in started.logs()
 
 
 @pytest.fixture
 def site(cluster):
-    made = Site([("127.0.0.1", int(address.split(":")[1])) for address in cluster.dev.amqp_addresses])
+    made = Site([("127.0.0.1", int(address.split(":")[1])) for address in cluster.amqp_addresses])
     yield made
     made.clean()

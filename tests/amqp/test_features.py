@@ -12,9 +12,10 @@ from pika import exceptions as errors
 import quorumlog
 from tests.amqp.site import PATIENCE, counts, exactly, holds, listen, numbers, private, pump, refused, send, take
 from tests.amqp.test_consuming import death, with_dead_letters
-from tests.integration.cluster import LocalCluster, free_ports
+from tests.harness.cluster import Cluster
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 from tests.integration.test_cli import Program
-from tests.kafka.cluster import until
 
 
 def test_a_message_is_read_through_three_protocols(site, cluster):
@@ -159,7 +160,7 @@ def test_virtual_hosts_and_the_command_line(site, cluster):
 def test_a_certificate_names_the_user_and_a_stopping_node_says_so(tmp_path):
     (port,), pki = free_ports(1), tmp_path / "pki"
     with contextlib.ExitStack() as stack:
-        stack.callback((nodes := LocalCluster(tmp_path, 1)).clean_up)
+        stack.callback((nodes := Cluster(1, folder=tmp_path, bare=True)).clean_up)
         node, program, own = nodes.node(1), Program(nodes.bootstrap), pki / "client-app"
         program.run("cert", pki, "--node=1=127.0.0.1", "--client=app")
         node.configure(tls=pki / "node-1", amqp_address=f"127.0.0.1:{port}")

@@ -8,9 +8,9 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from quorumlog.testing import LocalCluster
 from tests.amqp.site import counts
-from tests.kafka.cluster import until
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -145,7 +145,7 @@ def test_celery(site, tmp_path, capfd):
 def test_queued_celery_tasks_finish_when_the_node_of_queue_and_worker_is_killed(tmp_path):
     (tmp_path / "tasks.py").write_text(CELERY_APP)
     (done := tmp_path / "done").touch()
-    with LocalCluster() as nodes:
+    with Cluster() as nodes:
         urls = nodes.amqp_urls
         run(tmp_path, urls[0], "from tasks import *\nfor n in range(1000): note.delay(n)")
         first = nodes.leader("celery") - 1

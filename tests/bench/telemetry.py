@@ -27,7 +27,9 @@ from quorumlog.cli.bench.measure import Settings
 from quorumlog.cli.bench.produce import produce
 from quorumlog.cli.output import Progress
 from quorumlog.node.config.settings import FIELDS
-from tests.integration.cluster import FAST, LocalCluster, free_ports
+from tests.harness.cluster import Cluster
+from tests.harness.node import FAST
+from tests.harness.ports import free_ports
 from tests.integration.collector import Collector, get
 
 DEFAULTS: dict[str, object] = {name: FIELDS[name].default for name in FAST}
@@ -61,12 +63,12 @@ def measure(bootstrap: str, pids: list[int], settings: Settings) -> Rates:
 class Side:
     """A cluster, and the process of its producer."""
 
-    def __init__(self, cluster: LocalCluster, producer: ProcessPoolExecutor, pages: list[str]) -> None:
+    def __init__(self, cluster: Cluster, producer: ProcessPoolExecutor, pages: list[str]) -> None:
         self._cluster, self._producer, self.pages = cluster, producer, pages
 
     def begin(self, api: str, seconds: float) -> Future[Rates]:
         settings = Settings("produce", seconds, PARTITIONS, 3, 100, api, 8 << 20, seed=1, own_nodes=3)
-        pids = [node.pid for node in self._cluster.nodes]
+        pids = [node.pid for node in self._cluster.processes]
         return self._producer.submit(measure, self._cluster.bootstrap, pids, settings)
 
 
@@ -74,10 +76,10 @@ class Side:
 def side(api: str, variables: dict[str, str]) -> Iterator[Side]:
     spawning = multiprocessing.get_context("spawn")
     with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, spawning) as producer:
-        cluster = LocalCluster(Path(folder), settings=DEFAULTS)
+        cluster = Cluster(settings=DEFAULTS, folder=Path(folder), bare=True)
         made = Side(cluster, producer, [f"127.0.0.1:{port}" for port in free_ports(3)] if variables else [])
         try:
-            for node, page in zip(cluster.nodes, made.pages, strict=False):
+            for node, page in zip(cluster.processes, made.pages, strict=False):
                 node.configure(http_address=page, **DEFAULTS)
             with patch.dict(os.environ, variables or {"OTEL_SDK_DISABLED": "true"}):
                 cluster.up().create_topic("bench", PARTITIONS)

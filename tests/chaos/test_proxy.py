@@ -16,15 +16,10 @@ from quorumlog.chaos.faults.diallers import Diallers, read_connections
 from quorumlog.chaos.faults.proxy import Proxy
 from quorumlog.node.net.binding import stop_listening
 from quorumlog.util.clock import monotonic
+from tests.harness.waiting import until_async
 
 WAIT_SECONDS = 10.0
 DIALLER, TARGET = 1, 2
-
-
-async def eventually(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():  # noqa: ASYNC110 - nothing else tells it
-            await asyncio.sleep(0.001)
 
 
 class Line:
@@ -86,9 +81,9 @@ def test_what_is_held_comes_late_and_is_not_lost() -> None:
         line.there.hold()
         line.back.hold()
         line.writer.write(b"first")
-        await eventually(lambda: line.there.chunks_held == 1)
+        await until_async(lambda: line.there.chunks_held == 1)
         line.there.release()
-        await eventually(lambda: line.back.chunks_held == 1)
+        await until_async(lambda: line.back.chunks_held == 1)
         line.back.release()
         async with asyncio.timeout(WAIT_SECONDS):
             assert await line.reader.readexactly(5) == b"first"
@@ -101,7 +96,7 @@ def test_one_way_is_cut_and_the_other_is_not() -> None:
         line.back.hold()
         passed = line.there.bytes_passed
         line.writer.write(b"heard")
-        await eventually(lambda: line.there.bytes_passed == passed + 5 and line.back.chunks_held == 1)
+        await until_async(lambda: line.there.bytes_passed == passed + 5 and line.back.chunks_held == 1)
         assert line.there.chunks_held == 0
         line.back.release()
 
@@ -125,7 +120,7 @@ def test_a_new_connection_is_held_as_well() -> None:
         line.there.hold()
         reader, writer = await asyncio.open_connection(*line.writer.get_extra_info("peername"))
         writer.write(b"new")
-        await eventually(lambda: line.there.chunks_held == 1)
+        await until_async(lambda: line.there.chunks_held == 1)
         assert not line.back.chunks_held, "it has not even been dialled"
         line.there.release()
         async with asyncio.timeout(WAIT_SECONDS):
@@ -166,7 +161,7 @@ def test_a_stall_comes_in_the_middle_and_goes_on_where_it_was() -> None:
         passed = line.there.bytes_passed
         line.there.stall_in_frame = True
         line.writer.write(b"abcdef")
-        await eventually(lambda: line.there.chunks_split == 1)
+        await until_async(lambda: line.there.chunks_split == 1)
         async with asyncio.timeout(WAIT_SECONDS):
             assert await line.reader.readexactly(3) == b"abc"
         assert line.there.bytes_passed == passed + 3
@@ -182,10 +177,10 @@ def test_a_stall_on_a_way_that_is_held_comes_when_it_is_open() -> None:
         line.there.hold()
         line.there.stall_in_frame = True
         line.writer.write(b"abcdef")
-        await eventually(lambda: line.there.chunks_waiting == 1)
+        await until_async(lambda: line.there.chunks_waiting == 1)
         assert line.there.chunks_split == 0
         line.there.release()
-        await eventually(lambda: line.there.chunks_split == 1)
+        await until_async(lambda: line.there.chunks_split == 1)
         line.there.release()
         async with asyncio.timeout(WAIT_SECONDS):
             assert await line.reader.readexactly(6) == b"abcdef"
@@ -253,7 +248,7 @@ def test_nobody_is_looked_up_who_has_hung_up_before_it_was_his_turn() -> None:
             for _ in range(3):
                 socket.create_connection(("127.0.0.1", port)).close()
             with socket.create_connection(("127.0.0.1", port)) as patient:
-                await eventually(lambda: bool(asked))
+                await until_async(lambda: bool(asked))
                 assert asked == [patient.getsockname()[1]]
 
     asyncio.run(run())
@@ -265,7 +260,7 @@ def test_a_connection_that_is_not_put_through_yet_ends_with_the_proxy() -> None:
             way = proxy.way(DIALLER, TARGET)
             way.hold()
             reader, writer = await asyncio.open_connection("127.0.0.1", await proxy.listen(TARGET, ("127.0.0.1", 1)))
-            await eventually(lambda: way.chunks_waiting == 1)
+            await until_async(lambda: way.chunks_waiting == 1)
         assert way.chunks_waiting == 0
         async with asyncio.timeout(WAIT_SECONDS):
             assert await reader.read() == b""

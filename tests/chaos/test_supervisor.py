@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from quorumlog.chaos.cluster.supervisor import Node, NodeFailed, Supervisor
+from tests.harness.waiting import until_async
 
-WAIT_SECONDS = 20.0
 SERVES = "import signal; signal.pause()"
 STOPS = (
     "import signal, sys; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); print('up', flush=True); signal.pause()"
@@ -19,12 +19,6 @@ STOPS = (
 IS_STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('up', flush=True); signal.pause()"
 CRASHES = STOPS.replace("sys.exit(0)", "__import__('os').abort()")
 FAILS = "import sys; sys.exit(3)"
-
-
-async def eventually(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():  # noqa: ASYNC110 - nothing else tells it
-            await asyncio.sleep(0.005)
 
 
 def supervised(folder: Path, code: str, play: Callable[[Node, Supervisor], Awaitable[None]]) -> Node:
@@ -55,7 +49,7 @@ def test_what_was_killed_is_started_again(tmp_path: Path) -> None:
         node.signal(signal.SIGKILL)
         ended = await node.until_ended()
         assert (ended.pid, ended.status, ended.expected) == (first, -signal.SIGKILL, True)
-        await eventually(lambda: node.pid not in (None, first))
+        await until_async(lambda: node.pid not in (None, first))
 
     assert supervised(tmp_path, SERVES, play).starts == 2
 
@@ -78,7 +72,7 @@ def test_what_is_held_stays_down_until_everybody_has_let_go(tmp_path: Path) -> N
 
 def test_what_ends_by_itself_is_started_again_later_and_later(tmp_path: Path) -> None:
     async def play(node: Node, supervisor: Supervisor) -> None:
-        await eventually(lambda: len(node.exits) == 3)
+        await until_async(lambda: len(node.exits) == 3)
 
     node = supervised(tmp_path, FAILS, play)
     assert [one.status for one in node.exits[:3]] == [3, 3, 3]
@@ -90,7 +84,7 @@ def test_what_ends_by_itself_is_started_again_later_and_later(tmp_path: Path) ->
 
 def test_stopping_waits_for_the_end_and_starts_nothing_again(tmp_path: Path) -> None:
     async def play(node: Node, supervisor: Supervisor) -> None:
-        await eventually(lambda: node.last_words() == "up")
+        await until_async(lambda: node.last_words() == "up")
         await supervisor.stop()
 
     node = supervised(tmp_path, STOPS, play)
@@ -100,7 +94,7 @@ def test_stopping_waits_for_the_end_and_starts_nothing_again(tmp_path: Path) -> 
 
 def test_who_crashes_while_it_stops_does_so_by_itself(tmp_path: Path) -> None:
     async def play(node: Node, supervisor: Supervisor) -> None:
-        await eventually(lambda: node.last_words() == "up")
+        await until_async(lambda: node.last_words() == "up")
         await supervisor.stop()
 
     (ended,) = supervised(tmp_path, CRASHES, play).exits
@@ -109,7 +103,7 @@ def test_who_crashes_while_it_stops_does_so_by_itself(tmp_path: Path) -> None:
 
 def test_a_paused_node_is_stopped_as_well(tmp_path: Path) -> None:
     async def play(node: Node, supervisor: Supervisor) -> None:
-        await eventually(lambda: node.last_words() == "up")
+        await until_async(lambda: node.last_words() == "up")
         node.signal(signal.SIGSTOP)
         await supervisor.stop()
 
@@ -118,7 +112,7 @@ def test_a_paused_node_is_stopped_as_well(tmp_path: Path) -> None:
 
 def test_a_node_that_does_not_stop_is_named_and_ended(tmp_path: Path) -> None:
     async def play(node: Node, supervisor: Supervisor) -> None:
-        await eventually(lambda: node.last_words() == "up")
+        await until_async(lambda: node.last_words() == "up")
         node.signal(signal.SIGTERM)
         with pytest.raises(NodeFailed, match=r"node 1 \(pid \d+\) did not end in 0.01 s"):
             await node.until_ended(0.01)

@@ -20,7 +20,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.waiting import Wait
 from tests.client.fake_cluster import FakeCluster
-from tests.integration.cluster import free_ports
+from tests.harness.ports import free_ports
 
 
 @pytest.fixture

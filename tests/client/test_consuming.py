@@ -23,6 +23,7 @@ from quorumlog.records import Offset, Record, TopicPartition
 from quorumlog.waiting import Wait
 from tests.client.fake_cluster import FakeCluster, FakeNode
 from tests.client.signals import signal_at
+from tests.harness.waiting import until
 
 
 def fill(cluster: FakeCluster, topic: str, partitions: int, count: int) -> None:
@@ -880,15 +881,6 @@ def test_whoever_has_followed_a_partition_to_a_new_node_goes_on_without_the_old_
         cluster.outsider = old
         cluster.restart()
         works()
-
-
-def until(condition: object) -> None:
-    """Wait for a condition that nothing announces."""
-    deadline = time.monotonic() + 20
-    assert callable(condition)
-    while not condition():
-        assert time.monotonic() < deadline, "it did not come to that"
-        time.sleep(0.01)
 
 
 @pytest.mark.parametrize("group", [None, "billing"])

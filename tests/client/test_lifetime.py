@@ -8,8 +8,8 @@ import threading
 import pytest
 
 import quorumlog
-from tests.client.test_consuming import until
-from tests.integration.cluster import free_ports
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,8 @@ import subprocess
 import quorumlog
 from tests.compat.release import HERE, RELEASES
 from tests.compat.sample_data import LOGIN
-from tests.integration.cluster import eventually, free_ports
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 
 RECORDED = HERE / "recorded"
 # Recorded groups must not expire as the recording gets older.
@@ -32,7 +33,7 @@ def start_on_recorded_data(node, version):
 
 
 def start_with_login(node):
-    """Start a single node and wait until it serves. `LocalCluster.until_ready` cannot ask once permissions are on."""
+    """Start a single node and wait until it serves. `Cluster.until_ready` cannot ask once permissions are on."""
 
     def serves():
         assert node.process.poll() is None, node.output()
@@ -44,4 +45,4 @@ def start_with_login(node):
         return True
 
     node.start()
-    eventually("the node serves", serves)
+    until(serves, "the node serves")

@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.compat.nodes import RECORDED, listen, start_on_recorded_data
 from tests.compat.release import Release
 from tests.compat.sample_data import CLI_LOGIN, USER
-from tests.integration.cluster import LocalCluster
+from tests.harness.cluster import Cluster
 
 
 def without_logs_and_owner(member):
@@ -43,7 +43,7 @@ def sample_written(release, node, name):
 
 def record_data(release, cluster):
     """One sample ends up in table files, blob files and snapshots, the other only in the write-ahead log."""
-    (node,) = cluster.nodes
+    (node,) = cluster.processes
     listen(node, release.facts.listeners)
     cluster.up()
     with sample_written(release, node, "flushed"):
@@ -60,7 +60,7 @@ def record_data(release, cluster):
 
 
 def record_surface(release, cluster):
-    (node,) = cluster.nodes
+    (node,) = cluster.processes
     start_on_recorded_data(node, release.version)
     surface = release.run("tests.compat.surface", json.dumps(node.addresses))
     (RECORDED / f"surface-{release.version}.txt").write_text(surface)
@@ -69,7 +69,7 @@ def record_surface(release, cluster):
 def main(version, what):
     with tempfile.TemporaryDirectory() as folder:
         release = Release(Path(folder), version)
-        cluster = LocalCluster(Path(folder), nodes=1, program=release.node)
+        cluster = Cluster(nodes=1, program=release.node, folder=Path(folder), bare=True)
         os.environ.update(CLI_LOGIN)
         try:
             {"data": record_data, "surface": record_surface}[what](release, cluster)

@@ -69,6 +69,7 @@ class Release:
                 print(f"[{group}]", *(f"{name} = {to}" for name, to in points.items()), sep="\n", file=file)
         (folder / "__main__.py").write_text(LAUNCHER)
         shutil.copytree(HERE, folder / "tests/compat", ignore=shutil.ignore_patterns("recorded"))
+        shutil.copytree(HERE.with_name("harness"), folder / "tests/harness")
 
     def command(self, module, *arguments):
         return [sys.executable, str(self.folder), module, *map(str, arguments)]

@@ -7,7 +7,8 @@ import io
 import json
 
 from quorumlog.cli.main import main
-from tests.compat.sample_data import PASSWORD, USER, wait_until
+from tests.compat.sample_data import PASSWORD, USER
+from tests.harness.waiting import until
 
 COMMANDS = """topic list; topic describe flushed; topic describe missing; group list; group describe flushed-readers;
     cluster status; queue list; queue describe flushed-queue; schedule list; amqp exchanges; amqp queues; amqp bindings;
@@ -58,7 +59,7 @@ def command_outputs(bootstrap):
 
 
 def responses(addresses):
-    wait_until(lambda: "status=200" in request(addresses["http"], "GET", "/readyz")[1])
+    until(lambda: "status=200" in request(addresses["http"], "GET", "/readyz")[1])
     for path in ("/livez", "/readyz", "/metrics"):
         yield request(addresses["http"], "GET", path)
     if console := addresses.get("console"):

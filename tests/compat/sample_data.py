@@ -18,6 +18,7 @@ import pika
 from confluent_kafka import admin
 
 import quorumlog
+from tests.harness.waiting import WAIT, until
 
 USER, PASSWORD = "admin", "sample password"
 LOGIN = {} if quorumlog.__version__ == "0.1.0" else {"user": USER, "password": PASSWORD}
@@ -34,7 +35,6 @@ RECORDS = [
 SECONDS = 1_700_000_000
 YEAR = 365 * 86_400
 DECADES = 30 * YEAR
-WAIT = 30
 
 
 class Part:
@@ -231,7 +231,7 @@ class Timers(Part):
         (schedule,) = self.client.schedules.list(self.name)
         assert (schedule.name, schedule.cron, schedule.zone) == ("leap", "0 3 29 2 *", "Europe/Berlin")
         with self.client.checker(self.name, lambda _: True):
-            wait_until(lambda: b"unresolved" in self.values())
+            until(lambda: b"unresolved" in self.values())
         fired, handles, *halves = (value for value in self.values() if value != b"scheduled")
         assert (fired, halves) == (b"fired", [b"committed", b"unresolved"])
         counter = self.client.queues.create(f"{self.name}-counter", topic=self.name, dead_letters=None).name
@@ -314,7 +314,7 @@ class Compacted(Part):
             for key, value in (("a", "old"), ("b", "kept"), ("c", "old"), ("a", "new"), ("c", None)):
                 producer.send(self.name, value, key=key)
             producer.flush()
-            wait_until(lambda: len(self.read()) == 3)
+            until(lambda: len(self.read()) == 3)
             # With no further pass, the gaps that a check finds come from the stored segment.
             lag = {"min.compaction.lag.ms": str(DECADES * 1000)}
             self.client.topics.alter(self.name, set=lag, reset=["max.compaction.lag.ms"])
@@ -357,11 +357,11 @@ class FollowingQueue(AttachedQueue):
         with self.client.producer() as producer:
             for value, tag in (("missed", "eu"), ("skipped", "uk"), ("ready", "eu")):
                 producer.send(self.name, value, tag=tag).result()
-        wait_until(lambda: self.client.queues.describe(queue).ready == 3)
+        until(lambda: self.client.queues.describe(queue).ready == 3)
         self.client.topics.delete_records(self.name, before={0: 1})
-        wait_until(lambda: self.client.queues.describe(queue).missed == 1)
+        until(lambda: self.client.queues.describe(queue).missed == 1)
         self.client.queues.alter(queue, tags=["eu"])
-        wait_until(lambda: self.client.queues.describe(queue).totals.get("skipped") == 1)
+        until(lambda: self.client.queues.describe(queue).totals.get("skipped") == 1)
 
     def check(self):
         super().check()
@@ -385,7 +385,7 @@ class HeldMessage(Part):
                 for _ in range(20):
                     producer.send(self.name, bytes(1_000_000))
                     worker.get(timeout=WAIT).ack().result()
-        wait_until(lambda: b"dead" not in self.values())
+        until(lambda: b"dead" not in self.values())
 
     def check(self):
         assert b"dead" not in self.values()
@@ -408,7 +408,7 @@ class PausedSchedule(Part):
         self.client.schedules.put("tick", self.name, "run", cron="* * * * * *", skip_if_pending=True)
         self.client.schedules.pause("tick", self.name)
         self.client.schedules.resume("tick", self.name)
-        wait_until(lambda: self.client.schedules.list(self.name)[0].skipped)
+        until(lambda: self.client.schedules.list(self.name)[0].skipped)
         self.client.schedules.pause("tick", self.name)
 
     def check(self):
@@ -436,7 +436,7 @@ class AmqpExtensions(Amqp):
         self.send_and_reject(channel, b"first")
 
     def get(self, channel, queue):
-        return wait_until(lambda: (got := channel.basic_get(queue))[0] and got)
+        return until(lambda: (got := channel.basic_get(queue))[0] and got)
 
     def send_and_reject(self, channel, body):
         def letters():
@@ -445,7 +445,7 @@ class AmqpExtensions(Amqp):
         before = letters()
         channel.basic_publish("later", "key", body, pika.BasicProperties(headers={"x-delay": 1}))
         channel.basic_reject(self.get(channel, "orders")[0].delivery_tag, requeue=False)
-        wait_until(lambda: letters() > before)
+        until(lambda: letters() > before)
 
     def check(self):
         topology, channel = self.client.amqp.describe(), self.channel()
@@ -465,7 +465,7 @@ class ShareGroup(Kafka):
             producer.send(self.name, value)
         with ck.ShareConsumer(self.settings() | {"group.id": self.name, "fetch.wait.max.ms": 10}) as consumer:
             consumer.subscribe([self.name])
-            assert wait_until(lambda: [message.value() for message in consumer.poll(0.1)]) == [value]
+            assert until(lambda: [message.value() for message in consumer.poll(0.1)]) == [value]
             assert not any(consumer.commit_sync(WAIT).values())
 
     def write(self):
@@ -496,7 +496,7 @@ class SwitchedGroup(Kafka):
         with self.consumer("classic", self.name) as classic:
             classic.commit(classic.poll(WAIT), asynchronous=False)
             with self.consumer("consumer", self.name):
-                wait_until(lambda: len(self.client.groups.describe(self.name).members) == 2)
+                until(lambda: len(self.client.groups.describe(self.name).members) == 2)
 
     def check(self):
         with self.consumer("consumer", self.name) as consumer:
@@ -525,8 +525,8 @@ class Mirror(Part):
             source.groups.reset(self.name, self.name, to={0: 1})
             with self.start("run", "--from", cluster.bootstrap) as mirror:
                 try:
-                    wait_until(lambda: self.name in [group.group for group in self.client.groups.list()])
-                    wait_until(lambda: self.committed(self.name) == {0: 1} and len(self.read()) == 2)
+                    until(lambda: self.name in [group.group for group in self.client.groups.list()])
+                    until(lambda: self.committed(self.name) == {0: 1} and len(self.read()) == 2)
                     assert self.start("promote", f"{self.name}-promoted", "--force").wait() == 0
                 finally:
                     mirror.terminate()
@@ -551,14 +551,6 @@ class Mirror(Part):
 
 PARTS = (Log, Users, HeldMessage, AlteredTopic, Kafka, Queues, AttachedQueue, Timers, Amqp, Transactions, Compacted)
 PARTS += (TeamSettings, FollowingQueue, PausedSchedule, AmqpExtensions, ShareGroup, SwitchedGroup, Mirror)
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + WAIT
-    while not (result := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    return result
 
 
 def run(action, name, level, addresses, *, restored=False):

@@ -9,9 +9,10 @@ import confluent_kafka as ck
 import pytest
 
 from tests.compat.release import Release, in_history
-from tests.integration.cluster import free_ports
+from tests.harness.ports import free_ports
+from tests.harness.waiting import WAIT
 from tests.integration.test_dev import ports_in_a_row
-from tests.kafka.cluster import LOG, WAIT
+from tests.kafka.cluster import LOG
 
 PROGRAM = [sys.executable, "-m", "quorumlog"]
 

@@ -42,7 +42,7 @@ def oldest_reader(data):
 
 @pytest.mark.parametrize("version", RELEASES)
 def test_the_data_folder_opens_whole_and_keeps_its_level(cluster, version, tmp_path):
-    (node,) = cluster.nodes
+    (node,) = cluster.processes
     start_on_recorded_data(node, version)
     check_samples(node, version)
     with quorumlog.connect(node.client_address, **sample_data.LOGIN) as client:
@@ -53,7 +53,7 @@ def test_the_data_folder_opens_whole_and_keeps_its_level(cluster, version, tmp_p
 @pytest.mark.slow
 @pytest.mark.parametrize("version", RELEASES)
 def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, version):
-    (node,) = cluster.nodes
+    (node,) = cluster.processes
     start_on_recorded_data(node, version)
     with quorumlog.connect(node.client_address, **sample_data.LOGIN) as client:
         assert client.cluster.upgrade() == (RELEASES[version].level, NEWEST)
@@ -64,7 +64,7 @@ def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, versi
 
 @pytest.mark.parametrize("version", [version for version, facts in RELEASES.items() if facts.has_backups])
 def test_the_backup_is_restored_whole(cluster, version, tmp_path):
-    (node,) = cluster.nodes
+    (node,) = cluster.processes
     listen(node, ("kafka", "amqp"))
     assert main(["backup", "restore", str(unpack("backup", version, tmp_path)), "-b", cluster.up().bootstrap]) == 0
     check_samples(node, version, restored=True)
@@ -80,7 +80,7 @@ def can_import(statement):
 
 @pytest.mark.parametrize("version", RELEASES)
 def test_the_public_surface_is_still_offered(cluster, version):
-    (node,) = cluster.nodes
+    (node,) = cluster.processes
     start_on_recorded_data(node, version)
     current, broken = surface(node.addresses), []
     for line in (RECORDED / f"surface-{version}.txt").read_text().splitlines():

@@ -14,12 +14,11 @@ from tests.compat import sample_data
 from tests.compat.nodes import listen
 from tests.compat.release import RELEASES, Release, in_history
 from tests.compat.workload import PARTITIONS
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 from tests.kafka.wire import Wire
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")]
 
-CURRENT = ("-m", "quorumlog.node")
 LISTENERS = {"kafka", "amqp"}
 TOPIC_WORKLOADS = {"log", "kafka"}
 
@@ -38,7 +37,7 @@ def cli(cluster, *arguments, code=0):
 
 def install(node, release=None):
     """Choose what the node runs next: a release, or this version."""
-    node.program = release.node if release else CURRENT
+    node.program = release.node if release else None
     listen(node, LISTENERS.intersection(release.facts.listeners) if release else LISTENERS)
 
 
@@ -47,7 +46,7 @@ def restart(cluster, node, release=None):
     install(node, release)
     node.start()
     cluster.until_ready()
-    eventually("the node has caught up", lambda: not node.status().catching_up)
+    until(lambda: not node.status().catching_up, "the node has caught up")
     assert node.status().version == (f"{release.version}.0" if release else quorumlog.__version__)
 
 
@@ -69,7 +68,7 @@ def under_load(release, cluster, client):
 
     def wait_for_writes():
         before = ends()
-        eventually("every partition grows", lambda: all(now > was for now, was in zip(ends(), before, strict=True)))
+        until(lambda: all(now > was for now, was in zip(ends(), before, strict=True)), "every partition grows")
 
     with ExitStack() as stack:
         loads = {}
@@ -78,10 +77,12 @@ def under_load(release, cluster, client):
                 client.topics.create(kind, partitions=PARTITIONS)
             elif kind == "queue":
                 client.queues.create(kind, max_attempts=None, lease=5)
-            command = release.command("tests.compat.workload", kind, json.dumps([n.addresses for n in cluster.nodes]))
+            command = release.command(
+                "tests.compat.workload", kind, json.dumps([n.addresses for n in cluster.processes])
+            )
             loads[kind] = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             stack.callback(loads[kind].kill)
-        eventually("all topics exist", lambda: set(loads) <= {topic.name for topic in client.topics.list()})
+        until(lambda: set(loads) <= {topic.name for topic in client.topics.list()}, "all topics exist")
         wait_for_writes()
         yield wait_for_writes
         wait_for_writes()
@@ -98,7 +99,7 @@ def check_every_replica(cluster, client, topic, sent):
     for partition in range(PARTITIONS):
         expected = [b"%d" % number for number in range(partition, sent, PARTITIONS)]
         assert client.offsets(topic)[partition] == len(expected)
-        for node in cluster.nodes:
+        for node in cluster.processes:
             assert [record.value for record in node.read(topic, partition, len(expected))] == expected
 
 
@@ -119,7 +120,7 @@ def check_the_release_is_refused(release, cluster, client):
     assert "start the newer program again" in node.output()
     shutil.rmtree(node.data)
     node.start()
-    eventually("the others say why", lambda: reason in cluster.node(1).output())
+    until(lambda: reason in cluster.node(1).output(), "the others say why")
     with pytest.raises(quorumlog.Fatal, match=reason):
         client.cluster.add(node.peer_address)
     assert node.status().state == "waiting"
@@ -130,11 +131,11 @@ def check_the_release_is_refused(release, cluster, client):
 def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_level_is_raised(release, make_cluster):
     cluster, level = make_cluster(), release.facts.level
     first = cluster.node(1)
-    for node in cluster.nodes:
+    for node in cluster.processes:
         install(node, release)
     with quorumlog.connect(cluster.up().bootstrap) as client:
         with under_load(release, cluster, client) as wait_for_writes:
-            for node in cluster.nodes:
+            for node in cluster.processes:
                 check_the_level_cannot_rise(client, level)
                 restart(cluster, node)
                 wait_for_writes()
@@ -143,26 +144,26 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
             if level < FeatureLevel.KAFKA:
                 assert "quorumlog cluster upgrade" in cli(cluster, "topic", "alter", "log", "-p", "4", code=1)
 
-            for node in cluster.nodes:
+            for node in cluster.processes:
                 restart(cluster, node, release)
                 wait_for_writes()
             old_client(release, "check", "by-new", first)
             assert client.cluster.status().feature_level == level
 
-            for node in cluster.nodes:
+            for node in cluster.processes:
                 restart(cluster, node)
             upgraded = json.loads(cli(cluster, "cluster", "upgrade", "--output", "json"))
             assert upgraded == {"previous_feature_level": level, "feature_level": NEWEST, "dry_run": False}
             client.topics.add_partitions("log", total=PARTITIONS + 1)
         with Wire(first.addresses["kafka"]) as kafka:
-            eventually("all Kafka ports are advertised", lambda: len(kafka.call("DescribeCluster", 0)["brokers"]) == 3)
+            until(lambda: len(kafka.call("DescribeCluster", 0)["brokers"]) == 3, "all Kafka ports are advertised")
         if level < NEWEST:
             check_the_release_is_refused(release, cluster, client)
 
 
 def test_the_released_client_works_at_the_newest_level(release, make_cluster):
     cluster = make_cluster(nodes=1)
-    (node,) = cluster.nodes
+    (node,) = cluster.processes
     install(node)
     cluster.up()
     assert node.status().feature_level == NEWEST
@@ -174,10 +175,10 @@ def test_the_released_client_works_at_the_newest_level(release, make_cluster):
 @pytest.mark.parametrize("old", [1, 2], ids=["initialized by the release", "initialized by this version"])
 def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old):
     cluster = make_cluster(nodes=2)
-    for node in cluster.nodes:
+    for node in cluster.processes:
         install(node, release if node.node_id == old else None)
     cluster.up()
     features = release.facts.level if old == 1 else FeatureLevel.BASE  # the whole sample once is enough
     sample_data.run("write", "mixed", features, cluster.node(1).addresses)
     sample_data.run("check", "mixed", features, cluster.node(2).addresses)
-    assert {loaded_level(node.status().feature_level) for node in cluster.nodes} == {release.facts.level}
+    assert {loaded_level(node.status().feature_level) for node in cluster.processes} == {release.facts.level}

@@ -13,7 +13,9 @@ from quorumlog.node.web.routes import API, PAGES
 from quorumlog.proto.acls import Acl
 from quorumlog.proto.client_pb2 import WhoAmIRequest
 from tests.console.web import Http
-from tests.integration.cluster import LocalCluster, eventually, free_ports
+from tests.harness.cluster import Cluster
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 from tests.integration.test_cli import Program
 
 pytestmark = pytest.mark.slow
@@ -22,7 +24,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def site(tmp_path):
     """Two nodes, of which the first has a console."""
-    cluster, pki = LocalCluster(tmp_path, 2), tmp_path / "pki"
+    cluster, pki = Cluster(2, folder=tmp_path, bare=True), tmp_path / "pki"
     address, management = (f"127.0.0.1:{port}" for port in free_ports(2))
     Program(cluster.bootstrap).run("cert", pki, "--node=1=127.0.0.1", "--node=2=127.0.0.1", "--client=operator")
     cluster.node(1).configure(
@@ -31,10 +33,10 @@ def site(tmp_path):
     cluster.node(2).configure(tls=pki / "node-2")
     try:
         cluster.start()
-        for node in cluster.nodes:
+        for node in cluster.processes:
             quorumlog.connect(node.client_address, tls=pki / "client-operator").close()
         with quorumlog.connect(cluster.bootstrap, tls=pki / "client-operator") as client:
-            client.cluster.init({node.node_id: node.peer_address for node in cluster.nodes})
+            client.cluster.init({node.node_id: node.peer_address for node in cluster.processes})
             yield cluster, client, address, management, pki
         assert "Traceback" not in cluster.node(1).output()
         assert "s3cret" not in cluster.node(1).output()
@@ -75,8 +77,8 @@ def test_every_request_acts_as_its_own_user(site):
     client.acls.add(Acl.for_role("admin", "admin"))
     client.acls.add(acl for role in ("reader", "writer") for acl in Acl.for_role("team", role, None, "team.", True))
     client.acls.enable("operator")
-    for node in cluster.nodes:  # a follower applies it a moment later
-        eventually("permissions are on", partial(has_permissions_on, node, pki))
+    for node in cluster.processes:  # a follower applies it a moment later
+        until(partial(has_permissions_on, node, pki), "permissions are on")
 
     nodes = admin("GET /api/overview", headers={"Host": "console.example"})["nodes"]
     assert [node["state"] for node in nodes] == ["member", "member"]
@@ -123,7 +125,7 @@ def test_every_request_acts_as_its_own_user(site):
     client.quotas.set("team", fetch_bytes=1000)
     team("POST /api/topics/team.orders/records", {"value": "x" * 500_000, "partition": 0})
     fetch = "GET /api/topics/team.orders/records?partition=0"
-    eventually("the quota is used up", lambda: "quota" in str(team(fetch, status=None)))
+    until(lambda: "quota" in str(team(fetch, status=None)), "the quota is used up")
     assert team.status == 429
     assert int(team.headers["Retry-After"]) >= 1
     assert len(admin(fetch)["records"]) == 2
@@ -133,7 +135,7 @@ def test_every_request_acts_as_its_own_user(site):
     assert {"HttpOnly", "Secure", "SameSite=strict"} <= set(attributes)
     anonymous("GET /api/topics", headers={"Cookie": cookie})
     client.users.set_password("team", "another")
-    eventually("the old password ends", lambda: team("GET /api/topics", status=None) and team.status == 401)
+    until(lambda: team("GET /api/topics", status=None) and team.status == 401, "the old password ends")
     anonymous("GET /api/topics", status=401, headers={"Cookie": cookie})
 
     served = ssl.get_server_certificate(address.split(":"))

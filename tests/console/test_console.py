@@ -10,9 +10,9 @@ import confluent_kafka as ck
 import pika
 import pytest
 
-from quorumlog.testing.cluster import DevCluster
 from tests.console.web import HTML, Http, console_address
-from tests.integration.cluster import eventually
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 from tests.integration.test_dev import runs
 
 pytestmark = pytest.mark.slow
@@ -20,12 +20,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def cluster():
-    with DevCluster(4) as cluster:
+    with Cluster(4) as cluster:
         yield cluster
-        for node in cluster.nodes.values():  # a controlled shutdown would wait for the node that is gone
-            if runs(node.pid):
-                cluster.kill(node.node_id)
-        assert "Traceback" not in (log := cluster.nodes[1].config.with_name("node.log").read_text()), log
 
 
 def values(answer):
@@ -67,7 +63,7 @@ def test_create_tail_configure_and_delete_a_topic(browser, visit, client):
     visit("/topics/orders/settings")
     browser.click("button", "Delete topic")
     browser.click("#confirm button", "Cancel")
-    eventually("the dialog's close event has run", lambda: not browser.texts("[aria-busy]"))
+    until(lambda: not browser.texts("[aria-busy]"), "the dialog's close event has run")
     browser.fill("main", **{"configs:retention.ms": "1h\n"})
     browser.click("#confirm .primary")
     browser.find(".badge", "changed")
@@ -75,7 +71,7 @@ def test_create_tail_configure_and_delete_a_topic(browser, visit, client):
     browser.click("button", "Delete topic")
     browser.click("#confirm .primary")
     browser.find("button", "Create topic")
-    eventually("it is gone", lambda: "orders" not in [topic.name for topic in client.topics.list()])
+    until(lambda: "orders" not in [topic.name for topic in client.topics.list()], "it is gone")
 
 
 def test_a_reset_applies_what_its_preview_showed(browser, visit, client, http):
@@ -108,7 +104,7 @@ def test_inspect_and_redrive_a_dead_letter(browser, visit, client, http):
     browser.find("summary", "welcome")
     with client.worker("emails") as worker:
         next(worker).reject(HTML)
-        eventually("it is dead", lambda: client.queues.peek("emails.dead") and not client.queues.peek("emails"))
+        until(lambda: client.queues.peek("emails.dead") and not client.queues.peek("emails"), "it is dead")
         visit("/queues")
         browser.click("a.badge", "1")
         browser.click("summary", HTML)
@@ -119,7 +115,7 @@ def test_inspect_and_redrive_a_dead_letter(browser, visit, client, http):
         with next(worker) as job:
             assert job.value == b"welcome"
     http("POST /api/topics/emails/records", {"value": "unwanted"})
-    eventually("it is purged", lambda: http("POST /api/queues/emails/purge") == {"purged": 1})
+    until(lambda: http("POST /api/queues/emails/purge") == {"purged": 1}, "it is purged")
 
 
 def test_html_in_records_and_names_stays_text(browser, visit, client, cluster, http):
@@ -138,7 +134,7 @@ def test_html_in_records_and_names_stays_text(browser, visit, client, cluster, h
     browser.click("summary", HTML)
     shows("pre", HTML + "\\u202e")
     shows("dd", f"{HTML}: {HTML}")
-    eventually("the binding is known", lambda: http("GET /api/amqp")["bindings"]["total"])
+    until(lambda: http("GET /api/amqp")["bindings"]["total"], "the binding is known")
     visit("/exchanges")
     shows("td", f"{HTML}={HTML}")
     visit(f"/topics?q={quote(HTML)}")
@@ -148,7 +144,7 @@ def test_html_in_records_and_names_stays_text(browser, visit, client, cluster, h
     settings = {"bootstrap.servers": cluster.kafka_bootstrap, "group.id": HTML, "client.id": HTML}
     with closing(ck.Consumer(settings)) as consumer:
         consumer.subscribe(["html"])
-        eventually("it has joined", lambda: consumer.poll(0.1) or consumer.assignment())
+        until(lambda: consumer.poll(0.1) or consumer.assignment(), "it has joined")
         visit("/groups")
         browser.click("td a", HTML)
         shows("h1")
@@ -166,7 +162,7 @@ def test_fetching_pages_through_every_committed_record_once(client, http):
             producer.send("wide", "aborted", partition=0).result()
             raise KeyError
     records = "GET /api/topics/wide/records"
-    eventually("all are committed", lambda: len(values(http(f"{records}?limit=200"))) == 100)
+    until(lambda: len(values(http(f"{records}?limit=200"))) == 100, "all are committed")
     found, answer = [], {"more": True, "cursor": ""}
     while answer["more"]:
         answer = http(f"{records}?limit=30&cursor={answer['cursor']}")
@@ -179,7 +175,7 @@ def test_fetching_pages_through_every_committed_record_once(client, http):
     assert values(http(f"{records}?key=7")) == [found[7]]
     assert values(http(f"{records}?text={quote('GRÖSSE 42')}")) == [found[42]]
     http("POST /api/topics/wide/records", {"value_base64": "/wA=", "partition": 0})
-    (new,) = eventually("it follows", lambda: http(f"{records}?cursor={answer['cursor']}")["records"])
+    (new,) = until(lambda: http(f"{records}?cursor={answer['cursor']}")["records"], "it follows")
     assert new["value_base64"] == "/wA="
     client.topics.delete_records("wide", before={1: 4})
     for order in ("start", "newest"):
@@ -258,7 +254,7 @@ def test_other_sites_and_host_names_are_refused(http):
 def test_schedules_and_queue_details(client, http):
     client.queues.create("reports")
     client.schedules.put("nightly", "reports", "run", cron="0 3 * * *")
-    eventually("it is listed", lambda: "0 3 * * *" in http("GET /schedules"))
+    until(lambda: "0 3 * * *" in http("GET /schedules"), "it is listed")
     assert "reports.dead" in http("GET /queues/reports?tab=details")
     http("DELETE /api/schedules/reports/nightly")
     assert client.schedules.list("reports") == []
@@ -271,7 +267,7 @@ def test_transfer_leadership_and_drain_a_node(browser, visit, client, http):
     browser.click("button[name=to]")
     browser.click("#confirm .primary")
     browser.find("#toast", "leads now")
-    eventually("the term grows", lambda: http("GET /api/cluster?q=led")["partitions"]["items"][0]["term"] > before)
+    until(lambda: http("GET /api/cluster?q=led")["partitions"]["items"][0]["term"] > before, "the term grows")
     visit("/cluster")
     browser.click("[data-api*='nodes/4'] button")
     browser.find("#preview td", "__groups")
@@ -280,24 +276,22 @@ def test_transfer_leadership_and_drain_a_node(browser, visit, client, http):
     browser.find("td", "draining")
     http("GET /")
     browser.click("button", "End drain")
-    eventually("the drain ends", lambda: not client.cluster.status().nodes[3].draining)
+    until(lambda: not client.cluster.status().nodes[3].draining, "the drain ends")
 
 
 def test_the_console_process_follows_its_node_and_the_others_carry_on(browser, visit, cluster, http):
-    node, other = cluster.nodes[3].pid, Http(console_address(cluster, 3))
+    node, other = cluster.node(3).pid, Http(console_address(cluster, 3))
     assert children(node) == []
     assert len(other("GET /api/overview")["nodes"]) == 4
     (first,) = children(node)
     os.kill(first, signal.SIGKILL)
-    eventually(
-        "the node notices", lambda: "console exited" in cluster.nodes[3].config.with_name("node.log").read_text()
-    )
+    until(lambda: "console exited" in cluster.log(3), "the node notices")
     other("GET /")
     (second,) = children(node)
     visit("/")
     browser.find(".chart", "Throughput")
     cluster.kill(3)
-    eventually("its console ends", lambda: not runs(second))
+    until(lambda: not runs(second), "its console ends")
     browser.find(".finding", "node 3")
     browser.find("td", "unreachable")
     http("POST /api/topics", {"name": "later", "replicas": 2})

@@ -13,23 +13,12 @@ from pika.exceptions import ConnectionClosedByBroker
 
 import quorumlog
 from quorumlog.node.web.rabbitmq.routes import ROUTES
-from quorumlog.testing.cluster import DevCluster
 from tests.console.web import Http, console_address
-from tests.integration.cluster import eventually
-from tests.integration.test_dev import free_ports, runs
+from tests.harness.waiting import until
+from tests.integration.test_dev import free_ports
 
 pytestmark = pytest.mark.slow
 DURABLE = {"durable": "true"}
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with DevCluster(3) as cluster:
-        yield cluster
-        for node in cluster.nodes.values():  # a controlled shutdown would wait for the node that is gone
-            if runs(node.pid):
-                cluster.kill(node.node_id)
-            assert "Traceback" not in (log := node.config.with_name("node.log").read_text()), log
 
 
 @pytest.fixture
@@ -62,7 +51,7 @@ def test_flower_shows_queue_lengths(cluster, http):
 
     with subprocess.Popen(command, env=os.environ | {"FLOWER_UNAUTHENTICATED_API": "true"}) as flower:
         try:
-            assert [(one["name"], one["messages"]) for one in eventually("Flower has them", lengths)] == [("celery", 3)]
+            assert [(one["name"], one["messages"]) for one in until(lengths, "Flower has them")] == [("celery", 3)]
         finally:
             flower.kill()
 
@@ -90,7 +79,7 @@ def test_topology_policies_and_messages(http):
     assert not publish(http, "shop/x", "us")
     assert all(publish(http, "shop/x", "eu", text, properties=properties) for text in ("dropped", "é"))
     assert publish(http, "shop/x", "eu", "/w==", payload_encoding="base64")
-    eventually("the policy limits it", lambda: field(http, queue, "messages") == 2)
+    until(lambda: field(http, queue, "messages") == 2, "the policy limits it")
     assert field(http, queue, "effective_policy_definition") == {"max-length": 2}
     http(f"DELETE /api/queues/{queue}?if-empty=true", status=400)
     got = http(f"POST /api/queues/{queue}/get", {"count": "5", "ackmode": "ack_requeue_true"})
@@ -120,11 +109,11 @@ def test_what_an_autoscaler_and_an_exporter_read(cluster, http):
         )
         return http.status == 200 and page["items"][0]["message_stats"]["publish_details"]["rate"] > 0 and page
 
-    page = eventually("it has a rate", busy)
+    page = until(busy, "it has a rate")
     assert (page["page_count"], [one["consumers"] for one in page["items"]]) == (1, [1, 0])
     assert http("GET /api/overview?sort=")["message_stats"]["publish"] > 0
     assert [0 < one["fd_used"] < one["fd_total"] for one in http("GET /api/nodes?sort=")] == [True] * 3
-    (consumer,) = eventually("it is listed", lambda: field(http, "%2F/work-1", "consumer_details"))
+    (consumer,) = until(lambda: field(http, "%2F/work-1", "consumer_details"), "it is listed")
     assert http(f"GET /api/channels/{quote(consumer['channel_details']['name'])}")["prefetch_count"] == 1
     name = quote(consumer["channel_details"]["connection_name"])
     http(f"DELETE /api/connections/{name}", status=204, headers={"X-Reason": "redeploy"})
@@ -156,10 +145,10 @@ def test_bad_requests_are_refused(http):
 def test_a_queue_on_a_dead_node_is_never_reported_as_empty(cluster, http):
     with quorumlog.connect(cluster.bootstrap) as client:
         client.queues.create("lone", partitions=3, replicas=1)
-        leaders = eventually("another node leads it", lambda: set(client.activity.queues("lone")[0].nodes) - {1})
+        leaders = until(lambda: set(client.activity.queues("lone")[0].nodes) - {1}, "another node leads it")
     cluster.kill(dead := max(leaders))
-    eventually(
-        "it is down", lambda: {"name": "lone", "state": "down"} in http("GET /api/queues?columns=name,state,messages")
+    until(
+        lambda: {"name": "lone", "state": "down"} in http("GET /api/queues?columns=name,state,messages"), "it is down"
     )
     http("GET /api/queues/%2F/lone", status=503)
     assert [one["running"] for one in http("GET /api/nodes")] == [node != dead for node in cluster.nodes]
@@ -176,11 +165,11 @@ def test_a_team_neither_sees_nor_changes_what_is_not_its_own(cluster, http):
         for user in ("admin", "shop"):
             client.users.create(user, "password")
         client.acls.add(quorumlog.Acl("shop", "all", "topic", "shop"))
-        tags = eventually("it is listed", lambda: http("GET /api/users/shop", status=None).get("tags"))
+        tags = until(lambda: http("GET /api/users/shop", status=None).get("tags"), "it is listed")
         assert tags == ["management"]
         client.acls.enable("admin")
     admin, shop = Http(http.address, "admin:password"), Http(http.address, "shop:password")
-    eventually("permissions are on", lambda: http("GET /api/whoami", status=None) and http.status == 401)
+    until(lambda: http("GET /api/whoami", status=None) and http.status == 401, "permissions are on")
     Http(http.address)("GET /api/queues", status=401)
     assert "secret" in str(admin("GET /api/queues"))
     assert [one("GET /api/whoami")["tags"] for one in (admin, shop)] == [["administrator"], ["management"]]

@@ -9,10 +9,10 @@ import pika
 import pytest
 
 import quorumlog
-from quorumlog.testing.cluster import DevCluster
 from tests.console.packing import random_packed
 from tests.console.web import HTML
-from tests.integration.cluster import eventually
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 from tests.integration.test_cli import Program
 
 pytestmark = pytest.mark.slow
@@ -20,9 +20,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def cluster():
-    with DevCluster(1) as cluster:
+    with Cluster(1) as cluster:
         yield cluster
-        assert "Traceback" not in (log := cluster.nodes[1].config.with_name("node.log").read_text()), log
 
 
 @pytest.fixture
@@ -90,7 +89,7 @@ def test_amqp_queues_go_by_their_own_and_their_stored_names(cluster, channel, cl
     channel.queue_declare("=jobs", auto_delete=True)
     for name in "jobs", "jobs", "=jobs":
         channel.basic_publish("", name, "x")
-    eventually("they are counted", lambda: http("GET /api/queues/jobs")["ready"] == 2)
+    until(lambda: http("GET /api/queues/jobs")["ready"] == 2, "they are counted")
     stored, transient = http("GET /api/queues?q=jobs&sort=-ready")["queues"]["items"]
     assert (stored["name"], transient["name"], transient["stored_as"]) == ("jobs", "=jobs", None)
     assert '"\'=jobs"' in http("GET /queues?csv=queues")
@@ -126,8 +125,8 @@ def test_a_delayed_exchange_goes_by_its_own_name(channel, client, http, cli):
     client.amqp.publish("soon", "", b"held", properties={"headers": {"x-delay": 10**8}}, vhost="shop")
     (held,) = cli("delayed", "soon", "--exchange", "--vhost=shop")
     assert client.cancel(held["handle"])
-    eventually("it is no queue", lambda: "soon" not in str(cli("queue", "list")))
-    eventually("its topic is marked", lambda: ">soon<" in http("GET /topics?kind=queues"))
+    until(lambda: "soon" not in str(cli("queue", "list")), "it is no queue")
+    until(lambda: ">soon<" in http("GET /topics?kind=queues"), "its topic is marked")
     assert "<title>soon " in http(f"GET /topics/{held['topic']}/delayed")
 
 
@@ -160,7 +159,7 @@ def test_edit_a_queue_and_take_single_dead_letters(browser, visit, client, http,
         for number, value in enumerate("abcd", 1):
             http("POST /api/topics/mail/records", {"value": value})
             next(worker).reject(f"bounce {value}")
-            eventually("it is dead", lambda number=number: len(client.queues.peek("mail.dead")) == number)
+            until(lambda number=number: len(client.queues.peek("mail.dead")) == number, "it is dead")
     visit("/queues/mail?tab=dead&text=bounce+c")
     browser.click("summary button", "Delete")
     browser.confirm("is deleted")
@@ -222,7 +221,7 @@ def test_page_back_decode_and_download_messages(browser, visit, client, tmp_path
     browser.driver.execute_cdp_cmd("Browser.setDownloadBehavior", {"behavior": "allow", "downloadPath": str(tmp_path)})
     browser.click("#download")
     saved = tmp_path / "people.jsonl"
-    *texts, last = map(json.loads, eventually("it is saved", lambda: saved.exists() and saved.read_text()).splitlines())
+    *texts, last = map(json.loads, until(lambda: saved.exists() and saved.read_text(), "it is saved").splitlines())
     assert ([one["value"] for one in texts], base64.b64decode(last["value_base64"])) == (sent, packed)
 
 

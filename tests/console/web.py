@@ -6,18 +6,17 @@ import json
 import os
 import shutil
 import tempfile
-import tomllib
 from contextlib import closing, contextmanager
 
 import pytest
 
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 
 HTML = "<img src=x onerror=\"document.title='run'\"></td><script>document.title='run'</script>"
 
 
 def console_address(cluster, node_id, setting="console_address"):
-    return tomllib.loads(cluster.nodes[node_id].config.read_text())[setting].replace("localhost", "127.0.0.1")
+    return cluster.node(node_id).address(setting)
 
 
 class Http:
@@ -97,7 +96,7 @@ class Browser:
             except WebDriverException:  # the page is loading, or has replaced the element
                 return None
 
-        return eventually(what, attempt)
+        return until(attempt, what)
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from quorumlog.cli.main import main
 from quorumlog.errors import NotAuthorized
 from tests.console.web import Http, console_address
 from tests.definitions.sample import sample
-from tests.kafka.cluster import WAIT
+from tests.harness.waiting import WAIT
 from tests.security.site import PASSWORD, Site
 
 pytestmark = pytest.mark.slow
@@ -101,7 +101,7 @@ def test_definitions_move_in_and_on(tmp_path, monkeypatch, capsys):
         with pytest.raises(AMQPConnectionError, match="403"):
             site.amqp("ann", "ann-pässword", "shop")
     with Site(1) as site:
-        http = Http(console_address(site.dev, 1, "management_address"), f"admin:{PASSWORD}")
+        http = Http(console_address(site, 1, "management_address"), f"admin:{PASSWORD}")
         assert [one["name"] for one in http("POST /api/definitions", exported)["skipped"]] == ["admin"]
         assert http("GET /api/definitions") | {"users": []} == exported | {"users": []}
         assert site.native.acls.list() == acls

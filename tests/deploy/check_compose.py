@@ -17,7 +17,7 @@ from tests.deploy import image
 from tests.deploy.containers import OUTSIDE, PATIENCE_SECONDS, Container, Containers, Host, Mount
 from tests.deploy.queries import ALERT_QUERIES, ALERTS, PANEL_QUERIES
 from tests.deploy.tools import DEPLOY, ROOT, run, tool
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 from tests.integration.collector import Collector, get
 
 NODES = "node-1", "node-2", "node-3"
@@ -96,7 +96,7 @@ def test_the_services_form_a_cluster_of_which_prometheus_has_all_that_is_asked_f
 
     (prometheus := hosts["prometheus"]).until(9090, "/-/ready")
     for expression in ("sum(quorumlog_ready) == 3", *(query.expression for query in PANEL_QUERIES)):
-        eventually(f"{expression} shows something", partial(series, prometheus, expression), PATIENCE_SECONDS)
+        until(partial(series, prometheus, expression), f"{expression} shows something", seconds=PATIENCE_SECONDS)
     for query in (*ALERT_QUERIES, *PANEL_QUERIES):
         assert query.selectors, f"{query.expression}: select the job"
         for selector in query.selectors:
@@ -104,7 +104,7 @@ def test_the_services_form_a_cluster_of_which_prometheus_has_all_that_is_asked_f
             exported = {label for one in series(prometheus, selector.partition("{")[0]) for label in one}
             assert query.labels <= exported, query
     assert sum(len(group["rules"]) for group in ask(prometheus, "rules")["groups"]) == len(ALERTS)
-    eventually("spans of nodes reach the collector", lambda: collector.spans("append orders"))
+    until(lambda: collector.spans("append orders"), "spans of nodes reach the collector")
 
     traffic.process.kill()
     for node in nodes:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from quorumlog.chaos.cluster.processes import spawn
 from tests.deploy import image
 from tests.deploy.tools import ROOT, run, tool
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 from tests.integration.collector import get
 
 OUTSIDE = "10.78.0.254"
@@ -43,7 +43,7 @@ class Host(NamedTuple):
             return None
 
     def until(self, port: int, path: str, status: int = 200) -> None:
-        eventually(f"{self.address}{path} is {status}", lambda: self.status(port, path) == status, PATIENCE_SECONDS)
+        until(lambda: self.status(port, path) == status, f"{self.address}{path} is {status}", seconds=PATIENCE_SECONDS)
 
 
 class Container(NamedTuple):
@@ -56,7 +56,7 @@ class Container(NamedTuple):
         return self.log.read_text()
 
     def until_said(self, words: str) -> None:
-        eventually(f"{self.log.name} has {words!r}", lambda: words in self.log.read_text(), PATIENCE_SECONDS)
+        until(lambda: words in self.log.read_text(), f"{self.log.name} has {words!r}", seconds=PATIENCE_SECONDS)
 
     def stop(self) -> None:
         """SIGTERM to its process 1 has to end it well."""

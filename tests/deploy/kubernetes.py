@@ -10,7 +10,7 @@ from typing import Any
 from tests.deploy import image
 from tests.deploy.containers import OUTSIDE, PATIENCE_SECONDS, Container, Containers, Host, Mount
 from tests.deploy.tools import run, tool
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 
 NAMESPACE = "logs"
 PORT = "6443"
@@ -41,7 +41,9 @@ def start_api_server(containers: Containers, kubeconfig: Path) -> None:
     kubeconfig.write_text(json.dumps({**config, "current-context": "check"}))
     server.until_said("Serving securely")
     ready = [tool("kubectl"), "get", "--raw", "/readyz"]
-    eventually("it is ready", lambda: subprocess.run(ready, capture_output=True, check=False).stdout, PATIENCE_SECONDS)
+    until(
+        lambda: subprocess.run(ready, capture_output=True, check=False).stdout, "it is ready", seconds=PATIENCE_SECONDS
+    )
     create("Namespace", NAMESPACE, {"pod-security.kubernetes.io/enforce": "restricted"})
     create("ServiceAccount", "default", {})
     create("ConfigMap", "kube-root-ca.crt", {}, data={"ca.crt": (folder / "apiserver.crt").read_text()})

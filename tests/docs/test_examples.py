@@ -5,7 +5,6 @@ import tomllib
 import pytest
 
 import quorumlog
-from quorumlog.testing.cluster import DevCluster
 from tests.docs.examples import examples_in, run_page
 from tests.docs.markdown import ROOT, files
 
@@ -17,15 +16,14 @@ PAGES = [name for name in files("*.md", ":!docs/tutorial.md") if examples_in((RO
 
 
 @pytest.fixture(scope="module")
-def addresses():
+def addresses(cluster):
     """A running cluster's addresses, by the port that stands for each in the manual."""
-    with DevCluster(3) as cluster:
-        yield {
-            DEV_PORTS[name] + node_id - 1: address
-            for node_id, node in cluster.nodes.items()
-            for name, address in tomllib.loads(node.config.read_text()).items()
-            if name in DEV_PORTS
-        }
+    return {
+        DEV_PORTS[name] + node.node_id - 1: address
+        for node in cluster.processes
+        for name, address in tomllib.loads(node.config.read_text()).items()
+        if name in DEV_PORTS
+    }
 
 
 @pytest.mark.parametrize("name", PAGES)

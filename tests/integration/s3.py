@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from obstore.store import S3Store
 
-from tests.integration.cluster import free_ports
+from tests.harness.ports import free_ports
 
 BUCKET = "backups"
 USERS = {"writer": ["Read", "List", "Write"], "reader": ["Read", "List"]}

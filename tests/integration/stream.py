@@ -13,7 +13,9 @@ from typing import NamedTuple, Self
 
 from quorumlog import aio
 from quorumlog.proto import client_pb2 as pb
-from tests.integration.cluster import LocalCluster, NodeProcess, eventually
+from tests.harness.cluster import Cluster
+from tests.harness.node import NodeProcess
+from tests.harness.waiting import until
 
 DELIVERY_SECONDS = 60.0
 PAUSE_SECONDS = 0.001
@@ -35,7 +37,7 @@ class Stream:
     Leaving it waits for every ack and raises if a record was not delivered.
     """
 
-    def __init__(self, cluster: LocalCluster, topic: str, partitions: int, producers: tuple[str, ...] = ("a", "b")):
+    def __init__(self, cluster: Cluster, topic: str, partitions: int, producers: tuple[str, ...] = ("a", "b")):
         self.acks: list[Ack] = []
         self._cluster = cluster
         self._topic = topic
@@ -47,7 +49,7 @@ class Stream:
 
     def until(self, what: str, reached: Callable[[list[Ack]], object]) -> None:
         """Wait until the acks so far fulfil `reached`."""
-        eventually(what, lambda: self._error is not None or reached(self.acks), DELIVERY_SECONDS)
+        until(lambda: self._error is not None or reached(self.acks), what, seconds=DELIVERY_SECONDS)
         assert self._error is None, self._error
 
     def until_more(self, count: int) -> None:
@@ -134,10 +136,10 @@ def check(acks: list[Ack], held: Mapping[int, list[pb.Record]]) -> None:
             last[name] = int(number)
 
 
-def check_everywhere(cluster: LocalCluster, topic: str, partitions: int, acks: list[Ack]) -> None:
+def check_everywhere(cluster: Cluster, topic: str, partitions: int, acks: list[Ack]) -> None:
     """`check` on every node, and every node holds the same."""
     alike: dict[int, list[tuple[bytes, int]]] = {}
-    for node in cluster.nodes:
+    for node in cluster.processes:
         held = records_of(node, topic, partitions, acks)
         check(acks, held)
         for partition, records in held.items():

@@ -14,8 +14,8 @@ from quorumlog.backup import create, restore
 from quorumlog.backup.folder import Folder
 from quorumlog.backup.remote import Remote
 from quorumlog.cli.main import main
-from quorumlog.testing import LocalCluster
-from tests.integration.cluster import eventually
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -79,7 +79,7 @@ def fill(cluster, client):
             worker.get()
             worker.get().ack()
             worker.get().reject()
-        eventually("the dead letter is stored", lambda name=name: len(client.queues.peek(name)) == 2)
+        until(lambda name=name: len(client.queues.peek(name)) == 2, "the dead letter is stored")
     client.topics.delete_records("plain", before={0: 7})
     client.topics.delete_records("emptied", before="latest")
     with pika.BlockingConnection(pika.URLParameters(cluster.amqp_urls[0])) as connection:
@@ -96,7 +96,7 @@ def fill(cluster, client):
         client.amqp.create_vhost("quorums", default_queue_type="quorum")
         for delay in 1, 86_400_000:  # the first one is due, and waits for room
             channel.basic_publish("later", "", b"delayed", pika.BasicProperties(headers={"x-delay": delay}))
-    eventually("it is compacted", lambda: len(records(client, "keyed")) == 4)
+    until(lambda: len(records(client, "keyed")) == 4, "it is compacted")
     return handle
 
 
@@ -114,7 +114,7 @@ def frequent_cleanup():
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory, frequent_cleanup):
     folder = tmp_path_factory.mktemp("backups") / "prod"
-    with LocalCluster() as cluster, cluster.connect() as client, ExitStack() as stack:
+    with Cluster() as cluster, cluster.connect() as client, ExitStack() as stack:
         patch, handle = stack.enter_context(pytest.MonkeyPatch.context()), fill(cluster, client)
         before_call(patch, create.BackupRun, "_attempt", fail)
         assert backup("create", folder, cluster) == backup("verify", folder) == 1
@@ -164,7 +164,7 @@ def saved(tmp_path_factory, frequent_cleanup):
 @pytest.fixture(scope="module")
 def cluster(saved):
     """The first restore is interrupted, and the second loses its node."""
-    with LocalCluster(1) as cluster, pytest.MonkeyPatch.context() as patch:
+    with Cluster(1) as cluster, pytest.MonkeyPatch.context() as patch:
 
         def midway(count):
             return lambda partition, request: partition.topic.name == "plain" and request.imported >= count
@@ -201,7 +201,7 @@ def test_transactions_are_atomic_and_none_stays_open(client):
     assert values(client, "right") == [b"committed", b"tail"]
     with client.producer(transactional_id="open") as producer, producer.transaction():
         producer.send("left", "new")
-    eventually("it is visible", lambda: values(client, "left") == [b"committed", b"after", b"new"])
+    until(lambda: values(client, "left") == [b"committed", b"after", b"new"], "it is visible")
 
 
 def test_groups_continue(cluster, client):
@@ -226,7 +226,7 @@ def test_timers_are_pending(saved, client):
     assert client.queues.describe("jobs").delayed == 1
     assert client.cancel(saved.handle)
     with client.checker("shop", lambda _: True):
-        eventually("the half message is sent", lambda: values(client, "emptied") == [b"half"])
+        until(lambda: values(client, "emptied") == [b"half"], "the half message is sent")
 
 
 def test_amqp_routes_as_before(cluster):
@@ -243,7 +243,7 @@ def test_policies_and_the_messages_of_a_delayed_exchange_are_back(client):
     assert [one.name for one in (*topology.queues, *topology.exchanges) if one.policy] == ["closed", "amq.match"]
     assert topology.default_queue_types["quorums"] == "quorum"
     assert client.amqp.delete_policy("close")
-    eventually("the due one arrives", lambda: [one.value for one in client.queues.peek("closed")] == [b"delayed"])
+    until(lambda: [one.value for one in client.queues.peek("closed")] == [b"delayed"], "the due one arrives")
     assert client.queues.describe("amq.delayed.later").delayed == 1
 
 
@@ -286,7 +286,7 @@ def test_a_topic_is_copied_beside_a_running_transaction(saved, cluster, client, 
             assert cause in capsys.readouterr().err
         assert copy("left", "left-2") == 0
         producer.send("left-2", "new")
-    eventually("it is visible", lambda: values(client, "left-2") == [b"committed", b"after", b"new"])
+    until(lambda: values(client, "left-2") == [b"committed", b"after", b"new"], "it is visible")
     assert [one[1:] for one in records(client, "keyed-2")[:4]] == [one[1:] for one in saved.records["keyed"]]
     for name in ("left-2", "keyed-2"):
         client.topics.delete(name)
@@ -300,7 +300,7 @@ def test_a_copy_of_a_queue_has_its_acks_and_its_own_dead_letters(saved, cluster,
     assert client.queues.describe(copy).delayed == delayed
     with client.worker(copy) as worker:
         worker.get().reject()
-    eventually("it has died", lambda: len(client.queues.peek(copy)) == len(client.queues.peek(f"{copy}.dead")) == 1)
+    until(lambda: len(client.queues.peek(copy)) == len(client.queues.peek(f"{copy}.dead")) == 1, "it has died")
     assert client.queues.redrive(copy) == 1
 
 
@@ -374,7 +374,7 @@ def test_a_copy_keeps_old_messages_and_sends_none_to_a_live_exchange(cluster, cl
         messages = channel.consume("aged-2", inactivity_timeout=30)
         assert [next(messages)[2] for _ in range(2)] == [b"first", b"expired behind it"]
         channel.basic_nack(0, multiple=True, requeue=False)
-    eventually("they are settled", lambda: not client.queues.peek("aged-2"))
+    until(lambda: not client.queues.peek("aged-2"), "they are settled")
     assert not client.queues.peek("live")
     for name, options, retention in ("march-2", (), "-1"), ("march-3", ("-c", "retention.ms=5000"), "5000"):
         assert backup("restore", tmp_path, cluster, "--topic", "march", "--as", name, *options) == 0
@@ -389,7 +389,7 @@ def test_a_copy_keeps_pending_dead_letters_and_outlives_its_first_consumer(clust
         channel.queue_declare("stuck", durable=True, auto_delete=True, arguments=stuck)
         channel.basic_publish("", "stuck", b"rejected")
         channel.basic_reject(channel.basic_get("stuck")[0].delivery_tag, requeue=False)
-        eventually("it waits for its route", lambda: client.activity.queues("stuck")[0].problem)
+        until(lambda: client.activity.queues("stuck")[0].problem, "it waits for its route")
         assert backup("create", tmp_path, cluster) == 0
         assert backup("restore", tmp_path, cluster, "--queue", "stuck", "--as", "stuck-2") == 0
         for _ in range(2):
@@ -442,7 +442,7 @@ def test_a_restored_cluster_with_users_is_restored_into_a_larger_one(
     assert "'again' was deleted and created again" in output.err
     assert json.loads(output.out)["copied_bytes"] == 0
 
-    with LocalCluster() as larger:
+    with Cluster() as larger:
         path = max(tmp_path.glob("*/*/*"))
         hidden = path.rename(tmp_path / "hidden")
         assert backup("restore", tmp_path, larger) == 1

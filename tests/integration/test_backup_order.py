@@ -9,7 +9,7 @@ from quorumlog.backup.order import checkpoint_order
 from quorumlog.backup.remote import Remote
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
-from quorumlog.testing import LocalCluster
+from tests.harness.cluster import Cluster
 from tests.integration.test_backup import backup, values
 
 JOBS = [b"%d" % number for number in range(400)]
@@ -100,11 +100,11 @@ def test_a_full_and_an_incremental_backup_have_the_work_before_each_ack(seed, tm
 
     monkeypatch.setattr(Remote, "checkpoint", after_work)
     monkeypatch.setattr("quorumlog.backup.remote.PARALLEL", 1)
-    with LocalCluster(1) as old, old.connect() as client, ExitStack() as stack:
+    with Cluster(1) as old, old.connect() as client, ExitStack() as stack:
         work = Work(client, stack, random.Random(seed))
         assert backup("create", tmp_path, old) == backup("create", tmp_path, old) == 0
     for number in "12":
-        with LocalCluster(1) as new, new.connect() as restored:
+        with Cluster(1) as new, new.connect() as restored:
             assert backup("restore", tmp_path, new, "--number", number) == 0
             work.check(restored)
 

@@ -15,8 +15,8 @@ from quorumlog.backup.s3.objects import Objects
 from quorumlog.backup.s3.settings import BucketUrl
 from quorumlog.backup.store import BackupError
 from quorumlog.proto.backup_pb2 import Contents
-from quorumlog.testing import LocalCluster
-from tests.integration.cluster import eventually
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 from tests.integration.s3 import BUCKET, log_in, seaweedfs
 from tests.integration.test_backup import backup, before_call, fail, records
 
@@ -46,7 +46,7 @@ def paths(store, prefix):
 def test_create_prune_copy_and_restore(store, endpoint, monkeypatch, tmp_path, capsys):
     prefix = "für uns/prod~1"
     url = f"s3://{BUCKET}/{prefix}/"
-    with LocalCluster(1) as cluster, cluster.connect() as client:
+    with Cluster(1) as cluster, cluster.connect() as client:
         client.topics.create("t", partitions=1)
         client.queues.create("doomed")
         with client.producer() as producer:
@@ -126,7 +126,7 @@ def test_the_lock_is_renewed(store, monkeypatch):
     monkeypatch.setattr(lease, "RENEW_SECONDS", 0.05)
     with folder("long").locked(write=True):
         first = store.head("long/.lock")["e_tag"]
-        eventually("it is rewritten", lambda: store.head("long/.lock")["e_tag"] != first)
+        until(lambda: store.head("long/.lock")["e_tag"] != first, "it is rewritten")
 
 
 def test_a_store_that_ignores_conditions_is_refused(monkeypatch):

@@ -17,7 +17,8 @@ from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import encode_columns, header_for, seal
 from quorumlog.proto.compression import deflate
-from tests.integration.cluster import LocalCluster, NodeProcess
+from tests.harness.cluster import Cluster
+from tests.harness.node import NodeProcess
 from tests.integration.refusals import error_of
 
 TOPIC = "bad-requests"
@@ -26,18 +27,18 @@ FUTURE_FIELD = b"\xfa\x3e\x03new"
 
 
 @pytest.fixture(scope="module")
-def leader(shared: LocalCluster) -> NodeProcess:
+def leader(shared: Cluster) -> NodeProcess:
     """Leads partition 0 of the topic, which has two."""
     for partition in range(GROUPS_PARTITIONS):  # plain stubs do not follow a coordinator that moves
         shared.elect_preferred_leader(GROUPS_TOPIC, partition)
     shared.create_topic(TOPIC, 2, configs={"max.message.bytes": "100000"})
-    return shared.leader(TOPIC)
+    return shared.leader_process(TOPIC)
 
 
 @pytest.fixture(autouse=True)
-def nothing_appended(leader: NodeProcess, shared: LocalCluster) -> Iterator[None]:
+def nothing_appended(leader: NodeProcess, shared: Cluster) -> Iterator[None]:
     yield
-    for node in shared.nodes:
+    for node in shared.processes:
         replica = node.replica(TOPIC, 0)
         assert replica is not None
         assert replica.log_end_offset == 0
@@ -83,20 +84,20 @@ def test_unknown_topic_and_partition(leader: NodeProcess) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "white space", "ü", "a" * 250, "..", "__transactions"])
-def test_invalid_topic_name(shared: LocalCluster, leader: NodeProcess, name: str) -> None:
-    node = shared.leader("__cluster")
+def test_invalid_topic_name(shared: Cluster, leader: NodeProcess, name: str) -> None:
+    node = shared.leader_process("__cluster")
     request = pb.CreateTopicRequest(name=name, partitions=1, replicas=1)
     says(error_of(lambda: node.admin.CreateTopic(request, timeout=10.0)), pb.INVALID_NAME, name[:20])
 
 
-def test_invalid_group_name(shared: LocalCluster, leader: NodeProcess) -> None:
+def test_invalid_group_name(shared: Cluster, leader: NodeProcess) -> None:
     request = pb.CommitOffsetsRequest(group="white space")
     error = error_of(lambda: shared.coordinator("white space").groups.CommitOffsets(request, timeout=10.0))
     says(error, pb.INVALID_NAME, "white space")
 
 
-def test_more_replicas_than_nodes(shared: LocalCluster, leader: NodeProcess) -> None:
-    node = shared.leader("__cluster")
+def test_more_replicas_than_nodes(shared: Cluster, leader: NodeProcess) -> None:
+    node = shared.leader_process("__cluster")
     request = pb.CreateTopicRequest(name="many", partitions=1, replicas=5)
     error = error_of(lambda: node.admin.CreateTopic(request, timeout=10.0))
     says(error, pb.INVALID_REPLICATION, "'many'", "5 replicas", "3 nodes", "at most 3")
@@ -115,14 +116,14 @@ def test_more_replicas_than_nodes(shared: LocalCluster, leader: NodeProcess) -> 
     ],
 )
 def test_topic_config_that_cannot_be(
-    shared: LocalCluster, leader: NodeProcess, configs: dict[str, str], words: tuple[str, ...]
+    shared: Cluster, leader: NodeProcess, configs: dict[str, str], words: tuple[str, ...]
 ) -> None:
-    node = shared.leader("__cluster")
+    node = shared.leader_process("__cluster")
     request = pb.CreateTopicRequest(name="configured", partitions=1, replicas=1, configs=configs)
     says(error_of(lambda: node.admin.CreateTopic(request, timeout=10.0)), pb.INVALID_CONFIG, *words)
 
 
-def test_client_refuses_before_it_sends(shared: LocalCluster, leader: NodeProcess) -> None:
+def test_client_refuses_before_it_sends(shared: Cluster, leader: NodeProcess) -> None:
     async def scenario() -> None:
         async with aio.connect(shared.bootstrap) as client:
             with pytest.raises(InvalidRequest) as invalid:
@@ -252,7 +253,7 @@ def test_future_field_and_unknown_message_on_a_group_session(leader: NodeProcess
 
 
 @pytest.fixture
-def own_topic(shared: LocalCluster, request: pytest.FixtureRequest) -> str:
+def own_topic(shared: Cluster, request: pytest.FixtureRequest) -> str:
     """A topic of one partition for this test alone."""
     name: str = "own-" + request.node.name.removeprefix("test_").replace("_", "-").partition("[")[0]
     shared.create_topic(name)
@@ -265,8 +266,8 @@ def append(node: NodeProcess, topic: str, batch: pb.RecordBatch) -> pb.ProduceRe
     return result
 
 
-def test_stale_producer_epoch(shared: LocalCluster, own_topic: str) -> None:
-    node = shared.leader(own_topic)
+def test_stale_producer_epoch(shared: Cluster, own_topic: str) -> None:
+    node = shared.leader_process(own_topic)
     assert not append(node, own_topic, batch_of(b"new", producer_id=77, producer_epoch=2)).HasField("error")
     stale = append(node, own_topic, batch_of(b"old", producer_id=77, producer_epoch=1)).error
     says(stale, pb.PRODUCER_FENCED, "producer 77 epoch 1", "close this one")
@@ -279,7 +280,7 @@ def test_stale_producer_epoch(shared: LocalCluster, own_topic: str) -> None:
     assert [record.value for record in node.read(own_topic, 0, 1)] == [b"new"]
 
 
-def test_stale_member_epoch(shared: LocalCluster, own_topic: str) -> None:
+def test_stale_member_epoch(shared: Cluster, own_topic: str) -> None:
     group = own_topic
     coordinator = shared.coordinator(group)
     outgoing: queue.Queue[pb.GroupRequest | None] = queue.Queue()
@@ -304,8 +305,8 @@ def test_stale_member_epoch(shared: LocalCluster, own_topic: str) -> None:
 # ------------------------------------------------------------------------------------------------------------- offsets
 
 
-def test_offset_out_of_range(shared: LocalCluster, own_topic: str) -> None:
-    node = shared.leader(own_topic)
+def test_offset_out_of_range(shared: Cluster, own_topic: str) -> None:
+    node = shared.leader_process(own_topic)
     append(node, own_topic, batch_of(b"a", b"b"))
     wanted = pb.FetchPartition(topic=own_topic, offset=99)
     (fetched,) = node.log.Fetch(pb.FetchRequest(partitions=[wanted]), timeout=10.0).partitions
@@ -328,20 +329,20 @@ def test_offset_out_of_range(shared: LocalCluster, own_topic: str) -> None:
 
 
 @pytest.fixture
-def two_epochs(shared: LocalCluster, own_topic: str) -> tuple[str, int, int]:
+def two_epochs(shared: Cluster, own_topic: str) -> tuple[str, int, int]:
     """(topic, epoch of offsets 0 and 1, epoch of offsets 2 and 3)."""
-    before = shared.leader(own_topic)
+    before = shared.leader_process(own_topic)
     first = append(before, own_topic, batch_of(b"a", b"b")).leader_epoch
-    other = next(node for node in shared.nodes if node is not before)
-    shared.move_leader(own_topic, other)
+    other = next(node for node in shared.processes if node is not before)
+    shared.move_leader(own_topic, 0, other.node_id)
     second = append(other, own_topic, batch_of(b"c", b"d"))
     assert not second.HasField("error"), second.error
     return own_topic, first, second.leader_epoch
 
 
-def test_fetch_from_a_log_that_has_diverged(shared: LocalCluster, two_epochs: tuple[str, int, int]) -> None:
+def test_fetch_from_a_log_that_has_diverged(shared: Cluster, two_epochs: tuple[str, int, int]) -> None:
     topic, first, second = two_epochs
-    node = shared.leader(topic)
+    node = shared.leader_process(topic)
     # Somebody has read a third record of the first epoch, which this log does not have.
     wanted = pb.FetchPartition(topic=topic, offset=3, last_leader_epoch=first)
     (fetched,) = node.log.Fetch(pb.FetchRequest(partitions=[wanted]), timeout=10.0).partitions
@@ -352,7 +353,7 @@ def test_fetch_from_a_log_that_has_diverged(shared: LocalCluster, two_epochs: tu
     assert not fetched.HasField("error"), fetched.error
 
 
-def test_committed_offset_from_a_log_that_has_diverged(shared: LocalCluster, two_epochs: tuple[str, int, int]) -> None:
+def test_committed_offset_from_a_log_that_has_diverged(shared: Cluster, two_epochs: tuple[str, int, int]) -> None:
     topic, first, _ = two_epochs
     offset = pb.OffsetAndEpoch(partition=pb.TopicPartition(topic=topic), offset=4, leader_epoch=first)
     request = pb.CommitOffsetsRequest(group=topic, offsets=[offset])

@@ -11,14 +11,15 @@ from quorumlog.node.config.sources import load_config
 from quorumlog.node.runtime.pidfile import serving_pid
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.crc32c import crc32c
-from tests.integration.cluster import LocalCluster, NodeProcess, eventually, free_ports
+from tests.harness.cluster import Cluster
+from tests.harness.node import COMMAND, NodeProcess
+from tests.harness.waiting import until
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> NodeProcess:
     """One node that was never started; ended by the tests themselves."""
-    ports = free_ports(2)
-    return NodeProcess(1, tmp_path / "node-1", (ports[0], ports[1]), {})
+    return NodeProcess(1, tmp_path / "node-1", program=COMMAND)
 
 
 def fails_to_start(node: NodeProcess, *words: str) -> int:
@@ -98,21 +99,21 @@ def test_port_that_is_taken(node: NodeProcess, setting: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def stopped(tmp_path_factory: pytest.TempPathFactory) -> LocalCluster:
+def stopped(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
     """A founded cluster of one node, stopped."""
-    cluster = LocalCluster(tmp_path_factory.mktemp("stopped"), nodes=1)
+    cluster = Cluster(nodes=1, folder=tmp_path_factory.mktemp("stopped"), bare=True)
     try:
         cluster.up()
-        assert cluster.nodes[0].stop() == 0
+        assert cluster.processes[0].stop() == 0
     finally:
         cluster.clean_up()
     return cluster
 
 
 @pytest.fixture
-def member(stopped: LocalCluster, node: NodeProcess) -> NodeProcess:
+def member(stopped: Cluster, node: NodeProcess) -> NodeProcess:
     """A node with a copy of that cluster's data folder."""
-    shutil.copytree(stopped.nodes[0].data, node.data)
+    shutil.copytree(stopped.processes[0].data, node.data)
     return node
 
 
@@ -138,8 +139,7 @@ def test_data_folder_in_use(member: NodeProcess, tmp_path: Path) -> None:
     member.start()
     try:
         member.until_waiting()
-        ports = free_ports(2)
-        second = NodeProcess(1, tmp_path / "second", (ports[0], ports[1]), {"data": str(member.data)})
+        second = NodeProcess(1, tmp_path / "second", {"data": str(member.data)}, COMMAND)
         assert fails_to_start(second, str(member.data), f"in use by process {member.pid}", "another folder") == 1
         assert member.status() is not None, "the first one goes on"
         assert serving_pid(member.data) == member.pid, "and whoever owns the folder still finds it"
@@ -147,7 +147,7 @@ def test_data_folder_in_use(member: NodeProcess, tmp_path: Path) -> None:
         member.clean_up()
 
 
-def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: LocalCluster) -> None:
+def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: Cluster) -> None:
     cluster.create_topic("wiped")
     wiped, down = cluster.node(3), cluster.node(2)
     before = wiped.status()
@@ -159,7 +159,7 @@ def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: LocalClus
         replica = cluster.node(1).replica("__cluster", 0)
         return replica is not None and not replica.leader_node_id
 
-    eventually("nobody leads the metadata group", stands_still)
+    until(stands_still, "nobody leads the metadata group")
     kept = wiped.folder / "kept"
     wiped.data.rename(kept)
     wiped.start()
@@ -171,8 +171,8 @@ def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: LocalClus
         return [one for one in found if one.subject == "node 3"]
 
     # The wiped node says it of itself as the others say it of it: in the same words, which doctor shows once.
-    (told,) = eventually("node 1 says what is wrong", lambda: problems(cluster.node(1)))
-    (own,) = eventually("the wiped node says what is wrong", lambda: problems(wiped))
+    (told,) = until(lambda: problems(cluster.node(1)), "node 1 says what is wrong")
+    (own,) = until(lambda: problems(wiped), "the wiped node says what is wrong")
     assert own == told
     status = wiped.status()
     assert status is not None
@@ -204,5 +204,5 @@ def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: LocalClus
     assert wiped.stop() == 0
     shutil.rmtree(wiped.data)
     wiped.start()
-    eventually("it is a member again", lambda: (found := wiped.status()) is not None and found.state == "member")
+    until(lambda: (found := wiped.status()) is not None and found.state == "member", "it is a member again")
     assert problems(wiped) == []

@@ -18,8 +18,8 @@ import quorumlog
 from quorumlog.demo.comparer import judge
 from quorumlog.demo.files import Ack, Consumed, acks_path, consumed_path
 from quorumlog.demo.samples import Identity, Sample, encode
-from tests.integration.cluster import LocalCluster
-from tests.integration.conftest import MakeCluster
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.forking import run_cli
 
 SECONDS = 60.0
 
@@ -36,15 +36,18 @@ class Program:
 
     def run(self, *arguments: object, stdin: str = "", code: int = 0) -> subprocess.CompletedProcess[str]:
         """Run it to its end, which must be `code`."""
-        done = subprocess.run(
-            command(*arguments),
-            input=stdin,
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=SECONDS,
-            check=False,
-        )
+        if stdin:
+            done = subprocess.run(
+                command(*arguments),
+                input=stdin,
+                env=self.environment,
+                capture_output=True,
+                text=True,
+                timeout=SECONDS,
+                check=False,
+            )
+        else:
+            done = run_cli(arguments, self.environment, SECONDS)
         assert done.returncode == code, f"{arguments}: exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done
 
@@ -74,7 +77,7 @@ class Program:
 
 
 @pytest.fixture(scope="module")
-def program(shared: LocalCluster) -> Program:
+def program(shared: Cluster) -> Program:
     return Program(shared.bootstrap)
 
 
@@ -223,9 +226,7 @@ def test_an_interrupted_producer_does_not_hang(program: Program, name: str) -> N
         assert producer.wait(SECONDS) == 130
 
 
-def test_the_cluster_tells_its_nodes_and_hands_leaderships_over(
-    program: Program, shared: LocalCluster, name: str
-) -> None:
+def test_the_cluster_tells_its_nodes_and_hands_leaderships_over(program: Program, shared: Cluster, name: str) -> None:
     program.run("topic", "create", name, "-p", 1, "-r", 3)
     status = program.json("cluster", "status")
     assert [node["node_id"] for node in status["nodes"]] == [1, 2, 3]
@@ -242,7 +243,7 @@ def test_the_cluster_tells_its_nodes_and_hands_leaderships_over(
     shared.elect_preferred_leader(name)  # or the balancer does, while a later test counts leaders
 
 
-def test_a_peer_port_is_recognised_and_the_right_one_named(program: Program, shared: LocalCluster) -> None:
+def test_a_peer_port_is_recognised_and_the_right_one_named(program: Program, shared: Cluster) -> None:
     node = shared.node(2)
     done = program.run("topic", "list", "-b", node.peer_address, code=1)
     assert done.stderr.splitlines() == [
@@ -286,7 +287,7 @@ def test_top_gives_the_terminal_back_when_it_is_interrupted(program: Program) ->
     assert drawn.endswith(b"\x1b[?25h\x1b[?1049l"), "the cursor, and the former screen"
 
 
-def test_the_bench_measures_a_cluster_that_is_there(program: Program, shared: LocalCluster) -> None:
+def test_the_bench_measures_a_cluster_that_is_there(program: Program, shared: Cluster) -> None:
     for workload, api in (("produce", "send_many"), ("produce", "send"), ("latency", "send_many"), ("consume", "send")):
         arguments = ("bench", workload, "-b", shared.bootstrap, "--seconds", 0.3, "-p", 3, "--api", api)
         result = program.json(*arguments)
@@ -301,7 +302,7 @@ def test_the_bench_measures_a_cluster_that_is_there(program: Program, shared: Lo
     assert not [topic for topic in program.json("topic", "list") if topic["topic"].startswith("bench-")]
 
 
-def test_a_bench_that_asks_too_much_says_so(program: Program, shared: LocalCluster) -> None:
+def test_a_bench_that_asks_too_much_says_so(program: Program, shared: Cluster) -> None:
     done = program.run("bench", "produce", "-b", shared.bootstrap, "-r", 5, code=1)
     assert "asks for 5 replicas, but the cluster has 3 nodes" in done.stderr
 
@@ -309,10 +310,10 @@ def test_a_bench_that_asks_too_much_says_so(program: Program, shared: LocalClust
 def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     cluster.start()
-    for node in cluster.nodes:
+    for node in cluster.processes:
         node.until_waiting()
-    program = Program(cluster.nodes[0].client_address)
-    nodes = [part for node in cluster.nodes for part in ("--node", f"{node.node_id}={node.peer_address}")]
+    program = Program(cluster.processes[0].client_address)
+    nodes = [part for node in cluster.processes for part in ("--node", f"{node.node_id}={node.peer_address}")]
     init = ["cluster", "init", *nodes]
     assert program.json("doctor")["findings"][0]["message"] == "it belongs to no cluster yet"
     assert len(program.json(*init)["cluster_id"]) == 32
@@ -320,7 +321,7 @@ def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster
     assert "already initialized: it has 3 nodes" in program.run(*init).stdout
     assert "has only the nodes [1, 2, 3]" in program.run(*init, "--node", "4=127.0.0.1:1", code=1).stderr
 
-    dead = cluster.nodes[2]
+    dead = cluster.processes[2]
     dead.kill()
     done = program.run("doctor", "--output", "json", code=1)
     report = json.loads(done.stdout)
@@ -336,7 +337,7 @@ def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster
 
 def test_founding_with_a_wrong_peer_address_says_which_and_what_is_wrong(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=2)
-    first, second = cluster.nodes
+    first, second = cluster.processes
     second.start()
     second.until_waiting()
     program = Program(second.client_address)
@@ -357,7 +358,7 @@ def test_founding_with_a_wrong_peer_address_says_which_and_what_is_wrong(make_cl
 def test_commands_that_wait_say_for_what(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     cluster.start()
-    for node in cluster.nodes:
+    for node in cluster.processes:
         node.until_waiting()
     program = Program(cluster.bootstrap)
     unfounded = program.run("topic", "create", "orders", "--timeout", 3, code=1).stderr.splitlines()
@@ -365,12 +366,12 @@ def test_commands_that_wait_say_for_what(make_cluster: MakeCluster) -> None:
     assert unfounded[0].startswith("quorumlog: waiting: node ")
     assert unfounded[-1] == "hint: initialize a cluster (quorumlog cluster init) or add the node to one"
 
-    cluster.found()
+    cluster.initialize()
     cluster.until_ready()
     program.run("topic", "create", "orders", "-p", 1, "-r", 3)
-    for node in cluster.nodes[1:]:
+    for node in cluster.processes[1:]:
         node.kill()
-    dead = [f"cannot connect to {node.client_address}: Connection refused" for node in cluster.nodes[1:]]
+    dead = [f"cannot connect to {node.client_address}: Connection refused" for node in cluster.processes[1:]]
     fix = "start the nodes that do not answer: a majority must run"
     *waiting, error, hint = program.run("topic", "create", "more", "--timeout", 6, code=1).stderr.splitlines()
     assert waiting
@@ -384,13 +385,13 @@ def test_commands_that_wait_say_for_what(make_cluster: MakeCluster) -> None:
     with program.running("consume", "orders") as consumer:
         assert consumer.stderr is not None
         assert consumer.stderr.readline().startswith("quorumlog: waiting: no leader for orders[0] (start the nodes ")
-    cluster.nodes[0].kill()
+    cluster.processes[0].kill()
     *_, error, hint = program.run("topic", "list", code=1).stderr.splitlines()
     assert error.startswith("quorumlog: no answer: cannot connect to ")
     assert hint == "hint: start the node (quorumlog dev, or quorumlog node), or check the port"
 
 
-def test_the_comparer_reads_every_replica(shared: LocalCluster, name: str, tmp_path: Path) -> None:
+def test_the_comparer_reads_every_replica(shared: Cluster, name: str, tmp_path: Path) -> None:
     """What the demo's verdict stands on: it is content with what is there, and finds what is not."""
     samples = [(Identity(1, number), Sample(100 + number % 7, "process", 1.0, 4096)) for number in range(300)]
     with quorumlog.connect(shared.bootstrap) as client:

@@ -14,12 +14,12 @@ import pytest
 import quorumlog
 from quorumlog.cli.main import main
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.testing import LocalCluster
+from tests.harness.cluster import Cluster
 
 
 @pytest.fixture(scope="module")
 def node():
-    with LocalCluster(1) as cluster:
+    with Cluster(1) as cluster:
         yield cluster
 
 

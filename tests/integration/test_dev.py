@@ -19,7 +19,8 @@ import pytest
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub
-from tests.integration.cluster import eventually, free_ports
+from tests.harness.ports import free_dev_port, free_ports
+from tests.harness.waiting import until
 from tests.kafka.wire import Wire
 
 NODE_LINE = re.compile(r"node (\d) pid (\d+) (127\.0\.0\.1:\d+)")
@@ -111,22 +112,8 @@ def runs(pid: int) -> bool:
         return False
 
 
-def ports_in_a_row() -> int:
-    """A first port with room for three client ports and, a hundred above, three peer ports."""
-
-    def look() -> int | None:
-        (first,) = free_ports(1)
-        for port in [*range(first, first + 3), *range(first + 100, first + 103)]:
-            with socket.socket() as probe:
-                if probe.connect_ex(("127.0.0.1", port)) == 0:
-                    return None
-        return first
-
-    return eventually("six free ports", look)
-
-
 def test_dev_prints_its_nodes_and_ready_and_never_restarts_one(make_dev: MakeDev, tmp_path: Path) -> None:
-    data, port = tmp_path / "data", ports_in_a_row()
+    data, port = tmp_path / "data", free_dev_port()
     dev = make_dev("--nodes", 3, "--port", port, "--data", data)
     bootstrap = dev.until_ready()
     assert bootstrap == ",".join(f"127.0.0.1:{port + number}" for number in range(3))
@@ -137,9 +124,9 @@ def test_dev_prints_its_nodes_and_ready_and_never_restarts_one(make_dev: MakeDev
     config = data / "node-1" / "node.toml"
     assert dev.line() == f"node 1 exited (signal 9); start again: quorumlog node --config {config}"
     other = dev.nodes[2][1]
-    eventually(
-        "the others go on without it",
+    until(
         lambda: (found := status(other)) is not None and found.cluster_leader.node_id in (2, 3),
+        "the others go on without it",
     )
     assert status(address) is None, "dev does not start it again"
 
@@ -147,7 +134,7 @@ def test_dev_prints_its_nodes_and_ready_and_never_restarts_one(make_dev: MakeDev
         [sys.executable, "-m", "quorumlog.node", "--config", config], stderr=subprocess.DEVNULL, process_group=0
     )
     try:
-        eventually("the node started by hand serves", lambda: (found := status(address)) and found.state == "member")
+        until(lambda: (found := status(address)) and found.state == "member", "the node started by hand serves")
         assert dev.interrupt() == 0
         assert by_hand.wait(20) == 0, "Ctrl-C stops a node that was started again by hand as well"
     finally:
@@ -181,7 +168,7 @@ def test_dev_starts_again_without_a_node_that_was_removed_or_deleted(make_dev: M
     first = make_dev("--port", 0, "--nodes", 4, "--data", tmp_path)
     with quorumlog.connect(first.until_ready(4)) as client:
         client.cluster.drain(1)
-        eventually("node 1 is removed", remove)
+        until(remove, "node 1 is removed")
     assert first.interrupt() == 0
     shutil.rmtree(tmp_path / "node-3")
 
@@ -216,7 +203,7 @@ def test_dev_that_does_not_get_ready_says_what_is_in_the_way(make_dev: MakeDev, 
         f"SystemClock.now = lambda self: 1000.0 * (os.path.exists({str(late)!r}) and next(readings) > 0)"
     )
     second = make_dev("--data", tmp_path, prelude=clock_that_leaps)
-    eventually("node 1 knows what it lacks", problem)
+    until(problem, "node 1 knows what it lacks")
     late.touch()
     _, said = second.process.communicate(timeout=LINE_SECONDS)
     assert second.process.returncode == 1
@@ -297,7 +284,7 @@ def test_second_dev_on_the_same_data_says_so_and_harms_nothing(make_dev: MakeDev
 
 
 def test_dev_on_ports_that_are_taken_names_them(make_dev: MakeDev, tmp_path: Path) -> None:
-    port = ports_in_a_row()
+    port = free_dev_port()
     with socket.create_server(("127.0.0.1", port + 1)):  # an earlier cluster may have left it in TIME_WAIT
         dev = make_dev("--port", port, "--data", tmp_path / "data")
         _, errors = dev.process.communicate(timeout=60)
@@ -307,7 +294,7 @@ def test_dev_on_ports_that_are_taken_names_them(make_dev: MakeDev, tmp_path: Pat
 
 
 def test_dev_does_not_take_the_cluster_that_has_its_ports_for_its_own(make_dev: MakeDev, tmp_path: Path) -> None:
-    port = ports_in_a_row()
+    port = free_dev_port()
     first = make_dev("--port", port, "--nodes", 1, "--data", tmp_path / "first")
     first.until_ready(1)
     second = make_dev("--port", port, "--nodes", 1, "--data", tmp_path / "second")
@@ -339,7 +326,7 @@ def test_dev_with_another_number_of_nodes_than_its_data(make_dev: MakeDev, tmp_p
 
 
 def test_dev_on_other_ports_than_its_data(make_dev: MakeDev, tmp_path: Path) -> None:
-    port, other = ports_in_a_row(), ports_in_a_row()
+    port, other = free_dev_port(), free_dev_port()
     first = make_dev("--port", port, "--nodes", 1, "--data", tmp_path / "data")
     first.until_ready(1)
     assert first.interrupt() == 0
@@ -384,7 +371,7 @@ def test_the_console_moves_off_a_taken_port_and_is_left_out_without_its_extra(ma
         return dev
 
     (port,) = free_ports(1)
-    assert run("--port", ports_in_a_row(), "--console-port", port).console == f"http://127.0.0.1:{port}"
+    assert run("--port", free_dev_port(), "--console-port", port).console == f"http://127.0.0.1:{port}"
     with socket.create_server(("127.0.0.1", port)):
         assert run().console != f"http://127.0.0.1:{port}"
     assert "pip install '.[console]'" in run(console=False).process.stderr.read()

@@ -11,7 +11,7 @@ import pytest
 
 import quorumlog
 from quorumlog.testing.cluster import DevCluster, DevClusterFailed
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 
 SECONDS = 60.0
 
@@ -96,14 +96,14 @@ def test_a_bench_that_is_ended_leaves_no_nodes(number: signal.Signals, tmp_path:
         text=True,
     )
     try:
-        eventually("its nodes run", lambda: len(list(tmp_path.glob("*/data/node-*/node.pid"))) == 3)
+        until(lambda: len(list(tmp_path.glob("*/data/node-*/node.pid"))) == 3, "its nodes run")
         bench.send_signal(number)
         out, err = bench.communicate(timeout=SECONDS)
     finally:
         bench.kill()
         bench.wait()
     assert (bench.returncode, out, err) == (130, "", "")
-    eventually("no process is left", lambda: not processes_of(tmp_path))
+    until(lambda: not processes_of(tmp_path), "no process is left")
     assert list(tmp_path.iterdir()) == []
 
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 import quorumlog
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 
 MB = 1 << 20
 
@@ -30,10 +30,10 @@ def test_space_comes_back_and_a_damaged_blob_is_repaired(make_cluster):
                 for topic in ["kept"] + 4 * ["trimmed", "deleted"]:
                     producer.send(topic, value)
                 producer.flush()
-        eventually("records are in blob files", lambda: blob_bytes(node) > 73 * MB)
+        until(lambda: blob_bytes(node) > 73 * MB, "records are in blob files")
         client.topics.delete("deleted")
         client.topics.delete_records("trimmed", before={0: 160})
-        eventually("their space is freed", lambda: blob_bytes(node) < 36 * MB)
+        until(lambda: blob_bytes(node) < 36 * MB, "their space is freed")
 
     assert node.stop() == 0
     wanted = values[20][:64]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
 
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
-from tests.integration.cluster import LocalCluster, NodeProcess, eventually
-from tests.integration.conftest import MakeCluster
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.forking import run_cli
+from tests.harness.node import NodeProcess
+from tests.harness.waiting import until
 
 PARTITIONS = 6
 
@@ -21,18 +21,12 @@ def doctor(node: NodeProcess, code: int) -> list[str]:
 
 def quorumlog(*words: str, node: NodeProcess, code: int) -> list[str]:
     """The lines that the program prints when asked at this node's address."""
-    done = subprocess.run(
-        [sys.executable, "-m", "quorumlog", *words, "-b", node.client_address],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=60,
-    )
+    done = run_cli([*words, "-b", node.client_address])
     assert done.returncode == code, (words, done.stdout + done.stderr)
     return (done.stdout + done.stderr).splitlines()
 
 
-def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) -> None:
+def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: Cluster) -> None:
     cluster.create_topic("events", PARTITIONS)
     groups = len(cluster.node(1).status().replicas)  # type: ignore[union-attr]
     cluster.until_ready()
@@ -40,14 +34,14 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
         f"healthy: the 3 nodes of the cluster and their {3 * groups} replicas have no problems; feature level {NEWEST}"
     ]
 
-    survivor, second, third = cluster.nodes
+    survivor, second, third = cluster.processes
     third.kill()
 
     def heals() -> bool:
         status = survivor.status()
         return status is not None and all(replica.leader_node_id in (1, 2) for replica in status.replicas)
 
-    eventually("the others lead everything", heals)
+    until(heals, "the others lead everything")
     problem, *rest = doctor(survivor, 1)
     assert problem.startswith(f"PROBLEM  node 3: cannot connect to {third.client_address}: ")
     assert problem.endswith(" (failed at: tcp)")
@@ -68,7 +62,7 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
         status = survivor.status()
         return status is not None and not any(replica.leader_node_id for replica in status.replicas)
 
-    eventually("nothing is led", stands_still)
+    until(stands_still, "nothing is led")
     told = doctor(survivor, 1)
     print("\n".join(told))
     problem, fix, summary = told
@@ -97,8 +91,8 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: LocalCluster) ->
     assert overview[-2:] == [problem, fix]
 
 
-def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(cluster: LocalCluster) -> None:
-    survivor, down, wiped = cluster.nodes
+def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(cluster: Cluster) -> None:
+    survivor, down, wiped = cluster.processes
     wiped.kill()
     down.kill()
     shutil.rmtree(wiped.data)
@@ -110,7 +104,7 @@ def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(cl
         return status is not None and any("wiped or replaced" in finding.message for finding in status.findings)
 
     for node in (survivor, wiped):
-        eventually(f"node {node.node_id} knows", lambda node=node: known(node))  # type: ignore[misc]
+        until(lambda node=node: known(node), f"node {node.node_id} knows")  # type: ignore[misc]
     told = doctor(survivor, 1)
     problem, fix = next((line, told[number + 1]) for number, line in enumerate(told) if "PROBLEM  node 3:" in line)
     assert problem.startswith("PROBLEM  node 3: cluster ")

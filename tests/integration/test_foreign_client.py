@@ -10,12 +10,12 @@ from pathlib import Path
 from grpc_tools import protoc
 
 from quorumlog.proto import client_pb2
-from tests.integration.cluster import LocalCluster
+from tests.harness.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_foreign_client_does_it_all_with_generated_code(shared: LocalCluster, tmp_path: Path) -> None:
+def test_foreign_client_does_it_all_with_generated_code(shared: Cluster, tmp_path: Path) -> None:
     # Under another package, so that nothing generated here is in use by accident.
     (tmp_path / "foreign").mkdir()
     shutil.copy2(ROOT / "proto/client.proto", tmp_path / "foreign")
@@ -29,7 +29,7 @@ def test_foreign_client_does_it_all_with_generated_code(shared: LocalCluster, tm
 
     program = Path(__file__).with_name("foreign_client.py")
     done = subprocess.run(
-        [sys.executable, program, shared.nodes[0].client_address, tmp_path],
+        [sys.executable, program, shared.processes[0].client_address, tmp_path],
         capture_output=True,
         text=True,
         timeout=100,

@@ -20,8 +20,9 @@ from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
 from quorumlog.proto import client_pb2 as pb
 from tests.bench.storage import FOREVER, Logs
-from tests.integration.cluster import LocalCluster, NodeProcess, eventually
-from tests.integration.conftest import MakeCluster
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.node import NodeProcess
+from tests.harness.waiting import until
 from tests.integration.stream import Stream, check_everywhere
 
 DISK_BYTES = 64 << 20
@@ -40,7 +41,7 @@ def produce(node: NodeProcess, topic: str) -> pb.ProduceResult:
 
 def test_records_are_refused_before_the_disk_is_full(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=1).up()
-    (node,) = cluster.nodes
+    (node,) = cluster.processes
     cluster.create_topic("nearly-full")
     assert not produce(node, "nearly-full").HasField("error")
     assert node.stop() == 0
@@ -140,11 +141,11 @@ def write_when_ready(storage: RocksStorage, batch: WriteBatch) -> None:
             return False
         return True
 
-    eventually("the database keeps up", written)
+    until(written, "the database keeps up")
 
 
 @pytest.fixture
-def cramped(make_cluster: MakeCluster, small_disk: Path) -> LocalCluster:
+def cramped(make_cluster: MakeCluster, small_disk: Path) -> Cluster:
     """Three nodes, the data of node 1 on the small disk; its own guard is off, as if another program filled it."""
     cluster = make_cluster()
     cluster.node(1).configure(data=str(small_disk / "data"), disk_free_bytes_min=0)
@@ -156,7 +157,7 @@ either_role = pytest.mark.parametrize("leads", [True, False], ids=["leader", "fo
 
 @either_role
 @pytest.mark.sweep(quick=1)
-def test_full_disk_ends_one_node_and_loses_nothing(cramped: LocalCluster, small_disk: Path, leads: bool) -> None:
+def test_full_disk_ends_one_node_and_loses_nothing(cramped: Cluster, small_disk: Path, leads: bool) -> None:
     filler = small_disk / "filler"
 
     def lift() -> None:
@@ -167,7 +168,7 @@ def test_full_disk_ends_one_node_and_loses_nothing(cramped: LocalCluster, small_
 
 @either_role
 @pytest.mark.sweep(quick=1)
-def test_writes_that_fail_end_one_node_and_lose_nothing(cluster: LocalCluster, leads: bool) -> None:
+def test_writes_that_fail_end_one_node_and_lose_nothing(cluster: Cluster, leads: bool) -> None:
     """As above wherever it runs: files of node 1 may grow no further, which its database meets like a full disk."""
     node = cluster.node(1)
 
@@ -182,7 +183,7 @@ def test_writes_that_fail_end_one_node_and_lose_nothing(cluster: LocalCluster, l
 
 
 def fail_writes(
-    cluster: LocalCluster,
+    cluster: Cluster,
     leads: bool,
     begin: Callable[[], None],
     reason: str,
@@ -193,7 +194,7 @@ def fail_writes(
     """Let the writes of node 1 fail in the middle of a stream: it ends, the others go on, and it comes back whole."""
     cluster.create_topic("full")
     node = cluster.node(1)
-    cluster.move_leader("full", node if leads else cluster.node(2))
+    cluster.move_leader("full", 0, node.node_id if leads else 2)
 
     with Stream(cluster, "full", 1) as stream:
         stream.until_more(SOME)

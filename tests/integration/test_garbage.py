@@ -15,7 +15,9 @@ from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
-from tests.integration.cluster import LocalCluster, NodeProcess, eventually
+from tests.harness.cluster import Cluster
+from tests.harness.node import NodeProcess
+from tests.harness.waiting import until
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
@@ -39,7 +41,7 @@ def garbage(kind: str) -> list[bytes]:
             return [PREFACE + SETTINGS + rng.randbytes(100_000) for _ in range(3)]
 
 
-def serves(cluster: LocalCluster, topic: str, node: NodeProcess) -> None:
+def serves(cluster: Cluster, topic: str, node: NodeProcess) -> None:
     """The node answers, takes part and has not been started again."""
     assert node.process is not None
     assert node.process.poll() is None
@@ -47,23 +49,23 @@ def serves(cluster: LocalCluster, topic: str, node: NodeProcess) -> None:
     request = pb.ProduceRequest(batches=[pb.PartitionBatch(topic=topic, rows=rows)])
 
     def produce() -> pb.ProduceResult | None:
-        (result,) = cluster.leader(topic).log.ProduceOnce(request, timeout=20.0).results
+        (result,) = cluster.leader_process(topic).log.ProduceOnce(request, timeout=20.0).results
         return None if result.error.code == pb.NOT_LEADER else result  # the preferred leader may take over just now
 
-    result = eventually("a leader takes a record", produce)
+    result = until(produce, "a leader takes a record")
     assert not result.HasField("error"), result.error
     assert len(node.read(topic, 0, result.base_offset + 1)) == result.base_offset + 1
 
 
 @pytest.fixture(scope="module")
-def topic(shared: LocalCluster) -> str:
+def topic(shared: Cluster) -> str:
     shared.create_topic("garbage")
     return "garbage"
 
 
 @pytest.mark.parametrize("kind", ["random bytes", "another protocol", "huge frame", "broken frames"])
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_garbage_on_a_port(shared: LocalCluster, topic: str, port: str, kind: str) -> None:
+def test_garbage_on_a_port(shared: Cluster, topic: str, port: str, kind: str) -> None:
     node = shared.node(1)
     host, _, number = (node.client_address if port == "client" else node.peer_address).partition(":")
     for data in garbage(kind):
@@ -76,7 +78,7 @@ def test_garbage_on_a_port(shared: LocalCluster, topic: str, port: str, kind: st
     serves(shared, topic, node)
 
 
-def test_message_that_is_no_message_of_ours(shared: LocalCluster, topic: str) -> None:
+def test_message_that_is_no_message_of_ours(shared: Cluster, topic: str) -> None:
     node = shared.node(1)
     rng = random.Random(SEED)
     for target, method in (
@@ -92,7 +94,7 @@ def test_message_that_is_no_message_of_ours(shared: LocalCluster, topic: str) ->
     serves(shared, topic, node)
 
 
-def test_message_larger_than_any_allowed(shared: LocalCluster, topic: str) -> None:
+def test_message_larger_than_any_allowed(shared: Cluster, topic: str) -> None:
     node = shared.node(1)
     for target, method in (
         (node.client_address, "/quorumlog.v1.Log/ProduceOnce"),
@@ -106,7 +108,7 @@ def test_message_larger_than_any_allowed(shared: LocalCluster, topic: str) -> No
     serves(shared, topic, node)
 
 
-def hello(shared: LocalCluster, **changes: object) -> peer_pb2.Hello:
+def hello(shared: Cluster, **changes: object) -> peer_pb2.Hello:
     """What node 2 would say to node 1, but for `changes`."""
     status = shared.node(2).status()
     assert status is not None
@@ -133,7 +135,7 @@ def hello(shared: LocalCluster, **changes: object) -> peer_pb2.Hello:
     ],
 )
 def test_stranger_on_the_peer_port(
-    shared: LocalCluster, topic: str, changes: dict[str, object], words: tuple[str, ...]
+    shared: Cluster, topic: str, changes: dict[str, object], words: tuple[str, ...]
 ) -> None:
     with grpc.insecure_channel(shared.node(1).peer_address) as channel:
         frames = iter([peer_pb2.Frame(hello=hello(shared, **changes))])
@@ -143,7 +145,7 @@ def test_stranger_on_the_peer_port(
     serves(shared, topic, shared.node(1))
 
 
-def test_peer_stream_that_does_not_begin_with_hello(shared: LocalCluster, topic: str) -> None:
+def test_peer_stream_that_does_not_begin_with_hello(shared: Cluster, topic: str) -> None:
     with grpc.insecure_channel(shared.node(1).peer_address) as channel:
         with pytest.raises(grpc.RpcError) as refused:
             list(PeerStub(channel).Stream(iter([peer_pb2.Frame()]), timeout=10.0))
@@ -152,7 +154,7 @@ def test_peer_stream_that_does_not_begin_with_hello(shared: LocalCluster, topic:
     serves(shared, topic, shared.node(1))
 
 
-def test_peer_that_turns_to_garbage_after_its_hello(shared: LocalCluster, topic: str) -> None:
+def test_peer_that_turns_to_garbage_after_its_hello(shared: Cluster, topic: str) -> None:
     """A welcomed peer whose frames make no sense is dropped; the real one comes back."""
     rng = random.Random(SEED)
     with grpc.insecure_channel(shared.node(1).peer_address) as channel:

@@ -13,7 +13,8 @@ import pytest
 import quorumlog
 from quorumlog import aio
 from quorumlog.errors import GroupNotEmpty, UnknownGroup, UnknownPartition
-from tests.integration.cluster import LocalCluster, eventually
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 
 PARTITIONS = 6
 SOME = 40
@@ -22,7 +23,7 @@ SOME = 40
 class MemberProcess:
     """A consumer in a process of its own, and the file of what it has handled."""
 
-    def __init__(self, cluster: LocalCluster, topic: str, group: str, handled: Path) -> None:
+    def __init__(self, cluster: Cluster, topic: str, group: str, handled: Path) -> None:
         self._handled = handled
         handled.touch()
         program = Path(__file__).with_name("group_member.py")
@@ -38,14 +39,14 @@ class MemberProcess:
         return self.process.wait(20)
 
 
-MakeMember = Callable[[LocalCluster, str, str], MemberProcess]
+MakeMember = Callable[[Cluster, str, str], MemberProcess]
 
 
 @pytest.fixture
 def make_member(tmp_path: Path) -> Iterator[MakeMember]:
     made: list[MemberProcess] = []
 
-    def make(cluster: LocalCluster, topic: str, group: str) -> MemberProcess:
+    def make(cluster: Cluster, topic: str, group: str) -> MemberProcess:
         made.append(MemberProcess(cluster, topic, group, tmp_path / f"handled-{len(made)}"))
         return made[-1]
 
@@ -55,7 +56,7 @@ def make_member(tmp_path: Path) -> Iterator[MakeMember]:
         member.process.wait()
 
 
-def produce(cluster: LocalCluster, topic: str, values: range) -> None:
+def produce(cluster: Cluster, topic: str, values: range) -> None:
     """These numbers into every partition. By the client: a new topic's leaders may still move to the preferred ones."""
     with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
         for partition in range(PARTITIONS):
@@ -70,26 +71,26 @@ def handled_offsets(members: list[MemberProcess]) -> dict[int, set[int]]:
     return offsets
 
 
-def test_group_of_three_whose_member_dies_skips_nothing(shared: LocalCluster, make_member: MakeMember) -> None:
+def test_group_of_three_whose_member_dies_skips_nothing(shared: Cluster, make_member: MakeMember) -> None:
     topic = group = "member-dies"
     shared.create_topic(topic, PARTITIONS)
     members = [make_member(shared, topic, group) for _ in range(3)]
     with quorumlog.connect(shared.bootstrap) as client:
-        eventually("a member has joined", lambda: group in {one.group for one in client.groups.list()})
-        eventually(
-            "each of three members has two partitions",
+        until(lambda: group in {one.group for one in client.groups.list()}, "a member has joined")
+        until(
             lambda: [len(member.owned) for member in client.groups.describe(group).members] == [2, 2, 2],
+            "each of three members has two partitions",
         )
     produce(shared, topic, range(SOME))
-    eventually("every member has handled something", lambda: all(member.lines() for member in members))
+    until(lambda: all(member.lines() for member in members), "every member has handled something")
     produce(shared, topic, range(SOME, 2 * SOME))
     assert members[0].end(signal.SIGKILL) == -signal.SIGKILL
     produce(shared, topic, range(2 * SOME, 3 * SOME))
 
     whole = set(range(3 * SOME))
-    eventually(
-        "the others have handled what it left",
+    until(
         lambda: all(found == whole for found in handled_offsets(members).values()),
+        "the others have handled what it left",
     )
     for member in members:
         last: dict[int, int] = {}
@@ -105,7 +106,7 @@ def test_group_of_three_whose_member_dies_skips_nothing(shared: LocalCluster, ma
     assert {row.partition: row.offset for row in committed} == dict.fromkeys(range(PARTITIONS), 3 * SOME)
 
 
-def test_committed_offsets_survive_the_coordinator(cluster: LocalCluster) -> None:
+def test_committed_offsets_survive_the_coordinator(cluster: Cluster) -> None:
     topic = group = "coordinator-dies"
     cluster.create_topic(topic, PARTITIONS)
     produce(cluster, topic, range(SOME))
@@ -130,7 +131,7 @@ def test_committed_offsets_survive_the_coordinator(cluster: LocalCluster) -> Non
     assert cluster.coordinator(group) is not coordinator
 
 
-def test_lag_reset_and_delete(shared: LocalCluster) -> None:
+def test_lag_reset_and_delete(shared: Cluster) -> None:
     topic = group = "lag"
     shared.create_topic(topic, PARTITIONS)
     produce(shared, topic, range(SOME))
@@ -149,7 +150,7 @@ def test_lag_reset_and_delete(shared: LocalCluster) -> None:
             assert (await client.groups.describe(group)).lag == 0
             assert await client.groups.reset(group, topic, to={0: 5}) == {0: 5}
             assert (await client.groups.describe(group)).lag == SOME - 5
-            await client.cluster.transfer(topic, 0, shared.leader(topic).node_id % len(shared.nodes) + 1)
+            await client.cluster.transfer(topic, 0, shared.leader_process(topic).node_id % len(shared.processes) + 1)
             assert (await client.groups.describe(group)).lag == SOME - 5, "the logs do not part at a new leader"
             with pytest.raises(UnknownPartition):
                 await client.groups.reset(group, topic, to={PARTITIONS: 0})
@@ -160,7 +161,7 @@ def test_lag_reset_and_delete(shared: LocalCluster) -> None:
     asyncio.run(scenario())
 
 
-def test_a_group_starts_at_a_time(shared: LocalCluster) -> None:
+def test_a_group_starts_at_a_time(shared: Cluster) -> None:
     topic = group = "at-a-time"
     shared.create_topic(topic, PARTITIONS)
 

@@ -17,9 +17,11 @@ import pytest
 
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.node import COMMAND
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 from tests.integration import hostile_client
-from tests.integration.cluster import LocalCluster, eventually, free_ports
-from tests.integration.conftest import MakeCluster
 from tests.integration.memory_limit import limited, peak_bytes
 from tests.integration.stream import Stream, check_everywhere
 
@@ -32,7 +34,7 @@ pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"),
 
 
 @contextmanager
-def consuming(cluster: LocalCluster) -> Iterator[dict[int, bytes | None]]:
+def consuming(cluster: Cluster) -> Iterator[dict[int, bytes | None]]:
     """What a member of a group has read, by offset."""
     read: dict[int, bytes | None] = {}
     stopping = threading.Event()
@@ -51,9 +53,13 @@ def consuming(cluster: LocalCluster) -> Iterator[dict[int, bytes | None]]:
             running.result()
 
 
-def first_node_leads(cluster: LocalCluster) -> bool:
+def first_node_leads(cluster: Cluster) -> bool:
     """Have it lead; it hands over when it lags."""
-    others = {topic: node for topic in (*hostile_client.TOPICS, "legal") if (node := cluster.leader(topic)).node_id > 1}
+    others = {
+        topic: node
+        for topic in (*hostile_client.TOPICS, "legal")
+        if (node := cluster.leader_process(topic)).node_id > 1
+    }
     for topic, node in others.items():
         with suppress(grpc.RpcError):
             node.admin.TransferLeadership(pb.TransferLeadershipRequest(topic=topic, to_node_id=1), timeout=10)
@@ -73,7 +79,7 @@ def all_nodes_hold(cluster, acks):
 
 @pytest.mark.parametrize("nodes", [1, 3] if LONG else [1])
 def test_a_node_stays_within_its_memory_and_loses_nothing(make_cluster: MakeCluster, nodes: int) -> None:
-    cluster = make_cluster(nodes=nodes, settings={"tick_seconds": 0.1})
+    cluster = make_cluster(nodes=nodes, settings={"tick_seconds": 0.1}, program=COMMAND)
     node, http_address = cluster.node(1), f"127.0.0.1:{free_ports(1)[0]}"
     node.configure(memory_bytes=MEMORY_BYTES, http_address=http_address, tick_seconds=0.1)
     ports = [address.rpartition(":")[2] for address in (node.client_address, node.peer_address, http_address)]
@@ -85,20 +91,20 @@ def test_a_node_stays_within_its_memory_and_loses_nothing(make_cluster: MakeClus
             subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=pipe, stdout=pipe, text=True)
         )
         assert hostile.stdout is not None
-        cluster.found()
+        cluster.initialize()
         cluster.until_ready()
         for topic in (*hostile_client.TOPICS, "legal"):
             cluster.create_topic(topic)
-        eventually("node 1 leads", lambda: first_node_leads(cluster))
+        until(lambda: first_node_leads(cluster), "node 1 leads")
         hostile_client.prepare(node.log)
         names = hostile.stdout.readline().split()
         rounds = {name: (EACH_SECONDS, name) for name in (names if LONG else ALWAYS_ALONE)}
         read = stack.enter_context(consuming(cluster))
         with Stream(cluster, "legal", 1) as stream:
-            eventually("the group reads", lambda: read)
+            until(lambda: read, "the group reads")
             served = []
             for name, order in {**rounds, "all at once": (ALL_SECONDS, *names)}.items():
-                eventually("node 1 leads", lambda: first_node_leads(cluster))
+                until(lambda: first_node_leads(cluster), "node 1 leads")
                 before = len(stream.acks), len(read)
                 print(*order, file=hostile.stdin, flush=True)
                 assert hostile.stdout.readline() == "done\n"
@@ -107,16 +113,16 @@ def test_a_node_stays_within_its_memory_and_loses_nothing(make_cluster: MakeClus
                 assert node.process is not None
                 assert node.process.poll() is None, f"{name} has ended the node"
                 stream.until_more(10)
-                eventually("the group catches up", partial(read.get, stream.acks[-1].offset))
+                until(partial(read.get, stream.acks[-1].offset), "the group catches up")
                 peak = peak_bytes(node.pid)
                 print(f"{name:32}{peak >> 20:4} MiB, meanwhile {written:6} written and {consumed:6} read")
                 assert peak < MEMORY_BYTES, name
         print(f"the longest wait for an acknowledgement: {stream.longest_stall_seconds:.1f} s")
         # Not all: a flood of fetches keeps others from fetching for as long as it lasts.
         assert sum(served) >= len(served) * (0.8 if LONG else 0.4), served
-        eventually("the group has read everything", lambda: len(read) == len(stream.acks))
+        until(lambda: len(read) == len(stream.acks), "the group has read everything")
         assert read == {ack.offset: f"{ack.producer}-{ack.number}".encode() for ack in stream.acks}
-        eventually("node 1 answers", node.status)
-        eventually("every node is read", lambda: all_nodes_hold(cluster, stream.acks))
+        until(node.status, "node 1 answers")
+        until(lambda: all_nodes_hold(cluster, stream.acks), "every node is read")
     assert "in requests or unread responses; stop that client, or raise memory_bytes" in node.output()
     assert "Traceback" not in node.output()

@@ -7,12 +7,12 @@ named `test_sync_before_ack.py` (here with processes whose syncs are held back, 
 """
 
 import signal
-from collections.abc import Iterator
 
 import pytest
 
 import quorumlog
-from tests.integration.cluster import LocalCluster, eventually
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 from tests.integration.stream import Stream, check_everywhere
 
 PARTITIONS = 3
@@ -20,69 +20,58 @@ SOME = 50
 """Acks per partition between two events."""
 
 
-@pytest.fixture(scope="module")
-def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three nodes that every test here leaves up again."""
-    cluster = LocalCluster(tmp_path_factory.mktemp("kill"))
-    try:
-        yield cluster.up()
-    finally:
-        cluster.clean_up()
-    assert cluster.bugs() == []
-
-
-def test_leader_killed_in_the_middle_of_a_stream(trio: LocalCluster) -> None:
-    trio.create_topic("leader-killed", PARTITIONS)
-    with Stream(trio, "leader-killed", PARTITIONS) as stream:
+def test_leader_killed_in_the_middle_of_a_stream(shared: Cluster) -> None:
+    shared.create_topic("leader-killed", PARTITIONS)
+    with Stream(shared, "leader-killed", PARTITIONS) as stream:
         stream.until_more(SOME)
-        victim = trio.leader("leader-killed")
+        victim = shared.leader_process("leader-killed")
         before = victim.replica("leader-killed", 0)
         victim.kill()
         stream.until_more(SOME)
-        after = trio.leader("leader-killed").replica("leader-killed", 0)
+        after = shared.leader_process("leader-killed").replica("leader-killed", 0)
         assert before is not None
         assert after is not None
         assert after.leader_epoch > before.leader_epoch
         victim.start()
         stream.until_more(SOME)
     print(f"longest stall of a partition {stream.longest_stall_seconds:.2f} s")
-    check_everywhere(trio, "leader-killed", PARTITIONS, stream.acks)
+    check_everywhere(shared, "leader-killed", PARTITIONS, stream.acks)
 
 
-def test_follower_killed_in_the_middle_of_a_stream(trio: LocalCluster) -> None:
-    trio.create_topic("follower-killed", 1)
-    with Stream(trio, "follower-killed", 1) as stream:
+def test_follower_killed_in_the_middle_of_a_stream(shared: Cluster) -> None:
+    shared.create_topic("follower-killed", 1)
+    with Stream(shared, "follower-killed", 1) as stream:
         stream.until_more(SOME)
-        leader = trio.leader("follower-killed")
-        victim = next(node for node in trio.nodes if node is not leader)
+        leader = shared.leader_process("follower-killed")
+        victim = next(node for node in shared.processes if node is not leader)
         victim.kill()
         stream.until_more(SOME)
         victim.start()
         stream.until_more(SOME)
-    check_everywhere(trio, "follower-killed", 1, stream.acks)
+    check_everywhere(shared, "follower-killed", 1, stream.acks)
 
 
-def test_all_nodes_killed_at_once_and_started_again(trio: LocalCluster) -> None:
-    trio.create_topic("all-killed", PARTITIONS)
-    with Stream(trio, "all-killed", PARTITIONS) as stream:
+def test_all_nodes_killed_at_once_and_started_again(shared: Cluster) -> None:
+    shared.create_topic("all-killed", PARTITIONS)
+    with Stream(shared, "all-killed", PARTITIONS) as stream:
         stream.until_more(SOME)
-        for node in trio.nodes:
+        for node in shared.processes:
             node.signal(signal.SIGKILL)
-        for node in trio.nodes:
+        for node in shared.processes:
             node.wait()
-        trio.start()
+        shared.start()
         stream.until_more(SOME)
-    trio.until_ready()
-    check_everywhere(trio, "all-killed", PARTITIONS, stream.acks)
-    for node in trio.nodes:
+    shared.until_ready()
+    check_everywhere(shared, "all-killed", PARTITIONS, stream.acks)
+    for node in shared.processes:
         status = node.status()
         assert status is not None
         assert status.state == "member", "a killed process alone never leads to REPAIR"
 
 
-def test_a_producer_that_cannot_begin_without_a_majority_says_so(cluster: LocalCluster) -> None:
+def test_a_producer_that_cannot_begin_without_a_majority_says_so(cluster: Cluster) -> None:
     cluster.create_topic("t")
-    for node in cluster.nodes:
+    for node in cluster.processes:
         node.kill()
     alone = cluster.node(1)
     alone.start()  # it has no producer ids left to hand out
@@ -95,15 +84,15 @@ def test_a_producer_that_cannot_begin_without_a_majority_says_so(cluster: LocalC
         producer.send("t", b"x", timeout=8.0)
 
 
-def test_frozen_leader_is_replaced_and_follows_when_it_thaws(trio: LocalCluster) -> None:
-    trio.create_topic("leader-frozen", 1)
-    with Stream(trio, "leader-frozen", 1) as stream:
+def test_frozen_leader_is_replaced_and_follows_when_it_thaws(shared: Cluster) -> None:
+    shared.create_topic("leader-frozen", 1)
+    with Stream(shared, "leader-frozen", 1) as stream:
         stream.until_more(SOME)
-        frozen = trio.leader("leader-frozen")
-        others = [node for node in trio.nodes if node is not frozen]
+        frozen = shared.leader_process("leader-frozen")
+        others = [node for node in shared.processes if node is not frozen]
         frozen.signal(signal.SIGSTOP)
         # More acks do not prove an election: they may have been on their way.
-        eventually("another node leads", lambda: any(n.replica("leader-frozen", 0).role == "leader" for n in others))
+        until(lambda: any(n.replica("leader-frozen", 0).role == "leader" for n in others), "another node leads")
         with quorumlog.connect(others[0].client_address) as client:  # or the balancer gives it back after the thaw
             replicas = [node.node_id for node in (*others, frozen)]
             client.cluster.reassign({quorumlog.TopicPartition("leader-frozen", 0): replicas})
@@ -115,5 +104,5 @@ def test_frozen_leader_is_replaced_and_follows_when_it_thaws(trio: LocalCluster)
             replica = frozen.replica("leader-frozen", 0)
             return replica is not None and replica.role == "follower" and replica.leader_node_id != 0
 
-        eventually("the thawed leader follows", follows)
-    check_everywhere(trio, "leader-frozen", 1, stream.acks)
+        until(follows, "the thawed leader follows")
+    check_everywhere(shared, "leader-frozen", 1, stream.acks)

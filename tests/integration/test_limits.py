@@ -18,9 +18,10 @@ from quorumlog.proto import peer_pb2
 from quorumlog.proto.batch import encode_columns
 from quorumlog.proto.client_pb2_grpc import LogStub
 from quorumlog.proto.peer_pb2_grpc import PeerStub
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.node import NodeProcess
+from tests.harness.waiting import until
 from tests.integration import http2
-from tests.integration.cluster import LocalCluster, NodeProcess, eventually
-from tests.integration.conftest import MakeCluster
 from tests.integration.hostile_client import LOG, NOISE, PEER, produce, wire, with_headers
 from tests.integration.http2 import connected, dialled, frame
 from tests.integration.refusals import error_of
@@ -43,14 +44,10 @@ at_each_port = pytest.mark.parametrize("port", STREAMS)
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    cluster = LocalCluster(tmp_path_factory.mktemp("tight"), 1, TIGHT)
-    try:
-        cluster.up().create_topic("t", configs=LARGEST)
+def node() -> Iterator[NodeProcess]:
+    with Cluster(1, bare=True, settings=TIGHT) as cluster:
+        cluster.create_topic("t", configs=LARGEST)
         yield cluster.node(1)
-    finally:
-        cluster.clean_up()
-    assert cluster.bugs() == []
 
 
 def run(scene: Coroutine[None, None, None]) -> None:
@@ -213,7 +210,7 @@ def test_connections_of_which_those_that_end_make_room(node: NodeProcess, port: 
             return sum(not connection.reading.done() for connection in tried)
 
     assert 0 < asyncio.run(taken()) <= 16
-    eventually("there is room again", lambda: asyncio.run(taken()) >= 15)
+    until(lambda: asyncio.run(taken()) >= 15, "there is room again")
 
 
 def test_connections_that_stall_are_closed_and_a_quiet_call_is_not(make_cluster: MakeCluster) -> None:
@@ -258,18 +255,18 @@ def test_one_that_fills_the_memory_for_clients_and_never_reads_is_hung_up_on(nod
             await connection.reading
 
     run(scene())
-    eventually("it says so", lambda: "closed 1 connection(s), of which 127.0.0.1:" in node.output())
-    eventually("the memory is free", lambda: node.status() and len(node.log.Fetch(fetch).partitions[0].batches) == 3)
+    until(lambda: "closed 1 connection(s), of which 127.0.0.1:" in node.output(), "it says so")
+    until(lambda: node.status() and len(node.log.Fetch(fetch).partitions[0].batches) == 3, "the memory is free")
 
 
 def test_what_another_node_has_taken_is_replicated_to_a_tight_one_and_read_there(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=2, settings={"tick_seconds": 0.2})
-    generous, tight = cluster.nodes
+    generous, tight = cluster.processes
     tight.configure(**TIGHT, tick_seconds=0.2)
     cluster.up().create_topic("t", 2, configs=LARGEST)
     values = [random.Random(0).randbytes(3000)] * 5000
     request = produce("t", encode_columns(values), len(values))
-    (partition, *_) = eventually("node 1 leads", lambda: [n for n in (0, 1) if cluster.leader("t", n) is generous])
+    (partition, *_) = until(lambda: [n for n in (0, 1) if cluster.leader_process("t", n) is generous], "node 1 leads")
     request.batches[0].partition = partition
     assert refusal(generous, request).code == pb.OK
     assert [record.value for record in tight.read("t", partition, len(values))] == values

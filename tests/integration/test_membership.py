@@ -14,8 +14,10 @@ import pytest
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub
-from tests.integration.cluster import LocalCluster, NodeProcess, eventually, free_ports
-from tests.integration.conftest import MakeCluster
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.node import NodeProcess
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 from tests.integration.stream import Stream, check_everywhere
 from tests.integration.test_cli import Program
 
@@ -27,33 +29,33 @@ SOME = 30
 MOVE_SECONDS = 90.0
 
 
-def ask(cluster: LocalCluster, call: Callable[[AdminStub], T]) -> T:
+def ask(cluster: Cluster, call: Callable[[AdminStub], T]) -> T:
     """Ask the leader of the metadata group until it has answered."""
 
     def look() -> list[T] | None:
         try:
-            return [call(cluster.leader("__cluster").admin)]
+            return [call(cluster.leader_process("__cluster").admin)]
         except grpc.RpcError as error:
             if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED):
                 return None
             raise
 
-    return eventually("the leader of the metadata group answers", look)[0]
+    return until(look, "the leader of the metadata group answers")[0]
 
 
-def placed(cluster: LocalCluster, topic: str = TOPIC) -> list[list[int]]:
+def placed(cluster: Cluster, topic: str = TOPIC) -> list[list[int]]:
     answer = ask(cluster, lambda admin: admin.DescribeTopic(pb.DescribeTopicRequest(name=topic), timeout=5.0))
     return [sorted(partition.replicas) for partition in answer.topic.partitions]
 
 
-def until_settled(cluster: LocalCluster) -> None:
+def until_settled(cluster: Cluster) -> None:
     """Wait until every partition is where it shall be, with as many replicas as wanted."""
 
     def settled() -> bool:
-        status = cluster.leader("__cluster").status()
+        status = cluster.leader_process("__cluster").status()
         return status is not None and not status.moving
 
-    eventually("every partition is where it shall be", settled, MOVE_SECONDS)
+    until(settled, "every partition is where it shall be", seconds=MOVE_SECONDS)
 
 
 def until_member(node: NodeProcess) -> None:
@@ -61,14 +63,13 @@ def until_member(node: NodeProcess) -> None:
         status = node.status()
         return status is not None and status.state == "member" and len(status.nodes) > 0
 
-    eventually(f"node {node.node_id} is a member", member)
+    until(member, f"node {node.node_id} is a member")
 
 
-def spare(cluster: LocalCluster, folder: Path, node_id: int) -> NodeProcess:
+def spare(cluster: Cluster, folder: Path, node_id: int) -> NodeProcess:
     """One more node, which waits."""
-    ports = free_ports(2)
-    node = NodeProcess(node_id, folder / f"node-{node_id}", (ports[0], ports[1]), {})
-    cluster.nodes.append(node)
+    node = NodeProcess(node_id, folder / f"node-{node_id}")
+    cluster.processes.append(node)
     node.start()
     node.until_waiting()
     return node
@@ -78,7 +79,7 @@ def wipe(node: NodeProcess) -> None:
     shutil.rmtree(node.data)
 
 
-def test_a_wiped_node_comes_back_whole_by_itself_as_often_as_it_is_wiped(cluster: LocalCluster) -> None:
+def test_a_wiped_node_comes_back_whole_by_itself_as_often_as_it_is_wiped(cluster: Cluster) -> None:
     cluster.create_topic(TOPIC, PARTITIONS)
     until_settled(cluster)
     victim = cluster.node(3)
@@ -96,7 +97,7 @@ def test_a_wiped_node_comes_back_whole_by_itself_as_often_as_it_is_wiped(cluster
             until_member(victim)
             until_settled(cluster)
             stream.until_more(SOME)
-            voters = eventually("node 3 votes in the metadata group again", lambda: votes(cluster, 3), MOVE_SECONDS)
+            voters = until(lambda: votes(cluster, 3), "node 3 votes in the metadata group again", seconds=MOVE_SECONDS)
             assert voters == [1, 2, 3]
     after = victim.status()
     assert after is not None
@@ -105,14 +106,14 @@ def test_a_wiped_node_comes_back_whole_by_itself_as_often_as_it_is_wiped(cluster
     check_everywhere(cluster, TOPIC, PARTITIONS, stream.acks)
 
 
-def votes(cluster: LocalCluster, node_id: int) -> list[int] | None:
-    replica = cluster.leader("__cluster").replica("__cluster", 0)
+def votes(cluster: Cluster, node_id: int) -> list[int] | None:
+    replica = cluster.leader_process("__cluster").replica("__cluster", 0)
     return (
         sorted(replica.voters) if replica is not None and node_id in replica.voters and not replica.outgoing else None
     )
 
 
-def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(cluster: LocalCluster) -> None:
+def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(cluster: Cluster) -> None:
     victim = cluster.node(2)
     victim.kill()
     aside = victim.data.with_name("former")
@@ -129,19 +130,18 @@ def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(clust
         found = [one.message for one in status.findings if "knows node 2" in one.message] if status else []
         return found[0] if found else None
 
-    message = eventually("it says that it is no member any more", told)
+    message = until(told, "it says that it is no member any more")
     assert "ignores the old incarnation" in message
 
 
 @pytest.mark.timeout(300)
-def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitted(cluster: LocalCluster) -> None:
+def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitted(cluster: Cluster) -> None:
     cluster.create_topic(TOPIC, PARTITIONS)
     until_settled(cluster)
     victim = cluster.node(3)
     victim.kill()
     wipe(victim)
-    ports = free_ports(2)
-    unseen = NodeProcess(3, victim.data.with_name("unseen"), (ports[0], ports[1]), {})
+    unseen = NodeProcess(3, victim.data.with_name("unseen"))
     unseen.start()
     try:
         unseen.until_waiting()
@@ -152,7 +152,7 @@ def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitte
         victim.start()
         until_member(victim)
         until_settled(cluster)
-        eventually("node 3 votes in the metadata group again", lambda: votes(cluster, 3), MOVE_SECONDS)
+        until(lambda: votes(cluster, 3), "node 3 votes in the metadata group again", seconds=MOVE_SECONDS)
 
     with Stream(cluster, TOPIC, PARTITIONS) as stream:
         shutil.copytree(unseen.data, victim.data)
@@ -169,7 +169,7 @@ def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitte
 
 
 @pytest.mark.timeout(300)
-def test_a_node_is_added_takes_its_share_and_another_one_goes(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_a_node_is_added_takes_its_share_and_another_one_goes(cluster: Cluster, tmp_path: Path) -> None:
     cluster.create_topic(TOPIC, PARTITIONS)
     until_settled(cluster)
     with Stream(cluster, TOPIC, PARTITIONS) as stream:
@@ -182,43 +182,43 @@ def test_a_node_is_added_takes_its_share_and_another_one_goes(cluster: LocalClus
         assert len(drained.changes) == PARTITIONS + 16
         until_settled(cluster)
         assert placed(cluster) == [[2, 3, 4]] * PARTITIONS
-        eventually("node 4 votes in the metadata group", lambda: votes(cluster, 4), MOVE_SECONDS)
-        eventually("node 1 is not in use any more", lambda: removed(cluster, 1), MOVE_SECONDS)
+        until(lambda: votes(cluster, 4), "node 4 votes in the metadata group", seconds=MOVE_SECONDS)
+        until(lambda: removed(cluster, 1), "node 1 is not in use any more", seconds=MOVE_SECONDS)
         stream.until_more(SOME)
     former = cluster.node(1)
-    eventually("node 1 says that it was removed", lambda: (former.status() or pb.StatusResponse()).state == "removed")
+    until(lambda: (former.status() or pb.StatusResponse()).state == "removed", "node 1 says that it was removed")
     everybody = Program(cluster.bootstrap)  # which begins with node 1
     assert [node["node_id"] for node in everybody.json("cluster", "status")["nodes"]] == [2, 3, 4]
     refused = Program(former.client_address).run("cluster", "status", code=1).stderr
     assert "node 1 is not a member any more" in refused
     assert "connect to another node of the cluster" in refused
     former.stop()
-    cluster.nodes.remove(former)
+    cluster.processes.remove(former)
     check_everywhere(cluster, TOPIC, PARTITIONS, stream.acks)
-    status = cluster.nodes[0].status()
+    status = cluster.processes[0].status()
     assert status is not None
     assert sorted(node.node_id for node in status.nodes) == [2, 3, 4]
 
 
 def test_a_cluster_whose_nodes_all_have_new_addresses_comes_together_when_told_where_they_are(
-    cluster: LocalCluster,
+    cluster: Cluster,
 ) -> None:
     cluster.create_topic(TOPIC)
-    for node in cluster.nodes:
+    for node in cluster.processes:
         node.stop()
-    for node in cluster.nodes:
+    for node in cluster.processes:
         client, peer = free_ports(2)
         node.client_address, node.peer_address = f"127.0.0.1:{client}", f"127.0.0.1:{peer}"
         node.configure()
         node.start()
         node.until_waiting()
     program = Program(cluster.node(1).client_address)
-    for node in cluster.nodes[1:]:
+    for node in cluster.processes[1:]:
         assert "is a member" in program.lines("cluster", "add", node.peer_address)[0]
     cluster.until_ready()
 
 
-def removed(cluster: LocalCluster, node_id: int) -> bool:
+def removed(cluster: Cluster, node_id: int) -> bool:
     try:
         ask(cluster, lambda admin: admin.RemoveNode(pb.RemoveNodeRequest(node_id=node_id), timeout=5.0))
     except grpc.RpcError as error:
@@ -244,12 +244,10 @@ def test_everything_is_evened_out_over_an_added_node(make_cluster: MakeCluster, 
     assert sorted(replicas) == [[1], [1], [2], [2]]
 
 
-def test_a_node_that_is_no_node_or_another_clusters_is_not_added(
-    cluster: LocalCluster, make_cluster: MakeCluster
-) -> None:
+def test_a_node_that_is_no_node_or_another_clusters_is_not_added(cluster: Cluster, make_cluster: MakeCluster) -> None:
     other = make_cluster(nodes=1).up()
     for address, said in (
-        (other.nodes[0].peer_address, "belongs to cluster"),
+        (other.processes[0].peer_address, "belongs to cluster"),
         (f"127.0.0.1:{free_ports(1)[0]}", "nothing listens"),
     ):
         with pytest.raises(grpc.RpcError, match=said):
@@ -310,7 +308,7 @@ def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluste
 
 
 def test_a_drain_that_has_no_room_says_what_to_do_and_one_that_is_ended_lets_replicas_come(
-    cluster: LocalCluster,
+    cluster: Cluster,
 ) -> None:
     cluster.create_topic(TOPIC, 1)
     until_settled(cluster)
@@ -327,9 +325,7 @@ def test_a_drain_that_has_no_room_says_what_to_do_and_one_that_is_ended_lets_rep
     assert "has no replica" in program.run("cluster", "transfer", TOPIC, 0, "--to", 9, "--dry-run", code=1).stderr
 
 
-def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(cluster: Cluster, tmp_path: Path) -> None:
     cluster.create_topic(TOPIC)
     until_settled(cluster)
     behind, program = cluster.node(3), Program(cluster.node(1).client_address)
@@ -349,7 +345,7 @@ def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
 
     recover_from(behind)
     forgotten.start()
-    eventually("node 4 is turned away", lambda: (forgotten.status() or pb.StatusResponse()).state == "removed")
+    until(lambda: (forgotten.status() or pb.StatusResponse()).state == "removed", "node 4 is turned away")
     program = Program(forgotten.client_address)
     assert "recover __cluster from it" in program.run("cluster", "status", code=1).stderr
 
@@ -357,12 +353,12 @@ def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
     forgotten.stop()
     recover_from(forgotten)
     behind.start()
-    eventually("node 3 knows node 4", lambda: len((behind.status() or pb.StatusResponse()).nodes) == 4)
+    until(lambda: len((behind.status() or pb.StatusResponse()).nodes) == 4, "node 3 knows node 4")
     program.run("cluster", "reassign", TOPIC, "0", "--to", "3")
     assert program.lines("consume", TOPIC, "-o", "start", "-n", "1") == ["only here"]
 
 
-def test_all_that_has_lost_its_majority_is_recovered_by_one_command(cluster: LocalCluster) -> None:
+def test_all_that_has_lost_its_majority_is_recovered_by_one_command(cluster: Cluster) -> None:
     cluster.create_topic(TOPIC, PARTITIONS)
     cluster.create_topic("Single", 2, replicas=1)  # by name it comes before __cluster
     until_settled(cluster)
@@ -373,7 +369,7 @@ def test_all_that_has_lost_its_majority_is_recovered_by_one_command(cluster: Loc
     assert program.lines(*recover, "--accept-loss")[0].startswith("nothing to recover")
     with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
         producer.send(TOPIC, b"before", partition=0)
-    eventually("node 1 has it", lambda: (survivor.replica(TOPIC, 0) or pb.ReplicaStatus()).high_watermark == 1)
+    until(lambda: (survivor.replica(TOPIC, 0) or pb.ReplicaStatus()).high_watermark == 1, "node 1 has it")
     for node_id in (2, 3):
         cluster.node(node_id).kill()
 
@@ -382,7 +378,7 @@ def test_all_that_has_lost_its_majority_is_recovered_by_one_command(cluster: Loc
         assert status is not None
         return [one.topic for one in status.replicas if one.leader_node_id]
 
-    eventually("nothing else is led", lambda: led() == ["Single"])
+    until(lambda: led() == ["Single"], "nothing else is led")
     told = program.run(*recover, code=1)
     assert "records from offset 1 on" in told.stdout
     assert "nothing was done" in told.stdout
@@ -399,14 +395,14 @@ def test_all_that_has_lost_its_majority_is_recovered_by_one_command(cluster: Loc
 
 
 def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its_identity(
-    cluster: LocalCluster,
+    cluster: Cluster,
 ) -> None:
     cluster.create_topic(TOPIC, replicas=1)
     until_settled(cluster)
     values = [b"%d " % number + b"x" * 10_000 for number in range(1000)]  # more than one slice
     with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
         producer.send_many(TOPIC, values=values)
-    node = cluster.leader(TOPIC)
+    node = cluster.leader_process(TOPIC)
     node.kill()
     (node.data / "identity").unlink()
     node.start()
@@ -425,4 +421,4 @@ def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its
 
     node.kill()
     node.start()
-    assert [record.value for record in cluster.leader(TOPIC).read(TOPIC, 0, len(values))] == values
+    assert [record.value for record in cluster.leader_process(TOPIC).read(TOPIC, 0, len(values))] == values

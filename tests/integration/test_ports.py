@@ -4,32 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import random
-from itertools import islice
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
 from quorumlog.chaos.run.setup import _proxied
 from quorumlog.node.dev import ports as dev_ports
 from quorumlog.node.errors import NodeError
-from tests.integration.cluster import PORTS, _own_ports, free_ports
+from tests.harness.ports import free_dev_port, free_ports
 
 
-def ports_of(worker: int, monkeypatch: pytest.MonkeyPatch) -> set[int]:
-    monkeypatch.setenv("PYTEST_XDIST_WORKER", f"gw{worker}")
-    monkeypatch.setenv("PYTEST_XDIST_WORKER_COUNT", "3")
-    return set(islice(_own_ports(), len(PORTS)))
+def test_a_worker_that_replaces_a_crashed_one_has_ports(monkeypatch):
+    crash = "import os, tests.harness.ports as ports; print(*ports.free_ports(1), flush=True); os._exit(0)"
+    port = int(subprocess.check_output([sys.executable, "-c", crash], cwd=Path(__file__).parents[2]))
+    monkeypatch.setattr(dev_ports, "SPARE_PORTS", range(port, port + 1))
+    assert free_ports(1) == [port]
 
 
-def test_a_worker_that_replaces_a_crashed_one_has_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert ports_of(3, monkeypatch) <= set(PORTS)
-
-
-def test_the_peer_ports_of_dev_are_not_those_of_the_next_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert max(ports_of(0, monkeypatch)) + 102 < min(ports_of(1, monkeypatch))
+def test_the_peer_ports_of_dev_are_not_those_of_the_next_worker():
+    with dev_ports.PortClaims() as next_worker:
+        assert not next_worker.claim([free_dev_port() + 102])
 
 
 def test_a_chosen_port_goes_to_no_other_cluster_while_nothing_listens_on_it(monkeypatch):
-    monkeypatch.setattr(dev_ports, "SPARE_PORTS", range(port := free_ports(1)[0], port + 1))
+    with dev_ports.PortClaims() as claims:
+        (port,) = claims.spare(1)
+    monkeypatch.setattr(dev_ports, "SPARE_PORTS", range(port, port + 1))
     with dev_ports.PortClaims() as first, dev_ports.PortClaims() as second:
         assert first.spare(1) == [port]
         assert dev_ports.is_free(port)

@@ -7,9 +7,11 @@ import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse, HealthListRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from tests.integration.cluster import NodeProcess, eventually, free_ports
+from tests.harness.cluster import MakeCluster
+from tests.harness.node import NodeProcess
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 from tests.integration.collector import get
-from tests.integration.conftest import MakeCluster
 
 WITHOUT_THE_EXTRA = (
     "-c",
@@ -43,7 +45,7 @@ def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
     watch = HealthStub(node.channel).Watch(HealthCheckRequest(service="quorumlog.v1.Log"), timeout=60)
     assert next(watch).status == HealthCheckResponse.NOT_SERVING
 
-    cluster.found()
+    cluster.initialize()
     assert next(watch).status == HealthCheckResponse.SERVING
     watch.cancel()
     assert serving(node) == {
@@ -53,14 +55,14 @@ def test_probes_follow_a_node_from_waiting_to_the_loss_of_its_majority(
             for name in ("Admin", "Log", "Groups", "Queues", "Scheduling", "Security", "Transactions")
         ),
     }
-    eventually("it is ready", lambda: get(address, "/readyz") == (200, "ok\n"))
+    until(lambda: get(address, "/readyz") == (200, "ok\n"), "it is ready")
 
     cluster.node(3).kill()
     node.kill()
     node.start()
-    eventually("it listens", lambda: node.output().count("serves cluster") == 2)
-    eventually("it says whom it awaits", lambda: "catching up, and waits for node 3" in get(address, "/readyz")[1])
+    until(lambda: node.output().count("serves cluster") == 2, "it listens")
+    until(lambda: "catching up, and waits for node 3" in get(address, "/readyz")[1], "it says whom it awaits")
 
     cluster.node(2).kill()
-    eventually("it says what it lacks", lambda: "cannot reach a leader of __cluster" in get(address, "/readyz")[1])
+    until(lambda: "cannot reach a leader of __cluster" in get(address, "/readyz")[1], "it says what it lacks")
     assert get(address, "/livez") == (200, "ok\n")

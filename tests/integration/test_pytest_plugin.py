@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 import quorumlog
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 
 
 def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quorumlog_client):
@@ -89,4 +89,4 @@ with quorumlog.testing.LocalCluster(1) as cluster:
 def test_nodes_stop_when_their_owner_dies(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     pid = subprocess.check_output([sys.executable, "-c", DYING_PROGRAM], text=True)
-    eventually("the node exits", lambda: not Path("/proc", pid).exists())
+    until(lambda: not Path("/proc", pid).exists(), "the node exits")

@@ -16,9 +16,10 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import LogStub
 from quorumlog.proto.quotas import DEFAULT_LIMITS
 from tests.amqp.site import Site, listen, numbers, pump, send
+from tests.harness.waiting import WAIT, until
 from tests.integration.test_cli import Program
 from tests.kafka.batches import batch_of, fetch_fields, produce_fields
-from tests.kafka.cluster import WAIT, KafkaCluster, fresh, until
+from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.wire import Wire
 
 LARGE = b"x" * 50_000
@@ -28,7 +29,6 @@ LARGE = b"x" * 50_000
 def node():
     with KafkaCluster(1) as started:
         yield started
-        assert "Traceback" not in started.logs()
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def client(node):
 
 @pytest.fixture
 def site(node, client):
-    made = Site([("127.0.0.1", int(node.dev.amqp_addresses[0].split(":")[1]))])
+    made = Site([("127.0.0.1", int(node.amqp_addresses[0].split(":")[1]))])
     yield made
     client.quotas.delete(None)
     made.clean()

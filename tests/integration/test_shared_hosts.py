@@ -5,25 +5,21 @@ import contextlib
 import pytest
 
 import quorumlog
-from tests.integration.cluster import LocalCluster, eventually
+from tests.harness.waiting import until
 from tests.integration.test_membership import MOVE_SECONDS, until_member, until_settled
 
 HOSTS = dict(enumerate("aabcb", 1))
 
 
 @pytest.fixture
-def machines(tmp_path):
-    cluster = LocalCluster(tmp_path, len(HOSTS))
-    for node in cluster.nodes:
+def machines(make_cluster):
+    cluster = make_cluster(len(HOSTS))
+    for node in cluster.processes:
         node.configure(host=HOSTS[node.node_id], tick_seconds=0.1)
-    try:
-        cluster.start()
-        for node in cluster.nodes:
-            node.until_waiting()
-        yield cluster
-    finally:
-        cluster.clean_up()
-    assert not cluster.bugs()
+    cluster.start()
+    for node in cluster.processes:
+        node.until_waiting()
+    return cluster
 
 
 def until_spread(cluster, client, *, without=0):
@@ -35,14 +31,14 @@ def until_spread(cluster, client, *, without=0):
         )
 
     until_settled(cluster)
-    eventually("every Raft group has one voter on each host", spread, MOVE_SECONDS)
+    until(spread, "every Raft group has one voter on each host", seconds=MOVE_SECONDS)
 
 
 @pytest.mark.slow
 def test_a_cluster_that_was_grown_balanced_and_drained_survives_the_loss_of_a_machine(machines):
     with quorumlog.connect(machines.node(1).client_address) as client:
-        client.cluster.init({node.node_id: node.peer_address for node in machines.nodes[:3]})
-        for node in machines.nodes[:3]:
+        client.cluster.init({node.node_id: node.peer_address for node in machines.processes[:3]})
+        for node in machines.processes[:3]:
             until_member(node)
         client.topics.create("orders", partitions=4, replicas=3)
         with client.producer() as producer:
@@ -57,18 +53,18 @@ def test_a_cluster_that_was_grown_balanced_and_drained_survives_the_loss_of_a_ma
             findings = [finding for node in client.cluster.status().nodes for finding in node.findings]
             return not any("share a host" in finding.message for finding in findings)
 
-        eventually("no replicas share a host", balanced, MOVE_SECONDS)
+        until(balanced, "no replicas share a host", seconds=MOVE_SECONDS)
         until_spread(machines, client)
 
         client.cluster.add(machines.node(5).peer_address)
-        eventually("node 5 is fit", lambda: 5 in machines.node(1).status().cluster_voters, MOVE_SECONDS)
+        until(lambda: 5 in machines.node(1).status().cluster_voters, "node 5 is fit", seconds=MOVE_SECONDS)
 
         def draining():
             with contextlib.suppress(quorumlog.InvalidRequest):  # while a busy node 5 misses heartbeats
                 client.cluster.drain(3)
                 return True
 
-        eventually("the drain is accepted", draining)
+        until(draining, "the drain is accepted")
         until_spread(machines, client, without=3)
 
         machines.node(1).kill()

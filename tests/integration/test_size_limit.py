@@ -5,7 +5,7 @@ import re
 import pytest
 
 import quorumlog
-from tests.integration.cluster import LocalCluster
+from tests.harness.cluster import Cluster
 
 LIMIT = 2048
 VALUES = [b"%05d" % number + bytes(200) for number in range(300)]
@@ -16,7 +16,7 @@ def log_of(client: quorumlog.Client, topic: str) -> list[bytes | None]:
         return [record.value for record in consumer]
 
 
-def test_batches_are_cut_to_the_limit_and_stay_in_order(shared: LocalCluster) -> None:
+def test_batches_are_cut_to_the_limit_and_stay_in_order(shared: Cluster) -> None:
     shared.create_topic("small-batches", configs={"max.message.bytes": str(LIMIT)})
     with quorumlog.connect(shared.bootstrap) as client:
         with client.producer() as producer:
@@ -25,7 +25,7 @@ def test_batches_are_cut_to_the_limit_and_stay_in_order(shared: LocalCluster) ->
     assert sum(part.count for part in appended) == len(VALUES)
 
 
-def test_a_limit_lowered_under_a_producer_splits_what_it_sends(shared: LocalCluster) -> None:
+def test_a_limit_lowered_under_a_producer_splits_what_it_sends(shared: Cluster) -> None:
     shared.create_topic("lowered")
     with quorumlog.connect(shared.bootstrap) as client:
         with client.producer() as producer:
@@ -37,7 +37,7 @@ def test_a_limit_lowered_under_a_producer_splits_what_it_sends(shared: LocalClus
         assert log_of(client, "lowered") == [b"first", *VALUES]
 
 
-def test_a_limit_raised_under_a_producer_lets_larger_records_through(shared: LocalCluster) -> None:
+def test_a_limit_raised_under_a_producer_lets_larger_records_through(shared: Cluster) -> None:
     shared.create_topic("raised")
     large = bytes(2 << 20)
     with quorumlog.connect(shared.bootstrap) as client:
@@ -48,7 +48,7 @@ def test_a_limit_raised_under_a_producer_lets_larger_records_through(shared: Loc
         assert log_of(client, "raised") == [b"first", large]
 
 
-def test_one_record_over_the_limit_fails_alone_and_is_named_with_the_limit(shared: LocalCluster) -> None:
+def test_one_record_over_the_limit_fails_alone_and_is_named_with_the_limit(shared: Cluster) -> None:
     shared.create_topic("one-too-large", configs={"max.message.bytes": str(LIMIT)})
     with quorumlog.connect(shared.bootstrap) as client:
         producer = client.producer()

@@ -7,8 +7,8 @@ import grpc
 import pytest
 
 from quorumlog.proto import client_pb2 as pb
-from tests.integration.cluster import LocalCluster, NodeProcess
-from tests.integration.conftest import MakeCluster
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.node import NodeProcess
 
 HELD_SECONDS = 1.5
 """How long the acknowledgement is waited for in vain; many times as long as it takes otherwise."""
@@ -23,7 +23,7 @@ def hold(node: NodeProcess) -> Path:
 
 
 @pytest.fixture
-def held(make_cluster: MakeCluster) -> LocalCluster:
+def held(make_cluster: MakeCluster) -> Cluster:
     program = (str(Path(__file__).with_name("held_node.py")),)
     cluster = make_cluster(program=program).up()
     cluster.create_topic(TOPIC)
@@ -39,9 +39,9 @@ def produce(node: NodeProcess, value: bytes) -> Any:
 
 
 @pytest.mark.parametrize("leader_is_held", [True, False], ids=["leader-and-one-follower", "both-followers"])
-def test_no_ack_before_a_majority_has_synced(held: LocalCluster, leader_is_held: bool) -> None:
-    leader = held.leader(TOPIC)
-    followers = [node for node in held.nodes if node is not leader]
+def test_no_ack_before_a_majority_has_synced(held: Cluster, leader_is_held: bool) -> None:
+    leader = held.leader_process(TOPIC)
+    followers = [node for node in held.processes if node is not leader]
     first: pb.ProduceResponse = produce(leader, b"free").result()
     assert first.results[0].base_offset == 0
     for node in followers:  # the ack needed only one of them, and the other would not catch up while it is held
@@ -51,7 +51,7 @@ def test_no_ack_before_a_majority_has_synced(held: LocalCluster, leader_is_held:
     answer = produce(leader, b"held")
     with pytest.raises(grpc.FutureTimeoutError):
         answer.result(timeout=HELD_SECONDS)
-    for node in held.nodes:
+    for node in held.processes:
         replica = node.replica(TOPIC, 0)
         assert replica is not None
         assert replica.high_watermark == 1, f"node {node.node_id} shows a record that is not on a majority's disk"
@@ -61,5 +61,5 @@ def test_no_ack_before_a_majority_has_synced(held: LocalCluster, leader_is_held:
     assert not response.results[0].HasField("error"), response.results[0].error
     assert response.results[0].base_offset == 1
     files[0].unlink()
-    for node in held.nodes:
+    for node in held.processes:
         assert [record.value for record in node.read(TOPIC, 0, 2)] == [b"free", b"held"]

@@ -19,18 +19,21 @@ import pytest
 import quorumlog
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
-from tests.integration.cluster import LocalCluster, eventually, free_ports
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 from tests.integration.collector import Collector, Scrape, Sent, attributes
-from tests.integration.conftest import MakeCluster
 
 
 class Watched(NamedTuple):
-    cluster: LocalCluster
+    cluster: Cluster
     collector: Collector
     http_addresses: dict[int, str]
 
     def scrape(self) -> Scrape:
-        return Scrape(*(self.http_addresses[node.node_id] for node in self.cluster.nodes if node.process is not None))
+        return Scrape(
+            *(self.http_addresses[node.node_id] for node in self.cluster.processes if node.process is not None)
+        )
 
     def commit(self, group: str, topic: str, offset: int) -> None:
         with quorumlog.connect(self.cluster.bootstrap) as client:
@@ -40,9 +43,9 @@ class Watched(NamedTuple):
 @pytest.fixture(scope="module")
 def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     """Three nodes, of which the last test that uses them kills one."""
-    cluster, collector = LocalCluster(tmp_path_factory.mktemp("watched")), Collector()
+    cluster, collector = Cluster(folder=tmp_path_factory.mktemp("watched"), bare=True), Collector()
     addresses = {node_id: f"127.0.0.1:{port}" for node_id, port in enumerate(free_ports(3), 1)}
-    for node in cluster.nodes:
+    for node in cluster.processes:
         node.configure(http_address=addresses[node.node_id])
     try:
         with pytest.MonkeyPatch.context() as patch:
@@ -54,8 +57,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     finally:
         cluster.clean_up()
         collector.close()
-    assert cluster.bugs() == []
-    assert [node.output() for node in cluster.nodes if "Traceback" in node.output()] == []
+    assert [node.output() for node in cluster.processes if "Traceback" in node.output()] == []
 
 
 def test_records_calls_and_errors_are_counted(watched: Watched) -> None:
@@ -99,7 +101,7 @@ def test_queues_are_counted_by_state(watched):
         with client.worker("jobs", prefetch=3) as worker:
             next(worker).reject()
             next(worker).nack(delay="1h")
-            eventually("all states are reported", lambda: counts() == [4, 3, 2, 1])
+            until(lambda: counts() == [4, 3, 2, 1], "all states are reported")
     scrape = watched.scrape()
     assert scrape.sum("quorumlog_queue_oldest_age_seconds", queue="jobs", role="work") > 0
     assert scrape.values("quorumlog_queue_oldest_age_seconds", queue="jobs.dead", role="dead_letters")
@@ -118,10 +120,10 @@ def test_lag_is_told_once_and_from_the_disk_too(watched: Watched) -> None:
 
     for offset in (1, 4):
         watched.commit("slow", "lagging", offset)
-        eventually("its records are told", lambda: lag("quorumlog_group_lag_records") == [5 - offset])  # noqa: B023
-        eventually("their age is told", lambda: sum(lag("quorumlog_group_lag_age_seconds")) > 0)
+        until(lambda: lag("quorumlog_group_lag_records") == [5 - offset], "its records are told")  # noqa: B023
+        until(lambda: sum(lag("quorumlog_group_lag_age_seconds")) > 0, "their age is told")
     watched.commit("slow", "lagging", 5)
-    eventually("it has caught up", lambda: lag("quorumlog_group_lag_age_seconds") == [0])
+    until(lambda: lag("quorumlog_group_lag_age_seconds") == [0], "it has caught up")
 
 
 def test_a_member_that_joins_is_a_rebalance(watched: Watched) -> None:
@@ -129,12 +131,12 @@ def test_a_member_that_joins_is_a_rebalance(watched: Watched) -> None:
     with quorumlog.connect(watched.cluster.bootstrap) as client, client.consumer("shared", group="busy") as consumer:
         consumer.open()
         group = {"messaging_consumer_group_name": "busy"}
-        eventually("it has joined", lambda: watched.scrape().values("quorumlog_group_members", **group) == [1])
+        until(lambda: watched.scrape().values("quorumlog_group_members", **group) == [1], "it has joined")
         assert watched.scrape().sum("quorumlog_group_rebalances_total", **group) >= 1
 
 
 def test_a_collector_is_sent_numbers_and_histograms(watched: Watched) -> None:
-    eventually("a member's metrics come", lambda: "quorumlog.raft.term" in watched.collector.metrics(2))
+    until(lambda: "quorumlog.raft.term" in watched.collector.metrics(2), "a member's metrics come")
     metrics = watched.collector.metrics(2)
     assert metrics["quorumlog.disk.free"].gauge.data_points[0].as_int > 0
     assert metrics["process.cpu.time"].sum.is_monotonic
@@ -151,8 +153,8 @@ def test_a_failure_is_logged_with_the_trace_that_plain_rows_have_named(watched: 
     rows = pb.Rows(records=[pb.Record(headers=[pb.Header(name="ql.traceparent", value=one)]) for one in contexts])
     watched.cluster.node(1).log.ProduceOnce(pb.ProduceRequest(batches=[pb.PartitionBatch(topic="absent", rows=rows)]))
 
-    ((_, span),) = eventually("its span comes", lambda: collector.spans("append absent", trace_id))
-    (line,) = eventually("its line comes", lambda: [one for one in collector.logs() if one.trace_id == trace_id])
+    ((_, span),) = until(lambda: collector.spans("append absent", trace_id), "its span comes")
+    (line,) = until(lambda: [one for one in collector.logs() if one.trace_id == trace_id], "its line comes")
     assert len(span.links) == 1, "of what is sampled alone"
     assert (line.span_id, line.severity_text) == (span.span_id, "INFO")
     assert span.status.message in line.body.string_value
@@ -187,8 +189,8 @@ def test_one_trace_leads_from_send_to_the_handler_across_a_change_of_leader(watc
             assert program.stdout is not None
             print("before", file=program.stdin, flush=True)
             assert [program.stdout.readline(), program.stdout.readline()] == ["buffered\n", "0\n"]
-            former = cluster.leader("traced")
-            eventually("the leader tells its part", lambda: collector.spans("append traced"))
+            former = cluster.leader_process("traced")
+            until(lambda: collector.spans("append traced"), "the leader tells its part")
             former.signal(signal.SIGSTOP)
             print("meanwhile", file=program.stdin, flush=True)
             assert program.stdout.readline() == "buffered\n"
@@ -204,7 +206,7 @@ def test_one_trace_leads_from_send_to_the_handler_across_a_change_of_leader(watc
         def told(name: str, trace_id: bytes = send.trace_id) -> Sent:
             """The one that has succeeded."""
             spans = partial(collector.spans, name, trace_id)
-            return eventually(name, lambda: [one for one in spans() if not one.span.status.code])[0]
+            return until(lambda: [one for one in spans() if not one.span.status.code], name)[0]
 
         append, commit, fetch, process = map(told, ("append traced", "commit", "fetch traced", "process traced"))
         assert (append.instance == str(former.node_id)) is by_former
@@ -217,7 +219,7 @@ def test_one_trace_leads_from_send_to_the_handler_across_a_change_of_leader(watc
     counted = collector.metrics(before.instance)
     for name in ("messaging.client.sent.messages", "messaging.client.consumed.messages"):
         assert [point.as_int for point in counted[name].sum.data_points] == [2]
-    eventually("it is missed", lambda: watched.scrape().sum("quorumlog_raft_underreplicated") > 0)
+    until(lambda: watched.scrape().sum("quorumlog_raft_underreplicated") > 0, "it is missed")
 
 
 def test_the_manual_names_every_metric_and_no_other() -> None:

@@ -13,22 +13,23 @@ from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
 from quorumlog.proto.tls import read_tls
-from tests.integration.cluster import LocalCluster, eventually, free_ports
+from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 from tests.integration.collector import Scrape
-from tests.integration.conftest import MakeCluster
 from tests.integration.test_cli import Program
 
 TAKEN = "reloaded its TLS files"
 
 
-def deliver(cluster: LocalCluster, source: Path, target: Path, *names: str) -> None:
+def deliver(cluster: Cluster, source: Path, target: Path, *names: str) -> None:
     """Copy files over those of all nodes and of the client, and wait until the nodes have taken them."""
-    before = [node.output().count(TAKEN) for node in cluster.nodes]
+    before = [node.output().count(TAKEN) for node in cluster.processes]
     for own in ("node-1", "node-2", "node-3", "client-billing"):
         for name in names:
             shutil.copy(source / own / name, target / own / name)
-    for node, count in zip(cluster.nodes, before, strict=True):
-        eventually(f"node {node.node_id} takes {names}", lambda: node.output().count(TAKEN) > count)  # noqa: B023
+    for node, count in zip(cluster.processes, before, strict=True):
+        until(lambda: node.output().count(TAKEN) > count, f"node {node.node_id} takes {names}")  # noqa: B023
 
 
 def days_left(pages: list[str]) -> list[int]:
@@ -43,8 +44,8 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
     everybody = [*(f"--node={number}=127.0.0.1" for number in (1, 2, 3)), "--client=billing"]
     program.run("cert", used, *everybody)
     program.environment["QUORUMLOG_CLIENT_TLS"] = str(used / "client-billing")
-    peers, pages = [one.peer_address for one in cluster.nodes], [f"127.0.0.1:{port}" for port in free_ports(3)]
-    for node, page in zip(cluster.nodes, pages, strict=True):
+    peers, pages = [one.peer_address for one in cluster.processes], [f"127.0.0.1:{port}" for port in free_ports(3)]
+    for node, page in zip(cluster.processes, pages, strict=True):
         node.configure(tls=used / f"node-{node.node_id}", peers=peers, http_address=page)
     with program.running("cluster", "init", "--expect", 3, "--output", "json", "--timeout", 60) as job:
         assert job.stderr is not None
@@ -67,7 +68,7 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
         client.queues.create("jobs", topic="orders")
         with client.worker("jobs") as worker:
             next(worker).reject()
-            eventually("the dead letter is redriven", lambda: client.queues.redrive("jobs"))
+            until(lambda: client.queues.redrive("jobs"), "the dead letter is redriven")
             assert next(worker).value == sent[0]
         assert client.cancel(producer.send("orders", b"never", delay="1h").result().handle)
 
@@ -91,7 +92,7 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
         cluster.node(2).start()
         cluster.node(3).kill()
         send(b"by nodes 1 and 2")
-        eventually("node 2 has caught up", lambda: not client.cluster.status().nodes[1].error)
+        until(lambda: not client.cluster.status().nodes[1].error, "node 2 has caught up")
         cluster.node(3).start()
         cluster.node(1).kill()
         send(b"by nodes 2 and 3")
@@ -103,17 +104,17 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
 @pytest.mark.slow
 def test_a_removed_node_is_no_peer_until_it_is_replaced_under_its_id(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster, pki = make_cluster(nodes=2), tmp_path / "pki"
-    first, second = cluster.nodes
+    first, second = cluster.processes
     program = Program(first.client_address)
     program.run("cert", pki, "--node=1=127.0.0.1", "--node=2=127.0.0.1", "--client=admin")
     program.environment["QUORUMLOG_CLIENT_TLS"] = str(pki / "client-admin")
-    for node in cluster.nodes:
+    for node in cluster.processes:
         node.configure(tls=pki / f"node-{node.node_id}", peers=[node.peer_address])
     cluster.start()
     program.run("cluster", "init", "--expect", 1, "--timeout", 60)
 
     def add(starts: int) -> None:
-        eventually("node 2 listens", lambda: second.output().count("is uninitialized: run") == starts)
+        until(lambda: second.output().count("is uninitialized: run") == starts, "node 2 listens")
         program.run("cluster", "add", second.peer_address)
 
     add(1)

@@ -8,7 +8,7 @@ import pytest
 import quorumlog
 from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 
 
 @pytest.fixture
@@ -35,11 +35,11 @@ def test_a_running_producer_and_consumer_notice_added_partitions(shared, client,
         other.producer() as producer,
         other.consumer("grown", start="latest") as consumer,
     ):
-        eventually("it reads", lambda: producer.send("grown", b"old").result() and consumer.poll(timeout=0.1))
+        until(lambda: producer.send("grown", b"old").result() and consumer.poll(timeout=0.1), "it reads")
         client.topics.add_partitions("grown", total=3)
         with client.producer() as first:
             first.send("grown", b"first", partition=2)
-        eventually("it reads the new partition", lambda: b"first" in [r.value for r in consumer.poll(timeout=0.1)])
+        until(lambda: b"first" in [r.value for r in consumer.poll(timeout=0.1)], "it reads the new partition")
         sent = [producer.send("grown", b"new", key=b"%d" % key) for key in range(30)]
         assert {future.result().partition for future in sent} == {0, 1, 2}
 

@@ -22,7 +22,7 @@ import quorumlog
 from quorumlog import aio
 from quorumlog.aio.telemetry import otel_producer
 from quorumlog.aio.telemetry.otel_consumer import TracedConsumer
-from tests.integration.cluster import LocalCluster
+from tests.harness.cluster import Cluster
 from tests.integration.collector import Collector, attributes
 
 
@@ -46,12 +46,9 @@ class Program:
 
 
 @pytest.fixture(scope="module")
-def bootstrap(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    cluster = LocalCluster(tmp_path_factory.mktemp("alone"), nodes=1)
-    try:
-        yield cluster.up().bootstrap
-    finally:
-        cluster.clean_up()
+def bootstrap() -> Iterator[str]:
+    with Cluster(1, bare=True) as cluster:
+        yield cluster.bootstrap
 
 
 @pytest.fixture

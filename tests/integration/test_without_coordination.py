@@ -3,8 +3,7 @@
 import asyncio
 
 from quorumlog import aio
-from tests.integration.cluster import LocalCluster
-from tests.integration.conftest import MakeCluster
+from tests.harness.cluster import Cluster, MakeCluster
 from tests.integration.stream import Stream, check_everywhere
 
 PARTITIONS = 3
@@ -16,7 +15,7 @@ def test_producing_consuming_and_failover_without_coordination(make_cluster: Mak
     cluster.create_topic("alone", PARTITIONS)
     with Stream(cluster, "alone", PARTITIONS) as stream:
         stream.until_more(SOME)
-        victim = cluster.leader("alone")
+        victim = cluster.leader_process("alone")
         victim.kill()
         stream.until_more(SOME)
         victim.start()
@@ -26,7 +25,7 @@ def test_producing_consuming_and_failover_without_coordination(make_cluster: Mak
     assert seen >= {(ack.partition, ack.offset) for ack in stream.acks}
 
 
-async def consume(cluster: LocalCluster, topic: str, count: int) -> set[tuple[int, int]]:
+async def consume(cluster: Cluster, topic: str, count: int) -> set[tuple[int, int]]:
     """Positions of at least `count` records, read as a member of a group."""
     async with aio.connect(cluster.bootstrap) as client, client.consumer(topic, group=topic) as consumer:
         seen: set[tuple[int, int]] = set()

@@ -9,7 +9,9 @@ import pika
 import pytest
 
 import quorumlog
-from tests.integration.cluster import READY_SECONDS, LocalCluster, eventually, free_ports
+from tests.harness.cluster import Cluster
+from tests.harness.ports import free_ports
+from tests.harness.waiting import WAIT, until
 from tests.integration.collector import Scrape
 from tests.kafka.cluster import LOG, fresh
 
@@ -41,9 +43,9 @@ class Writers:
     def timestamp_types(self, topic, count):
         settings = {"bootstrap.servers": self.addresses[0]["kafka_address"], "group.id": topic, "check.crcs": True}
         with closing(ck.Consumer(settings | {"enable.auto.commit": False}, logger=LOG)) as consumer:
-            consumer.list_topics(topic, READY_SECONDS)
+            consumer.list_topics(topic, WAIT)
             consumer.assign([ck.TopicPartition(topic, 0, 0)])
-            return [one.timestamp()[0] for one in consumer.consume(count, READY_SECONDS)]
+            return [one.timestamp()[0] for one in consumer.consume(count, WAIT)]
 
     def grpc(self, topic, key, value):
         with self.client.producer() as producer:
@@ -51,9 +53,9 @@ class Writers:
 
     def kafka(self, topic, key, value):
         errors = []
-        self._kafka.list_topics(topic, READY_SECONDS)  # or librdkafka may wait a second before it asks
+        self._kafka.list_topics(topic, WAIT)  # or librdkafka may wait a second before it asks
         self._kafka.produce(topic, value, key, on_delivery=lambda error, _: errors.append(error))
-        assert self._kafka.flush(READY_SECONDS) == 0
+        assert self._kafka.flush(WAIT) == 0
         if errors[0] is not None:
             raise ck.KafkaException(errors[0])
 
@@ -91,18 +93,13 @@ def keyed(key):
 
 @pytest.fixture(scope="module")
 def writers(tmp_path_factory):
-    cluster = LocalCluster(tmp_path_factory.mktemp("writes"))
+    cluster = Cluster(folder=tmp_path_factory.mktemp("writes"), bare=True)
     settings = "kafka_address", "amqp_address", "http_address"
-    addresses = [{name: f"127.0.0.1:{free_ports(1)[0]}" for name in settings} for _ in cluster.nodes]
-    for node, listeners in zip(cluster.nodes, addresses, strict=True):
+    addresses = [{name: f"127.0.0.1:{free_ports(1)[0]}" for name in settings} for _ in cluster.processes]
+    for node, listeners in zip(cluster.processes, addresses, strict=True):
         node.configure(**listeners, tick_seconds=0.1)
-    try:
-        cluster.up()
-        with quorumlog.connect(cluster.bootstrap) as client:
-            yield Writers(client, addresses)
-    finally:
-        cluster.clean_up()
-    assert cluster.bugs() == []
+    with cluster, cluster.connect() as client:
+        yield Writers(client, addresses)
 
 
 @pytest.mark.parametrize(
@@ -125,7 +122,7 @@ def test_every_way_to_write_follows_the_topics_settings_and_is_counted(writers, 
         value = write.__name__.encode().ljust(100 if "max.message.bytes" in configs else 2 * SIZE_LIMIT)
         write(topic, key, value)
         sent[value] = key and key.encode()
-    eventually("all records are stored", lambda: {one.value for one in writers.read(topic)} >= sent.keys())
+    until(lambda: {one.value for one in writers.read(topic)} >= sent.keys(), "all records are stored")
     writers.client.schedules.delete(topic)
 
     records = writers.read(topic)
@@ -154,7 +151,7 @@ def test_an_invalid_amqp_message_fails_alone_and_its_error_names_the_topic(write
             with pytest.raises(pika.exceptions.ChannelClosedByBroker, match=topic):
                 bad.tx_commit()
             good.close()
-    eventually("all are stored", lambda: writers.client.offsets(topic)[0] >= len(sent) + len(writers.addresses))
+    until(lambda: writers.client.offsets(topic)[0] >= len(sent) + len(writers.addresses), "all are stored")
     stored = [one.value for one in writers.read(topic)]
     assert [one for one in stored if one != b"neighbour"] == sent
     assert stored.count(b"neighbour") == len(writers.addresses)

@@ -1,18 +1,16 @@
 """A cluster with Kafka ports, and helpers for confluent-kafka."""
 
 import logging
-import time
-import tomllib
 import uuid
 
 import confluent_kafka as ck
 from confluent_kafka.admin import AdminClient
 
 import quorumlog
-from quorumlog.testing.cluster import DevCluster
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import WAIT, until
 from tests.kafka.wire import Wire
 
-WAIT = 30.0
 LOG = logging.getLogger("librdkafka")
 
 
@@ -20,45 +18,24 @@ def fresh(kind="topic"):
     return f"{kind}-{uuid.uuid4().hex[:12]}"
 
 
-def until(condition, what="the condition", pause=0.05):
-    deadline = time.monotonic() + WAIT
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"gave up waiting for {what}"
-        time.sleep(pause)
-    return result
-
-
-class KafkaCluster:
+class KafkaCluster(Cluster):
     """`kafka` and `bootstrap` are the addresses for Kafka and gRPC clients. Write settings with `_` for `.`."""
 
-    def __init__(self, nodes=3):
-        self.dev = DevCluster(nodes)
-
-    def __enter__(self):
-        self.dev.__enter__()
-        try:
-            self._connect()
-        except BaseException:
-            self.dev.stop()
-            raise
+    def up(self):
+        super().up()
+        self._connect()
         return self
 
     def _connect(self):
-        self.addresses = {
-            node_id: tomllib.loads(node.config.read_text())["kafka_advertised"]
-            for node_id, node in self.dev.nodes.items()
-        }
-        self.kafka, self.bootstrap = ",".join(self.addresses.values()), self.dev.bootstrap
+        self.addresses = {node.node_id: node.address("kafka_address") for node in self.processes}
+        self.kafka = self.kafka_bootstrap
         self.native = quorumlog.connect(self.bootstrap)
         self.admin = AdminClient(self.settings(), logger=LOG)
 
     def __exit__(self, *_):
         del self.admin
         self.native.close()
-        self.dev.stop()
-
-    def logs(self):
-        return "".join(path.read_text() for path in sorted(self.dev.data.glob("*/node.log")))
+        super().__exit__()
 
     def settings(self, **more):
         return {"bootstrap.servers": self.kafka} | {name.replace("_", "."): value for name, value in more.items()}
@@ -78,14 +55,6 @@ class KafkaCluster:
         for address in self.addresses.values():
             with Wire(address) as wire:
                 until(lambda: not wire.call("ListPartitionReassignments", 0)["error_code"], "current metadata")
-
-    def move_leader(self, topic, partition, node_id):
-        """Make a replica the preferred leader first: the balancer may undo a plain transfer at any moment."""
-        replicas = self.native.topics.describe(topic).partitions[partition].replicas
-        replicas = sorted(replicas, key=lambda one: one != node_id)
-        self.native.cluster.reassign({quorumlog.TopicPartition(topic, partition): replicas})
-        self.await_metadata()
-        self.native.cluster.transfer(topic, partition, node_id)
 
     def await_leader(self, topic, node_id):
         """Wait until every node names this leader of partition 0. A new client may ask any of them."""

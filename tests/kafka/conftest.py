@@ -9,4 +9,3 @@ from tests.kafka.cluster import KafkaCluster
 def cluster():
     with KafkaCluster() as started:
         yield started
-        assert "Traceback" not in started.logs()

@@ -2,7 +2,8 @@
 
 import confluent_kafka as ck
 
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.harness.waiting import WAIT, until
+from tests.kafka.cluster import fresh
 
 CLASSIC = {"heartbeat_interval_ms": 100, "session_timeout_ms": 30_000}
 PROTOCOLS = {

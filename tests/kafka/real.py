@@ -4,8 +4,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.bench.compare.clusters import Kafka
 from tests.bench.compare.job import HOST
-from tests.integration.cluster import free_ports
-from tests.kafka.cluster import LOG, WAIT, KafkaCluster, fresh, until
+from tests.harness.ports import free_ports
+from tests.harness.waiting import WAIT, until
+from tests.kafka.cluster import LOG, KafkaCluster, fresh
 from tests.node.tls.pki import Pki
 
 USER, PASSWORD = "mirror", "s3cret-of-the-source"

@@ -10,7 +10,8 @@ from aiokafka import admin as aio_admin
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic, OffsetSpec
 
 from quorumlog.node.listeners.kafka.errors import Code
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.harness.waiting import WAIT, until
+from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
 
 

@@ -9,8 +9,8 @@ import pytest
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import deflate
+from tests.harness.waiting import until
 from tests.kafka.batches import batch_of, produce, produce_fields, record_of
-from tests.kafka.cluster import until
 from tests.kafka.wire import Wire, framed, request
 
 METADATA_V1 = struct.pack(">hhih", 3, 1, 0, -1)

@@ -12,7 +12,7 @@ from confluent_kafka.admin import OffsetSpec
 
 import quorumlog
 from tests.compat.release import Release, in_history
-from tests.kafka.cluster import until
+from tests.harness.waiting import until
 from tests.kafka.test_records import HEADERS, listed, read_by_aiokafka, read_by_kafka_python, read_natively
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,8 @@ import pytest
 
 from quorumlog.node.groups.kafka.embedded import decode_assignment
 from quorumlog.proto.murmur2 import partition_for_key
-from tests.kafka.cluster import WAIT, KafkaCluster, fresh, until
+from tests.harness.waiting import WAIT, until
+from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.members import PROTOCOLS, Group, result_of
 from tests.kafka.wire import Wire
 
@@ -239,7 +240,7 @@ def test_groups_survive_their_coordinator_without_a_rebalance():
         for group in groups:
             group.deliver(0, 1, 2, 3)
             group.members[0].client.commit(asynchronous=False)
-        cluster.dev.kill(victim)
+        cluster.kill(victim)
         for group, protocol in zip(groups, PROTOCOLS, strict=True):
             group.deliver(4, 5, 6, 7)
             assert [one.offset for one in cluster.native.groups.describe(group.name).offsets] == [1] * 4

@@ -3,7 +3,8 @@
 import struct
 
 from quorumlog.node.listeners.kafka.errors import Code
-from tests.kafka.cluster import WAIT, fresh
+from tests.harness.waiting import WAIT
+from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire, request
 
 

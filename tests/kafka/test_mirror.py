@@ -19,7 +19,8 @@ import quorumlog
 from quorumlog.cli.main import main
 from tests.bench.compare.clusters import running
 from tests.bench.compare.install import PEERS
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.harness.waiting import WAIT, until
+from tests.kafka.cluster import fresh
 from tests.kafka.real import PASSWORD, USER, OneKafka, RealKafka
 from tests.security import site
 
@@ -176,10 +177,10 @@ def test_a_move_from_kafka_survives_kills_of_the_mirror_and_a_node(source, clust
         try:
             mirror.start(*words)
             until(lambda: mirror.status(busy).get("groups") and cluster.read(payments), "the first records", 0.3)
-            cluster.dev.kill(victim := until(lambda: max(0, cluster.leaders(busy)[1])))
+            cluster.kill(victim := until(lambda: max(0, cluster.leaders(busy)[1])))
             mirror.kill()
             mirror.start(*words)
-            cluster.dev.start_again(victim)
+            cluster.node(victim).start()
             assert "still grows" in mirror("promote", code=1)
         finally:
             stop.set()

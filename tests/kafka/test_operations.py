@@ -14,10 +14,12 @@ from quorumlog.node.listeners.kafka.batches import to_kafka
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.listeners.kafka.layout import parse_layout
 from quorumlog.node.listeners.kafka.registry import APIS
-from tests.integration.cluster import LocalCluster, free_ports
+from tests.harness.cluster import Cluster
+from tests.harness.ports import free_ports
+from tests.harness.waiting import WAIT, until
 from tests.integration.test_cli import Program
 from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields
-from tests.kafka.cluster import LOG, WAIT, KafkaCluster, until
+from tests.kafka.cluster import LOG, KafkaCluster
 from tests.kafka.test_batches import stored
 from tests.kafka.wire import Wire, request
 
@@ -29,15 +31,15 @@ def make_nodes(tmp_path):
     made = []
 
     def make(count, **settings):
-        made.append(LocalCluster(tmp_path, count))
-        for node, port in zip(made[0].nodes, free_ports(count), strict=True):
+        made.append(Cluster(count, folder=tmp_path, bare=True))
+        for node, port in zip(made[0].processes, free_ports(count), strict=True):
             node.kafka = f"127.0.0.1:{port}"
             node.configure(kafka_address=node.kafka, **settings)
         return made[0]
 
     yield make
     made[0].clean_up()
-    for node in made[0].nodes:
+    for node in made[0].processes:
         assert "Traceback" not in node.output(), node.output()
 
 
@@ -68,7 +70,7 @@ def test_a_killed_leader_loses_and_doubles_nothing():
                 until(lambda: has_read(100))
             if number == 5000:
                 until(lambda: has_read(110), pause=0)
-                cluster.dev.kill(leader)
+                cluster.kill(leader)
         assert producer.flush(WAIT) == 0
         until(lambda: has_read(6000))
         for messages in (reports, read, cluster.read(topic)):
@@ -77,15 +79,13 @@ def test_a_killed_leader_loses_and_doubles_nothing():
         with cluster.wire(topic) as wire:
             assert epoch_end(wire, topic, epochs[0]) == (epochs[0], epochs.count(epochs[0]))
             assert epoch_end(wire, topic, epochs[-1] + 99) == (-1, -1)
-        for node_id in cluster.addresses.keys() - {leader}:
-            cluster.dev.kill(node_id)  # quicker than a shutdown without a majority
 
 
 def test_leaders_are_found_without_the_coordination_plane_and_recovery_shows_as_truncation(make_nodes):
     nodes = make_nodes(3, coordination=False, kafka_auto_create_topics=False).up()
     nodes.create_topic("orders", replicas=2)
-    leader = nodes.leader("orders")
-    follower, outsider = sorted(set(nodes.nodes) - {leader}, key=lambda node: node.replica("orders", 0) is None)
+    leader = nodes.leader_process("orders")
+    follower, outsider = sorted(set(nodes.processes) - {leader}, key=lambda node: node.replica("orders", 0) is None)
     with Wire(outsider.kafka) as wire:
         assert described(wire, "absent")["error_code"] == Code.UNKNOWN_TOPIC_OR_PARTITION
         until(lambda: described(wire, "orders")["partitions"][0]["leader_id"] == leader.node_id)

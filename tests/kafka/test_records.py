@@ -12,8 +12,9 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from quorumlog.node.listeners.kafka.errors import Code
 from tests.compat.release import Release, in_history
+from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")

@@ -8,8 +8,9 @@ import confluent_kafka as ck
 import kafka
 import pytest
 
+from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import batch_of, produce
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.kafka.cluster import fresh
 from tests.kafka.test_admin import call
 
 

@@ -36,7 +36,7 @@ from quorumlog.node.storage.startup.interrupt import Interrupted
 from quorumlog.node.storage.startup.quarantine import SCRATCH_COPIES_NAME
 from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
-from tests.integration.cluster import free_ports
+from tests.harness.ports import free_ports
 
 
 async def started(node_id: int, folder: Path) -> NodeServer:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from functools import partial
 
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.topics import Partition
+from tests.harness.waiting import until_async
 from tests.outages.scenes import Scene, broker_of, play
 
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - nothing else tells it
-        await asyncio.sleep(0.01)
+until = partial(until_async, pause=0.01, seconds=None)
 
 
 def has_new_target(partition: Partition) -> bool:

@@ -2,15 +2,7 @@ import itertools
 
 import pytest
 
-from quorumlog.testing import LocalCluster
-
 _NUMBERS = itertools.count()
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster() as started:
-        yield started
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from quorumlog.cli.main import main
-from tests.kafka.cluster import until
+from tests.harness.waiting import until
 from tests.queues.test_workers import dead_letters, send
 
 pytestmark = pytest.mark.slow

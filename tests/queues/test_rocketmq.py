@@ -24,7 +24,8 @@ from quorumlog.bridges.rocketmq.service import METHODS, SERVICE
 from quorumlog.bridges.rocketmq.subscriptions import Subscriptions, queue_of
 from quorumlog.cli.main import main
 from quorumlog.proto import rocketmq_pb2 as mq
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.harness.waiting import WAIT, until
+from tests.kafka.cluster import fresh
 from tests.security.site import PASSWORD, Site
 
 pytestmark = pytest.mark.slow

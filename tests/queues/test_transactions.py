@@ -12,7 +12,7 @@ import quorumlog
 from quorumlog import DeliveryFailed, Fenced, InvalidRequest, TimedOut, TransactionAborted, aio
 from quorumlog.cli.main import main
 from tests.compat.release import Release, in_history
-from tests.kafka.cluster import until
+from tests.harness.waiting import until
 
 
 def topic(client, *values, **options):

@@ -9,8 +9,7 @@ import pytest
 import quorumlog
 from quorumlog import InvalidRequest
 from quorumlog.core.queues.session import WorkSession
-from tests.client.test_consuming import until
-from tests.integration.cluster import eventually
+from tests.harness.waiting import until
 
 slow = pytest.mark.slow
 
@@ -192,14 +191,14 @@ def test_idle_streams_share_their_renewals_and_still_leave_a_frozen_leader(clust
 
     def count_until(renewed):
         renewals.clear()
-        eventually("the held job is renewed", lambda: renewals.count(0) >= renewed)
+        until(lambda: renewals.count(0) >= renewed, "the held job is renewed")
 
     monkeypatch.setattr(WorkSession, "next_request", counting)
     client.queues.create(name, partitions=30)
     send(client, name, b"held", partition=0)
     with client.worker(name) as worker:
         with next(worker):
-            eventually("all streams are open", lambda: len(set(renewals)) == 30)
+            until(lambda: len(set(renewals)) == 30, "all streams are open")
             count_until(2)  # a stream is idle only once its leader has answered
             count_until(4)
         assert len(renewals) < 4 * 30 / 2

@@ -1,12 +1,7 @@
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-
-# The helpers beside the tests are imported as tests.raft.*, the name under which mypy knows them. Behind everything
-# else, so that the top-level folders do not hide a package.
-sys.path.append(str(Path(__file__).parents[2]))
 
 Expect = Callable[[Path, str], None]
 

@@ -11,6 +11,4 @@ def site():
         # Never reached, but every login and request then passes through the quota code too.
         started.native.quotas.set(None, produce_bytes=10**9, fetch_bytes=10**9, requests=10**6)
         yield started
-        logs = started.logs()
-        assert "Traceback" not in logs, logs[logs.find("Traceback") :][:3000]
-        assert PASSWORD[2:] not in logs
+        assert PASSWORD[2:] not in started.logs()

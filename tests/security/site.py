@@ -12,7 +12,8 @@ from quorumlog.proto import activity_pb2, backup_pb2, mirror_pb2
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.scram import HASHES, from_salted_password
-from tests.kafka.cluster import WAIT, KafkaCluster, fresh
+from tests.harness.waiting import WAIT
+from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.wire import Wire
 
 PASSWORD = "pässword: 4,=2"
@@ -37,13 +38,13 @@ class Site(KafkaCluster):
     """`native` and the Kafka clients are logged in as the administrator."""
 
     def _connect(self):
-        with quorumlog.connect(self.dev.bootstrap) as anonymous:
+        with quorumlog.connect(self.bootstrap) as anonymous:
             anonymous.users.create("admin", PASSWORD)
             super()._connect()
             self.native.close()
             anonymous.acls.enable("admin")
         self.native = self.client("admin")
-        self.channel = grpc.insecure_channel(self.dev.nodes[1].address)
+        self.channel = grpc.insecure_channel(self.node(1).client_address)
 
     def __exit__(self, *_):
         self.channel.close()
@@ -83,6 +84,6 @@ class Site(KafkaCluster):
         return wire
 
     def amqp(self, user, password=PASSWORD, vhost="/", node=1):
-        port = int(self.dev.amqp_addresses[node - 1].split(":")[1])
+        port = int(self.amqp_addresses[node - 1].split(":")[1])
         login = pika.PlainCredentials(user, password)
         return pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port, vhost, login))

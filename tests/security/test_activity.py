@@ -6,7 +6,7 @@ from pika.exceptions import ConnectionClosedByBroker
 from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.errors import NotAuthorized
 from quorumlog.proto.activity_pb2 import ActivityRequest
-from tests.kafka.cluster import WAIT, until
+from tests.harness.waiting import WAIT, until
 
 
 def ask(client, kind, **filters):

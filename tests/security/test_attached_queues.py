@@ -5,7 +5,8 @@ import pytest
 
 from quorumlog import NotAuthorized
 from quorumlog.proto.names import group_queue_name
-from tests.kafka.cluster import fresh, until
+from tests.harness.waiting import until
+from tests.kafka.cluster import fresh
 from tests.security.site import acl_of
 from tests.security.test_teams import client, send, team  # noqa: F401
 

@@ -15,8 +15,9 @@ from confluent_kafka import admin as ka
 import quorumlog
 from quorumlog import Acl, AuthenticationFailed, NotAuthorized
 from quorumlog.proto import client_pb2 as pb
+from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import fetch_fields
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire, framed
 from tests.security.site import PASSWORD, acl_of
 

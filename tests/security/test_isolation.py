@@ -20,7 +20,7 @@ from quorumlog.node.web.routes import API, PAGES
 from quorumlog.proto.acls import Acl
 from quorumlog.proto.amqp_fields import encode_properties, encode_table, short_string
 from tests.console.web import Http, console_address
-from tests.kafka.cluster import WAIT, until
+from tests.harness.waiting import WAIT, until
 from tests.kafka.wire import BY_NAME
 from tests.security.site import METHODS, PASSWORD, Site
 from tests.security.test_matrix import AMQP, GRPC, KAFKA, leaves
@@ -92,9 +92,9 @@ class Shop:
 
     def __init__(self, site, user, stack):
         self.site, self.user, self.rng = site, user, random.Random(SEED)
-        self.channels = [stack.enter_context(grpc.insecure_channel(one.address)) for one in site.dev.nodes.values()]
-        self.wires = [stack.enter_context(site.kafka_login(user, node)) for node in site.dev.nodes]
-        self.http = Http(console_address(site.dev, 1), f"{user}:{PASSWORD}")
+        self.channels = [stack.enter_context(grpc.insecure_channel(one.client_address)) for one in site.processes]
+        self.wires = [stack.enter_context(site.kafka_login(user, node)) for node in site.nodes]
+        self.http = Http(console_address(site, 1), f"{user}:{PASSWORD}")
         self.topic_ids = [one.topic_id for one in site.rpc("Metadata", "admin").topics]
 
     def vary(self, value, by_id=False):

@@ -14,8 +14,8 @@ from pika.exceptions import ChannelClosedByBroker, ProbableAuthenticationError
 from quorumlog.node.api.rules import RULES
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto.acls import RESOURCE_TYPES
+from tests.harness.waiting import until
 from tests.kafka.batches import batch_of, fetch_fields, produce_fields
-from tests.kafka.cluster import until
 from tests.kafka.wire import BY_NAME, Wire, request
 from tests.security.site import METHODS, PASSWORD
 from tests.tidy.test_code import SOURCES, calls

@@ -13,8 +13,8 @@ from quorumlog.cli.main import main
 from quorumlog.testing.cluster import DevCluster
 from tests.docs.examples import examples_in, run_page
 from tests.docs.markdown import ROOT
-from tests.integration.cluster import LocalCluster
-from tests.kafka.cluster import until
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -23,8 +23,8 @@ pytestmark = pytest.mark.slow
 def cluster(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert main(["cert", "pki", *(f"--node={number}=127.0.0.1" for number in (1, 2, 3)), "--client=app"]) == 0
-    made = LocalCluster(tmp_path)
-    for node in made.nodes:
+    made = Cluster(folder=tmp_path, bare=True)
+    for node in made.processes:
         node.configure(tls=str(tmp_path / f"pki/node-{node.node_id}"), audit_log="audit.log")
     for name in "admin", "ann", "rescue":
         (tmp_path / name).write_text(f"secret of {name}\r\n", "utf-16")
@@ -32,10 +32,9 @@ def cluster(tmp_path, monkeypatch):
     monkeypatch.setenv("QUORUMLOG_CLIENT_TLS", "pki/client-app")
     made.start()
     try:
-        until(lambda: all("is uninitialized" in node.output() for node in made.nodes))
+        until(lambda: all("is uninitialized" in node.output() for node in made.processes))
         yield made
-        assert not made.bugs()
-        assert not any("secret of" in node.output() for node in made.nodes)
+        assert not any("secret of" in node.output() for node in made.processes)
     finally:
         made.clean_up()
 
@@ -48,7 +47,7 @@ def test_from_the_first_administrator_to_recovery(cluster, capsys):
         assert "secret of" not in output
         return output
 
-    run("cluster init " + " ".join(f"--node {node.node_id}={node.peer_address}" for node in cluster.nodes), "admin")
+    run("cluster init " + " ".join(f"--node {node.node_id}={node.peer_address}" for node in cluster.processes), "admin")
     run("topic create orders")
     run("topic create other")
     for _ in range(2):
@@ -72,8 +71,8 @@ def test_from_the_first_administrator_to_recovery(cluster, capsys):
         nodes = client.cluster.status().nodes
         peers = [peer for node in nodes for one in node.replicas if one.topic == "__cluster" for peer in one.peers]
     first = cluster.node(max(peers, key=lambda peer: peer.match_index).node_id)
-    second, third = (node for node in cluster.nodes if node is not first)
-    for node in cluster.nodes:
+    second, third = (node for node in cluster.processes if node is not first)
+    for node in cluster.processes:
         node.kill()
     first.config.write_text(first.config.read_text() + 'recovery_password_file = "../rescue"\n')
     first.start()
@@ -88,7 +87,7 @@ def test_from_the_first_administrator_to_recovery(cluster, capsys):
     run(f"user password admin --new-password-file ann -b {first.client_address}", "__recovery", "rescue")
     run(f"user list -b {second.client_address}", "__recovery", "rescue", code=1)
     run("acl disable", "admin", "ann")
-    lines = [line for node in cluster.nodes for line in (node.folder / "audit.log").read_text().splitlines()]
+    lines = [line for node in cluster.processes for line in (node.folder / "audit.log").read_text().splitlines()]
     events = {json.loads(line)["event"] for line in lines}
     assert events >= {"allowed", "denied", "login_failed", "recovery_login", "security_changed"}
 
@@ -106,7 +105,7 @@ def lone(tmp_path, monkeypatch, usual_umask):
     monkeypatch.chdir(tmp_path)
     assert main(["cert", "pki", "--node=1=127.0.0.1", "--client=boss"]) == 0
     (tmp_path / "secret").write_text("a secret")
-    made = LocalCluster(tmp_path, 1)
+    made = Cluster(1, folder=tmp_path, bare=True)
     node = made.node(1)
     node.configure(tls=str(tmp_path / "pki/node-1"), audit_log="audit.log", recovery_password_file="../secret")
     made.start()
@@ -114,7 +113,6 @@ def lone(tmp_path, monkeypatch, usual_umask):
         until(lambda: "is uninitialized" in node.output())
         assert run_at(node, f"cluster init --node 1={node.peer_address}") == 0
         yield node
-        assert not made.bugs()
     finally:
         made.clean_up()
 

@@ -10,8 +10,9 @@ from confluent_kafka.admin import NewPartitions, NewTopic
 
 from quorumlog import DeliveryFailed, LimitExceeded
 from quorumlog.cli.main import main
+from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import batch_of, produce_fields
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
 from tests.security.site import PASSWORD
 

@@ -16,7 +16,8 @@ from quorumlog.cli.main import main
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table, short_string
 from quorumlog.proto.names import group_queue_name
-from tests.kafka.cluster import WAIT, fresh, until
+from tests.harness.waiting import WAIT, until
+from tests.kafka.cluster import fresh
 from tests.security.site import PASSWORD, Site, acl_of
 
 DLX, KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"

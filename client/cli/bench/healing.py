@@ -103,7 +103,7 @@ async def _supervise(cluster: DevCluster, node_id: int) -> None:
     """A node whose compaction meets a damaged table ends, and leaves the table behind at its next start."""
     while True:
         await asyncio.sleep(LOOK_SECONDS)
-        if cluster.has_ended_again(node_id):
+        if cluster.has_ended(node_id):
             cluster.start_again(node_id)
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import random
 import secrets
 import socket
 import subprocess
@@ -18,19 +17,10 @@ from typing import cast
 from tests.bench.compare.install import java_command
 from tests.bench.compare.job import HOST, REPLICAS
 from tests.bench.compare.processes import end, spawn
+from tests.harness.ports import free_ports
 
 NODES = range(REPLICAS)
 START_SECONDS = 180
-
-
-def _free_ports(count: int) -> list[int]:
-    """Return ports below the range that outgoing connections use."""
-    ports: set[int] = set()
-    while len(ports) < count:
-        port = random.randrange(20_000, 32_000)
-        with contextlib.suppress(OSError), socket.create_server((HOST, port)):
-            ports.add(port)
-    return list(ports)
 
 
 class Cluster(ABC):
@@ -42,7 +32,7 @@ class Cluster(ABC):
         self.peers = peers
         self.folder = folder
         self.nodes: list[subprocess.Popen[bytes]] = []
-        ports = _free_ports(3 * REPLICAS)
+        ports = free_ports(3 * REPLICAS)
         self.ports, self._peer_ports, self._other_ports = ports[0::3], ports[1::3], ports[2::3]
         self._helpers: list[subprocess.Popen[bytes]] = []
         self._deadline = time.monotonic() + START_SECONDS
@@ -160,8 +150,7 @@ class QuorumlogAllPorts(QuorumlogKafka):
 
     def __init__(self, peers: Path, folder: Path) -> None:
         super().__init__(peers, folder)
-        taken = {*self.ports, *self._peer_ports, *self._other_ports}
-        ports = [port for port in _free_ports(len(taken) + 2 * REPLICAS) if port not in taken]
+        ports = free_ports(2 * REPLICAS)
         self.amqp_ports, self._http_ports = ports[:REPLICAS], ports[-REPLICAS:]
 
     def _settings(self, node: int) -> list[str]:

@@ -15,7 +15,7 @@ from quorumlog.cli.doctor.examine import examine, judge
 from quorumlog.node.bootstrap.discovery import founders_in
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
-from tests.integration.cluster import free_ports
+from tests.harness.ports import free_ports
 from tests.node.test_server import deciding, found
 from tests.node.tls.pki import Pki, running
 from tests.node.tls.test_handshakes import finding_of
