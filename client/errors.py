@@ -299,6 +299,10 @@ class FailedBatch:
         return f"FailedBatch({place}, {self.count} records, {self.outcome.value}, {self.error.code})"
 
 
+NOT_DELIVERED = " were not delivered; "
+"""Part of the text of every `DeliveryFailed`."""
+
+
 class DeliveryFailed(Fatal):
     """Records were not delivered.
 
@@ -318,7 +322,7 @@ class DeliveryFailed(Fatal):
         count = sum(b.count for b in self.batches)
         certainty = "none of them was appended" if certain else "some of them may have been appended"
         super().__init__(
-            f"{count} record(s) for {shown} were not delivered; {certainty}; first cause: {first.error.message}",
+            f"{count} record(s) for {shown}{NOT_DELIVERED}{certainty}; first cause: {first.error.message}",
             hint=first.error.hint,
             code=first.error.code,
             outcome=outcome,

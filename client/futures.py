@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from contextvars import ContextVar
 from typing import Any
 
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TimedOut
@@ -131,7 +132,9 @@ class BatchCompletion(Completion):
     milliseconds. A batch that was too large travels on as two `halves`; it is done when both are, and what became of
     a record is then known of the half it is in."""
 
-    __slots__ = ("base_offset", "halves", "partition", "timestamps_ms", "topic")
+    __slots__ = (
+        "base_offset", "bulk_counts", "claims", "halves", "logged", "partition", "retrieved", "timestamps_ms", "topic",
+    )  # fmt: skip
 
     def __init__(self, topic: str, partition: int) -> None:
         super().__init__()
@@ -140,6 +143,26 @@ class BatchCompletion(Completion):
         self.timestamps_ms: list[int] = []
         self.base_offset = -1
         self.halves: tuple[BatchCompletion, BatchCompletion] | None = None
+        # These name each send by the index of its first record.
+        self.bulk_counts: dict[int, int] = {}
+        """How many records each part of a `send_many` has."""
+        self.retrieved: set[int] = set()
+        """Sends that have a callback, or whose failure the program has retrieved."""
+        self.logged: set[int] = set()
+        """Sends whose failure needs no further log line."""
+        self.claims: list[Collection[int]] = []
+        """Sends that messages wait for. Their failures are logged with the message."""
+
+    def error_of(self, index: int) -> QuorumlogError | None:
+        """Return the first error of the send that begins at `index`."""
+        pieces = self.pieces(index, self.bulk_counts.get(index, 1))
+        return next((piece.error for piece, _, _ in pieces if piece.error is not None), None)
+
+    def unretrieved(self, indexes: Iterable[int]) -> list[tuple[int, QuorumlogError]]:
+        """Return those of the sends that have failed without the program's knowledge, with their errors."""
+        if self.error is None:
+            return []
+        return [(at, error) for at in list(indexes) if at not in self.retrieved and (error := self.error_of(at))]
 
     def pieces(self, start: int, count: int) -> "list[tuple[BatchCompletion, int, int]]":
         """Return what records were sent in at last, in their order: (batch, first position, number of records)."""
@@ -159,6 +182,24 @@ class BatchCompletion(Completion):
         """Return where the record at `index` of the batch went; the batch is done and has not failed."""
         offset = self.base_offset + index if self.base_offset >= 0 else -1
         return RecordMetadata(self.topic, self.partition, offset, self.timestamps_ms[index] / 1000)
+
+
+class Collector:
+    """Is told of the sends that are made while a message is handled; see `core.sends`."""
+
+    open = True
+    """False once it takes no more sends."""
+
+    def add(self, batch: BatchCompletion, index: int) -> None:
+        """Take a send that was just buffered."""
+        raise NotImplementedError
+
+    def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
+        """Return the sends of the message that is being handled."""
+        return ()
+
+
+COLLECTORS: ContextVar[tuple[Collector, ...]] = ContextVar("quorumlog.collectors", default=())
 
 
 class SendFuture:
@@ -189,18 +230,33 @@ class SendFuture:
         if batch.halves is not None:
             ((batch, index, _),) = batch.pieces(index, 1)
         if batch.error is not None:
+            self._batch.retrieved.add(self._index)
             raise batch.error.with_traceback(None)
         return batch.metadata(index)
 
     def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does and return the error, or None if the record was appended."""
         self._batch.wait(timeout, "the delivery of a record")
-        ((batch, _, _),) = self._batch.pieces(self._index, 1)
-        return batch.error
+        if self._batch.error is None:
+            return None
+        self._batch.retrieved.add(self._index)
+        return self._batch.error_of(self._index)
 
     def add_done_callback(self, callback: Callable[["SendFuture"], None]) -> None:
-        """Call `callback(self)` when done. It runs in the client's event loop and must not block. Errors are logged."""
-        self._batch.on_done(lambda: callback(self))
+        """Call `callback(self)` when done. It runs in the client's event loop and must not block. Errors are logged.
+
+        A failure is then the callback's to handle: it does not fail the job or record whose handler made the send.
+        """
+
+        def call() -> None:
+            token = COLLECTORS.set(())  # the loop's context may be that of any message
+            try:
+                callback(self)
+            finally:
+                COLLECTORS.reset(token)
+
+        self._batch.retrieved.add(self._index)
+        self._batch.on_done(call)
 
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
         if not self._batch._done:
@@ -238,7 +294,7 @@ class BulkFuture:
     def exception(self, timeout: Timeout = None) -> QuorumlogError | None:
         """Wait as `result` does and return the first error, or None if every record was appended."""
         self._wait(timeout)
-        return next((batch.error for batch, _, _ in self._pieces() if batch.error is not None), None)
+        return next((batch.error for batch, _, _ in self._retrieve() if batch.error is not None), None)
 
     def _wait(self, timeout: Timeout) -> None:
         seconds, began = timeout if isinstance(timeout, int | float) else limit("timeout", timeout), monotonic()
@@ -246,12 +302,14 @@ class BulkFuture:
             left = None if seconds is None else max(0.0, round(began + seconds - monotonic(), 3))
             batch.wait(left, "the delivery of records")
 
-    def _pieces(self) -> Iterator[tuple[BatchCompletion, int, int]]:
+    def _retrieve(self) -> Iterator[tuple[BatchCompletion, int, int]]:
+        for batch, start, _ in self._parts:
+            batch.retrieved.add(start)
         return (piece for batch, start, count in self._parts for piece in batch.pieces(start, count))
 
     def _ranges(self) -> list[AppendedRange]:
         ranges = []
-        for batch, start, count in self._pieces():
+        for batch, start, count in self._retrieve():
             if batch.error is not None:
                 raise batch.error.with_traceback(None)
             base = batch.base_offset + start if batch.base_offset >= 0 else -1

@@ -13,14 +13,19 @@ if TYPE_CHECKING:
     K = TypeVar("K", default=bytes)
     SentV = TypeVar("SentV", default=bytes | str)
     SentK = TypeVar("SentK", default=bytes | str)
+    # A bare `Job`, `Worker` or `Reply` fits every codec.
+    AnyV = TypeVar("AnyV", default=Any)
+    AnyK = TypeVar("AnyK", default=Any)
 else:
     from typing import TypeVar
 
-    V, K, SentV, SentK = map(TypeVar, ("V", "K", "SentV", "SentK"))
+    V, K, SentV, SentK, AnyV, AnyK = map(TypeVar, ("V", "K", "SentV", "SentK", "AnyV", "AnyK"))
 
 
 class Typed(Generic[V, K]):
     """Base of classes that are generic in value and key, where the key may be left out: `Consumer[Order]`."""
+
+    __slots__ = ()
 
     def __class_getitem__(cls, types: object) -> GenericAlias:
         return GenericAlias(cls, types)
@@ -183,8 +188,8 @@ class UnresolvedMessage(NamedTuple):
     headers: tuple[tuple[str, bytes | None], ...]
 
 
-class Reply(NamedTuple):
+class Reply(NamedTuple, Generic[AnyV]):
     """The answer to a `Client.request`. `value` is bytes, None, or what the codec makes of it."""
 
-    value: Any
+    value: AnyV
     headers: tuple[tuple[str, bytes | None], ...]

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, S
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Self, SupportsIndex, cast
+from typing import Any, Literal, Self, SupportsIndex, cast, overload
 
 from quorumlog.aio.activity.admin import Activity
 from quorumlog.aio.admin import DEFAULT_TIMEOUT, Topics
@@ -144,6 +144,7 @@ class Client:
         wait_for_topics: bool = False,
         transactional_id: str | None = None,
         transaction_timeout: Duration = 60.0,
+        detached: bool = False,
     ) -> Producer[SentV, SentK]:
         """Return a producer. Its retries never create duplicates.
 
@@ -162,6 +163,8 @@ class Client:
                 restarts: a new producer fences the previous one with that id, and aborts its open transaction.
             transaction_timeout: the cluster aborts a transaction that is open for longer. Nodes allow 15 minutes,
                 unless `transaction_timeout_seconds_max` is set.
+            detached: a job or record neither waits for what its handler sends with this producer, nor fails with it.
+                Use it for logs and metrics.
         """
         self._check_usable()
         until = limit("delivery_timeout", delivery_timeout)
@@ -189,6 +192,7 @@ class Client:
             serializer=Serializer(value_codec, key_codec),
             transactional_id=transactional_id,
             transaction_timeout=milliseconds_32("transaction_timeout", transaction_timeout),
+            detached=detached,
         )
         producer = make_producer(self._cluster, settings)
         producer._on_priority = self._priority_check
@@ -329,14 +333,14 @@ class Client:
         *,
         prefetch: int = 1,
         lease: Duration | None = None,
-        value_codec: CodecLike[Any] | None = None,
-        key_codec: CodecLike[Any] | None = None,
-    ) -> Worker:
+        value_codec: CodecLike[V] | None = None,
+        key_codec: CodecLike[K] | None = None,
+    ) -> Worker[V, K]:
         """Return a worker, which takes jobs from a queue. Any number of workers can share a queue.
 
         Args:
             queue: its name.
-            prefetch: the most unsettled jobs it holds per partition, up to 4096. Use the number of jobs that you run at
+            prefetch: the most unfinished jobs it holds per partition, up to 4096. Use the number that you run at
                 once, or a few hundred for very short jobs. Those that it cannot start go to idle workers.
             lease: how long it keeps its jobs while it is silent, also across a change of leader. None: the queue's.
             value_codec: decodes `job.value`; see `quorumlog.codecs`.
@@ -379,6 +383,20 @@ class Client:
         self._remember(checker)
         return checker
 
+    @overload
+    async def request(
+        self, topic: str, value: object, *, key: object = None, headers: HeadersLike | None = None,
+        value_codec: CodecLike[Any] | None = None, key_codec: CodecLike[Any] | None = None,
+        reply_codec: CodecLike[V], timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Reply[V]: ...  # fmt: skip
+
+    @overload
+    async def request(
+        self, topic: str, value: object, *, key: object = None, headers: HeadersLike | None = None,
+        value_codec: CodecLike[V] | None = None, key_codec: CodecLike[Any] | None = None,
+        reply_codec: None = None, timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Reply[V]: ...  # fmt: skip
+
     async def request(
         self,
         topic: str,
@@ -404,7 +422,7 @@ class Client:
         reply_codec = reply_codec or value_codec
         codec = None if reply_codec is None else codec_for(reply_codec, "reply_codec")
         if self._requester is None or self._requester.closed:
-            self._requester = Requester(self._cluster, self.producer())
+            self._requester = Requester(self._cluster, self.producer(detached=True))
             self._remember(self._requester)
         reply = await self._requester.request(topic, value, key, headers_of(headers or ()), limit("timeout", timeout))
         return decode_reply(reply, codec)

@@ -13,6 +13,7 @@ from typing import Any
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.rpc.channels import Pool
+from quorumlog.core.sends import log_failed_send, only_failure_lines
 from quorumlog.errors import DeliveryFailed, FailedBatch
 from quorumlog.util.process import PROCESS, on_exit, watch_pool_termination, watch_worker_exit
 
@@ -83,7 +84,8 @@ class Lifetime:
             return
         if failed := producer._take_failed():
             self.failed += failed
-            _log.error("a producer was dropped without close(): %s", DeliveryFailed(failed))
+            if not only_failure_lines(error := DeliveryFailed(failed)):
+                log_failed_send("a producer was dropped without close(): %s", error)
         await producer.close()
         self.remove(producer)
 

@@ -12,6 +12,7 @@ from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.producing.burst import BURST_SECONDS, Burst
 from quorumlog.aio.producing.conditional import Append, ConditionalWriter, behind_earlier_sends, init_producer
 from quorumlog.aio.producing.dispatch import STARVED_SECONDS, Dispatcher
+from quorumlog.aio.producing.failure_log import FailureLog
 from quorumlog.aio.producing.routes import Route, TopicLookups, has_partition, not_looked_up, pause_for_topic
 from quorumlog.aio.producing.send_tracer import SendTracer
 from quorumlog.aio.producing.transactional_id import TransactionalId
@@ -32,6 +33,7 @@ from quorumlog.core.producer.send_plan import (
 )
 from quorumlog.core.producer.timing import Timing, half_timing, timing_of
 from quorumlog.core.refusals import needing
+from quorumlog.core.sends import mark_retrieved
 from quorumlog.errors import (
     Closed,
     DeliveryFailed,
@@ -78,6 +80,7 @@ class Producer(Typed[SentV, SentK]):
         self._dispatcher: Dispatcher | None = None
         self._opening = asyncio.Lock()
         self._conditional = ConditionalWriter(cluster, settings, tracer)
+        self._failure_log = FailureLog()
         self._lookups = TopicLookups()
         self._closed = False
         self._transactions: TransactionManager | None = None
@@ -218,6 +221,7 @@ class Producer(Typed[SentV, SentK]):
             ):
                 await self.ready(topic, deadline, seen)
                 seen = self.progress(topic)
+            sent._batch.retrieved.add(sent._index)  # the caller gets its error, or TimedOut
             with contextlib.suppress(TimeoutError):
                 async with within(deadline.left()):
                     return HalfMessage(self._cluster, (await sent).handle)
@@ -293,6 +297,8 @@ class Producer(Typed[SentV, SentK]):
         if future is None:
             dispatcher.wake()
             return None
+        for collector in core.collectors():
+            collector.add(future._batch, future._index)
         if core.needs_poll and dispatcher.woken_at == math.inf:
             dispatcher.wake()
         if follow is not None:
@@ -421,8 +427,11 @@ class Producer(Typed[SentV, SentK]):
             first_headers,
         )
         dispatcher.wake()
-        if follow is not None and part is not None:
-            follow(*part)
+        if part is not None:
+            for collector in core.collectors():
+                collector.add(part[0], part[1])
+            if follow is not None:
+                follow(*part)
         return part
 
     # -- waiting
@@ -512,7 +521,10 @@ class Producer(Typed[SentV, SentK]):
         self._dispatcher = Dispatcher(self._cluster, core)
         routes, bursts = self._routes, self._bursts  # the core must not keep a dropped producer alive
         core.on_topic_gone = lambda topic: (routes.pop(topic, None), bursts.pop(topic, None))
-        core.on_settled = None if self._tracer is None else self._tracer.count
+        if self._tracer is not None:
+            core.on_settled.append(self._tracer.count)
+        if self._transactions is None:  # a transaction raises its failures
+            core.on_settled.append(self._failure_log.on_settled)
         return core
 
     async def flush(self, *, timeout: Timeout = None) -> None:
@@ -528,7 +540,7 @@ class Producer(Typed[SentV, SentK]):
             return
         self._cluster.pool.check_loop()
         deadline = Deadline(limit("timeout", timeout))
-        with core.flush() as failed:
+        with self._failure_log.flushing(), core.flush() as failed:
             for batch in core.unsettled_batches():
                 dispatcher.wake()
                 try:
@@ -542,6 +554,7 @@ class Producer(Typed[SentV, SentK]):
                         Outcome.UNKNOWN,
                     ) from None
         if failed:
+            mark_retrieved(failed)
             raise DeliveryFailed(failed)
 
     @property
@@ -570,6 +583,7 @@ class Producer(Typed[SentV, SentK]):
                 self._core.closed = True
             await self._shut()
         if failed := self._take_failed():
+            mark_retrieved(failed)
             raise DeliveryFailed(failed)
 
     async def _shut(self) -> None:
@@ -601,6 +615,7 @@ class Producer(Typed[SentV, SentK]):
             await batch.wait_async()
 
     def _take_failed(self) -> list[FailedBatch]:
+        self._failure_log.clear()
         return [] if self._core is None else self._core.take_failed()
 
     def _undelivered(self) -> int:

@@ -13,6 +13,7 @@ from quorumlog.aio.queueing.job_tasks import JobTasks
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.work_stream import WorkStream
 from quorumlog.aio.replies import Replier
+from quorumlog.aio.telemetry.switch import make_job_tracer
 from quorumlog.codecs import CodecLike, codec_for
 from quorumlog.core.queues.handling import Handling
 from quorumlog.core.queues.job import Job, Start, lease_length_ms
@@ -20,7 +21,9 @@ from quorumlog.core.queues.prefetched import KEEP_SECONDS, Prefetched
 from quorumlog.core.queues.session import PREFETCH_MAX
 from quorumlog.core.queues.settings import positive, queue_name
 from quorumlog.core.refusals import needing
+from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE
 from quorumlog.errors import Closed, InvalidRequest, Outcome, QuorumlogError, TimedOut, leaving, unexpected
+from quorumlog.records import AnyK, AnyV, Typed
 from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Duration, Timeout, limit
 from quorumlog.util.process import PROCESS, check_process
@@ -30,7 +33,7 @@ from quorumlog.util.timeouts import within
 NEW_PARTITIONS_SECONDS = 10.0
 
 
-class Worker:
+class Worker(Typed[AnyV, AnyK]):
     """Takes jobs from a queue; made by `Client.worker`, used as a context manager.
 
     Several tasks may iterate over one worker. Leases are renewed while the event loop runs, so do not block it.
@@ -41,8 +44,8 @@ class Worker:
         cluster: Cluster,
         queue: str,
         prefetch: int,
-        value_codec: CodecLike[Any] | None = None,
-        key_codec: CodecLike[Any] | None = None,
+        value_codec: CodecLike[AnyV] | None = None,
+        key_codec: CodecLike[AnyK] | None = None,
         lease: Duration | None = None,
     ) -> None:
         self._cluster = cluster
@@ -53,6 +56,7 @@ class Worker:
         self._decode_value = None if value_codec is None else codec_for(value_codec, "value_codec").decode
         self._decode_key = None if key_codec is None else codec_for(key_codec, "key_codec").decode
         self._process = PROCESS.generation
+        self._tracer = make_job_tracer(cluster.client_id)
         self._jobs = Prefetched(monotonic)
         self._waiters = 0
         self._review_timer: asyncio.TimerHandle | None = None
@@ -82,6 +86,7 @@ class Worker:
         for partition in range(len(self._streams), partitions):
             stream = WorkStream(queue, partition, self._prefetch, self._on_jobs)
             stream.session.decode_value, stream.session.decode_key = self._decode_value, self._decode_key
+            stream.session.topic, stream.session.tracer = queue.queue.topic, self._tracer
             stream.session.lease_ms = self._lease_ms
             stream.session.send_reply = self._replier.submit
             stream.session.cooperative, stream.session.stopped = True, self._stopped
@@ -146,7 +151,7 @@ class Worker:
             self._waiters -= 1
         return not self._stopped
 
-    async def get(self, *, timeout: Timeout = None) -> Job | None:
+    async def get(self, *, timeout: Timeout = None) -> Job[AnyV, AnyK] | None:
         """Return the next job; None if there is none within `timeout`, or the worker is stopped.
 
         Raises:
@@ -159,7 +164,7 @@ class Worker:
 
     async def run(
         self,
-        handler: Callable[[Job], object],
+        handler: Callable[[Job[AnyV, AnyK]], object],
         *,
         concurrency: int = 1,
         time_limit: Timeout = None,
@@ -168,8 +173,9 @@ class Worker:
     ) -> None:
         """Call `handler` with each job until `stop()` or a signal, then wait for the running jobs.
 
-        A job is acked when its handler returns. An exception is logged, and nacks it with the traceback. A request is
-        answered with the result or the error, and is not retried. A handler may also settle its job itself.
+        A job is acked once its handler has returned and what it sent is stored. An exception, or a failed send that was
+        not retrieved, is logged and nacks it. A request is answered with the result or the error, and is not retried.
+        A handler may also settle its job itself. Each runs in a copy of the caller's context variables.
         Cancelling `run` cancels the handlers and releases their jobs.
 
         Args:
@@ -198,7 +204,7 @@ class Worker:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Job:
+    async def __anext__(self) -> Job[AnyV, AnyK]:
         if (job := self._take() or await self.get()) is None:
             raise StopAsyncIteration
         return job
@@ -236,7 +242,7 @@ class Worker:
         return self._closed
 
     async def close(self, *, timeout: Timeout = 10.0) -> None:
-        """Wait until all settlements are committed, and release the unsettled jobs.
+        """Wait for the sends of finished jobs and until all settlements are committed. Release the other jobs.
 
         Raises:
             TimedOut: some were not committed in time, so those jobs may be delivered again.
@@ -249,28 +255,40 @@ class Worker:
             return
         self._watching.cancel()
         self._jobs.give_back_all()
-        for stream, task in self._streams.items():
-            stream.session.drain()
-            if not (stream.connected or stream.session.pending_results):
-                task.cancel()
+        deadline = Deadline(seconds)
         try:
-            deadline = Deadline(seconds)
-            await asyncio.wait(self._streams.values(), timeout=seconds)
+            await self._wait_for_sends(Deadline(None if seconds is None else seconds * SENDS_SHARE_OF_CLOSE))
+            for stream, task in self._streams.items():
+                stream.session.drain()
+                if not (stream.connected or stream.session.pending_results):
+                    task.cancel()
+            await asyncio.wait(self._streams.values(), timeout=deadline.left())
             await self._replier.flush(deadline.left())  # a committed rejection may have added a reply
         finally:
             self._closed = True
+            waiting = sum(len(stream.session.finishing) for stream in self._streams)
             pending = sum(stream.session.pending_results for stream in self._streams)
             closed = Closed("the worker is closed, so the job may run again", hint="settle jobs before closing it")
             for stream, task in self._streams.items():
                 task.cancel()
                 stream.session.fail(closed)
         await asyncio.wait([self._watching, *self._streams.values()])
+        if waiting:
+            raise TimedOut(
+                f"{waiting} jobs of queue {self._name!r} were not acked: their sends were not stored in {seconds} s",
+                hint="they will be delivered again; flush the producer first, or see quorumlog doctor",
+                outcome=Outcome.UNKNOWN,
+            )
         if pending:
             raise TimedOut(
                 f"{pending} acks or nacks for queue {self._name!r} were not committed within {seconds} s",
                 hint="those jobs may be delivered again; see quorumlog doctor",
                 outcome=Outcome.UNKNOWN,
             )
+
+    async def _wait_for_sends(self, deadline: Deadline) -> None:
+        while any(stream.session.finishing for stream in self._streams) and not deadline.passed:  # noqa: ASYNC110
+            await asyncio.sleep(SENDS_POLL_SECONDS)  # they end in the threads of any clients
 
     async def __aenter__(self) -> Self:
         await self.open()

@@ -1,10 +1,20 @@
-"""Checks of the function that a consumer's or worker's `run` is given."""
+"""What the `run` methods of consumers and workers share."""
 
+import re
+from contextlib import suppress
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 
 from quorumlog.errors import InvalidRequest
 
 _NOT_RUN = (CoroutineType, GeneratorType, AsyncGeneratorType)
+_POSITION = re.compile(r"while handling \S+\[\d+\] at offset \d+")
+
+
+def note_position(error: BaseException, topic: str, partition: int, offset: int) -> None:
+    """Let an exception name its message. The same instance may have been raised for another one before."""
+    with suppress(AttributeError, TypeError):  # a frozen dataclass takes no notes
+        notes = [note for note in getattr(error, "__notes__", ()) if not _POSITION.fullmatch(note)]
+        error.__notes__ = [*notes, f"while handling {topic}[{partition}] at offset {offset}"]
 
 
 def check_handler(handler: object) -> None:

@@ -20,7 +20,7 @@ async def run(bootstrap: str, queue: str, folder: Path, number: int) -> None:
         async with aio.connect(bootstrap) as client, client.worker(queue, prefetch=PREFETCH) as worker:
             while not stopping.is_set():
                 if (job := await worker.get(timeout=POLL_SECONDS)) is not None:
-                    out.write(Consumed(job.partition, job.offset, decode(job.key, job.value)[0]).line())
+                    out.write(Consumed(job.partition, job.offset, decode(job.key or b"", job.value)[0]).line())
                     job.ack()
                     done += 1
                     report(kind="worker", done=done)

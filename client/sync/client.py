@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast, overload
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.client import CONNECT_SECONDS, CompressionName, Isolation, check_connect_timeout
@@ -95,6 +95,7 @@ class Client:
         wait_for_topics: bool = False,
         transactional_id: str | None = None,
         transaction_timeout: Duration = 60.0,
+        detached: bool = False,
     ) -> Producer[SentV, SentK]:
         """Return a producer; for the options see `quorumlog.aio.Client.producer`."""
 
@@ -112,6 +113,7 @@ class Client:
                 wait_for_topics=wait_for_topics,
                 transactional_id=transactional_id,
                 transaction_timeout=transaction_timeout,
+                detached=detached,
             )
 
         return Producer(session, create(), after_fork=create)
@@ -191,9 +193,9 @@ class Client:
         *,
         prefetch: int = 1,
         lease: Duration | None = None,
-        value_codec: CodecLike[Any] | None = None,
-        key_codec: CodecLike[Any] | None = None,
-    ) -> Worker:
+        value_codec: CodecLike[V] | None = None,
+        key_codec: CodecLike[K] | None = None,
+    ) -> Worker[V, K]:
         """Return a worker of a queue; for the options see `quorumlog.aio.Client.worker`."""
         worker = self._session.client.worker(
             queue, prefetch=prefetch, lease=lease, value_codec=value_codec, key_codec=key_codec
@@ -213,6 +215,20 @@ class Client:
     def checker(self, name: str, check: Check) -> Checker:
         """Start to resolve abandoned half messages; see `quorumlog.aio.Client.checker`."""
         return Checker(self._session, name, check)
+
+    @overload
+    def request(
+        self, topic: str, value: object, *, key: object = None, headers: HeadersLike | None = None,
+        value_codec: CodecLike[Any] | None = None, key_codec: CodecLike[Any] | None = None,
+        reply_codec: CodecLike[V], timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Reply[V]: ...  # fmt: skip
+
+    @overload
+    def request(
+        self, topic: str, value: object, *, key: object = None, headers: HeadersLike | None = None,
+        value_codec: CodecLike[V] | None = None, key_codec: CodecLike[Any] | None = None,
+        reply_codec: None = None, timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Reply[V]: ...  # fmt: skip
 
     def request(
         self,
@@ -234,7 +250,7 @@ class Client:
             headers=headers,
             value_codec=value_codec,
             key_codec=key_codec,
-            reply_codec=reply_codec,
+            reply_codec=cast("Any", reply_codec),
             timeout=timeout,
         )
         return self._session.call(request, timeout)

@@ -79,14 +79,14 @@ class JobThreads:
     def _work(self) -> None:
         try:
             for job in self._jobs:
-                if not self._call_handler(job):
+                if not copy_context().run(self._call_handler, job):
                     return
         except BaseException as error:  # noqa: BLE001 - raised by `run`
             self._end(error)
 
     def _call_handler(self, job: Job) -> bool:
         """False if the thread was abandoned meanwhile."""
-        job._tells_caller = True
+        self._handling.begin(job)
         self._running[job] = threading.current_thread(), monotonic()
         try:
             result = self._handling.handler(job)
@@ -101,4 +101,6 @@ class JobThreads:
             if not self._running.pop(job, None):
                 return False
             self._handling.returned(job, result)
+        finally:
+            self._handling.end(job)
         return True

@@ -9,6 +9,7 @@ import threading
 from collections import deque
 from contextvars import Context, copy_context
 
+from quorumlog.core.sends import collecting, detached_collectors
 from quorumlog.util.process import PROCESS
 
 _LOGGERS = ("quorumlog", "asyncio", "grpc._cython.cygrpc", "grpc.aio._call", "grpc._common")
@@ -32,7 +33,8 @@ class LogRelay(logging.Filter):
         """Take a record of the creating thread, and let all others through."""
         if (threading.get_ident(), PROCESS.generation) != self._owner:
             return True
-        self._records.append((copy_context(), record))
+        with collecting(detached_collectors()):  # this thread's context may be that of any message
+            self._records.append((copy_context(), record))
         if self._running.acquire(blocking=False):
             thread = threading.Thread(target=self._emit, name="quorumlog-log", daemon=True)
             try:

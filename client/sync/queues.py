@@ -14,6 +14,7 @@ from quorumlog.codecs import CodecLike
 from quorumlog.core.queues.handling import Handling
 from quorumlog.core.queues.job import Job
 from quorumlog.errors import leaving
+from quorumlog.records import AnyK, AnyV, Typed
 from quorumlog.sync.job_threads import JobThreads
 from quorumlog.sync.session import Session
 from quorumlog.util.durations import Timeout, limit
@@ -52,13 +53,13 @@ class Queues:
     redrive = _blocking(AsyncQueues.redrive, timed=False)
 
 
-class Worker:
+class Worker(Typed[AnyV, AnyK]):
     """Takes jobs from a queue; made by `Client.worker`, used as a context manager.
 
     Several threads may iterate over one worker. A background thread renews the leases, however long a job takes.
     """
 
-    def __init__(self, session: Session, worker: AsyncWorker) -> None:
+    def __init__(self, session: Session, worker: AsyncWorker[AnyV, AnyK]) -> None:
         self._session = session  # keeps the connection open
         self._portal = session.portal
         self._worker = worker
@@ -67,7 +68,7 @@ class Worker:
         """Look the queue up and begin to prefetch; see `quorumlog.aio.Worker.open`."""
         self._portal.call(self._worker.open(timeout=timeout), timeout)
 
-    def get(self, *, timeout: Timeout = None) -> Job | None:
+    def get(self, *, timeout: Timeout = None) -> Job[AnyV, AnyK] | None:
         """Return the next job; None if there is none within `timeout`, or the worker is stopped."""
         worker, deadline = self._worker, Deadline(limit("timeout", timeout))
         while (job := worker._take()) is None and not worker.closed and self._portal.call(worker._wait(deadline)):
@@ -76,7 +77,7 @@ class Worker:
 
     def run(
         self,
-        handler: Callable[[Job], object],
+        handler: Callable[[Job[AnyV, AnyK]], object],
         *,
         concurrency: int = 1,
         time_limit: Timeout = None,
@@ -95,7 +96,7 @@ class Worker:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Job:
+    def __next__(self) -> Job[AnyV, AnyK]:
         if (job := self._worker._take() or self.get()) is None:
             raise StopIteration
         return job

@@ -136,7 +136,7 @@ def test_results_survive_pickle(client):
 
 
 def test_annotations_may_leave_out_the_key():
-    for cls in (quorumlog.Record, quorumlog.Consumer, quorumlog.Producer, quorumlog.aio.Consumer):
+    for cls in (quorumlog.Record, quorumlog.Consumer, quorumlog.Producer, quorumlog.aio.Worker, quorumlog.Job):
         assert cls[Order].__origin__ is cls
 
 
@@ -158,6 +158,20 @@ assert_type(next(plain).value, bytes | None)
 client.producer().send("t", "text", key=b"k")
 client.producer(value_codec=quorumlog.JSON).send("t", {"a": 1}, key="k")
 client.producer(value_codec=Order).send("t", b"")  # type: ignore[arg-type]
+
+def typed(job: quorumlog.Job[Order]) -> None:
+    assert_type(job.value, Order)
+
+def bare(job: quorumlog.Job) -> None: ...
+
+worker = client.worker("q", value_codec=Order, key_codec=str)
+worker.run(typed)
+worker.run(bare)
+client.worker("q").run(typed)  # type: ignore[arg-type]
+assert_type(next(worker).key, str | None)
+reply = client.request("q", Order(1), value_codec=Order)
+assert_type(reply.value, Order)
+assert_type(client.request("q", Order(1), value_codec=Order, reply_codec=str).value, str)
 """
 
 

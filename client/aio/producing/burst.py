@@ -96,4 +96,6 @@ class Burst:
                 batch._cut(future._index)
                 raise
             batch.size_bytes, core.buffered_bytes, route.sticky_bytes = batch_bytes, buffered_bytes, sticky_bytes
+        for collector in core.collectors():
+            collector.add(batch, future._index)
         return future

@@ -27,7 +27,11 @@ class JobTasks:
     async def _work(self) -> None:
         try:
             async for job in self._jobs:
-                await self._handle(job)
+                self._handling.begin(job)  # the handler's task gets a copy of this context
+                try:
+                    await self._handle(job)
+                finally:
+                    self._handling.end(job)
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 - raised by `run`
@@ -36,7 +40,6 @@ class JobTasks:
             self._stop()
 
     async def _handle(self, job: Job) -> None:
-        job._tells_caller = True
         task = asyncio.ensure_future(self._call_handler(job))
         try:
             await asyncio.wait([task], timeout=self._handling.time_limit)

@@ -17,15 +17,14 @@ from quorumlog.aio.telemetry.otel_context import with_context
 from quorumlog.aio.telemetry.otel_instruments import Instruments
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, PendingBatch, headers_size_bytes
 from quorumlog.core.producer.send_plan import check_record
+from quorumlog.core.sends import log_failed_send, only_failure_lines
 from quorumlog.errors import QuorumlogError
-from quorumlog.futures import BatchCompletion, BulkFuture
+from quorumlog.futures import BatchCompletion
 from quorumlog.proto import telemetry as names
 from quorumlog.util.clock import monotonic
 
 ROOT_PAUSE_SECONDS = 1.0
 """Between two traces that a producer begins by itself."""
-
-_log = logging.getLogger("quorumlog")
 
 
 class ProducerTracer:
@@ -77,17 +76,19 @@ def _context_getter() -> Callable[[], object]:
 
 
 def _end(span: Span, batch: BatchCompletion, start: int, count: int) -> None:
-    future = BulkFuture([(batch, start, count)])
     span.set_attribute(names.PARTITION, str(batch.partition))
     if count > 1:
         span.set_attribute(names.COUNT, count)
-    if (error := future.exception()) is not None:
+    if (error := batch.error_of(start)) is not None:
         span.set_attribute(names.ERROR, _error_type(error))
         span.set_status(StatusCode.ERROR, str(error))
-        with trace.use_span(span):
-            _log.info("a send of trace %032x has failed: %s", span.get_span_context().trace_id, error)
+        if start not in batch.logged and not only_failure_lines(error):
+            with trace.use_span(span):
+                trace_id = span.get_span_context().trace_id
+                log_failed_send("a send of trace %032x has failed: %s", trace_id, error, level=logging.INFO)
     else:
-        span.set_attribute(names.OFFSET, future.result()[0].base_offset)
+        ((piece, index, _),) = batch.pieces(start, 1)
+        span.set_attribute(names.OFFSET, piece.metadata(index).offset)
     span.end()
 
 

@@ -3,6 +3,7 @@
 import logging
 import os
 import sys
+from functools import partial
 from typing import TYPE_CHECKING
 
 from quorumlog.aio.cluster import Cluster
@@ -10,6 +11,7 @@ from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.consuming.subscription import ConsumerSettings
 from quorumlog.aio.producer import Producer
 from quorumlog.core.producer.core import ProducerSettings
+from quorumlog.core.queues.job import JobTracer
 from quorumlog.proto.telemetry import SIGNALS, is_disabled, is_exported
 
 if TYPE_CHECKING:
@@ -34,6 +36,15 @@ def make_consumer(cluster: Cluster, settings: ConsumerSettings) -> Consumer:
     from quorumlog.aio.telemetry.otel_consumer import TracedConsumer
 
     return TracedConsumer(cluster, settings, instruments)
+
+
+def make_job_tracer(client_id: str) -> JobTracer | None:
+    """Return what starts the spans of jobs; None without telemetry."""
+    if (instruments := _instruments()) is None:
+        return None
+    from quorumlog.aio.telemetry.otel_worker import start_span
+
+    return partial(start_span, instruments, client_id)
 
 
 def _instruments() -> "Instruments | None":

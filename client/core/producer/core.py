@@ -18,6 +18,7 @@ from quorumlog.core.producer.partition_sender import MAX_IN_FLIGHT, Attempt, Par
 from quorumlog.core.producer.send_plan import too_large
 from quorumlog.core.producer.serializer import Serializer
 from quorumlog.core.producer.timing import Trigger
+from quorumlog.core.sends import detached_collectors
 from quorumlog.errors import (
     Closed,
     DeliveryFailed,
@@ -28,7 +29,7 @@ from quorumlog.errors import (
     Retriable,
     transaction_failure,
 )
-from quorumlog.futures import SendFuture
+from quorumlog.futures import COLLECTORS, Collector, SendFuture
 from quorumlog.util.locks import interrupted, new_lock
 
 # A request of many batches stays below what nodes and proxies accept without being told; one batch always fits.
@@ -56,6 +57,7 @@ class ProducerSettings:
     serializer: Serializer = field(default_factory=Serializer)
     transactional_id: str | None = None
     transaction_timeout: float = 60.0
+    detached: bool = False
 
 
 class ProducerCore:
@@ -85,7 +87,11 @@ class ProducerCore:
         self.loop: object = None
         """Passed on to each batch; see `Completion.loop`."""
         self.on_topic_gone: Callable[[str], object] | None = None
-        self.on_settled: Callable[[PendingBatch], None] | None = None
+        self.on_settled: list[Callable[[PendingBatch], None]] = []
+        self.collectors: Callable[[], tuple[Collector, ...]] = COLLECTORS.get
+        """Returns whom the caller must tell of a send."""
+        if settings.detached or self._transactional:
+            self.collectors = detached_collectors
         # A batch is given up when the time of its last record is over, so it may not stay open for long. But what comes
         # while MAX_IN_FLIGHT of them wait for answers, for up to half that time, has to fit into as many.
         self._batch_age_max = max(settings.linger, settings.delivery_timeout / (2 * MAX_IN_FLIGHT))
@@ -216,6 +222,7 @@ class ProducerCore:
                 sender = self._sender(topic, topic_id, partition)
             batch = self._batch(sender, size_bytes, now)
             index = batch.extend(values, keys, timestamps_ms, size_bytes, first_headers)
+            batch.bulk_counts[index] = len(values)
             if batch is not sender.open:
                 self._begin(sender, batch)
             self.buffered_bytes += size_bytes
@@ -434,8 +441,8 @@ class ProducerCore:
                     self._collect(sender)
             settled, self._settled = self._settled, []
         for batch in settled:
-            if self.on_settled is not None:
-                batch.on_done(partial(self.on_settled, batch))  # called at once, and what it raises is only logged
+            for listener in self.on_settled:
+                batch.on_done(partial(listener, batch))  # called at once, and what it raises is only logged
             batch.call_back()
 
     def _collect(self, sender: PartitionSender) -> None:

@@ -13,7 +13,9 @@ from quorumlog.core.producer.serializer import encode_with
 from quorumlog.core.queues.job import Job, Reject
 from quorumlog.core.queues.session import PREFETCH_MAX
 from quorumlog.core.queues.settings import positive
+from quorumlog.core.replies import reply_to
 from quorumlog.errors import InvalidRequest, RecordTooLarge
+from quorumlog.futures import COLLECTORS
 from quorumlog.proto.queue_headers import DEAD_ERROR_BYTES_MAX
 from quorumlog.util.durations import Timeout, limit
 
@@ -34,22 +36,31 @@ class Handling:
             raise InvalidRequest("time_limit=0 would fail every job", hint="leave it out for no limit")
         self._codec = None if codec is None else codec_for(codec, "reply_codec")
 
+    def begin(self, job: Job) -> None:
+        """Prepare a private context for the handler. Call `end` in it after the outcome."""
+        job._tells_caller = True
+        COLLECTORS.set(())
+        job._begin()
+
+    def end(self, job: Job) -> None:
+        """Undo `begin`. The span lasts until the job is settled."""
+        job._end()
+
     def returned(self, job: Job, result: object) -> None:
-        """Reply and ack. Raises InvalidRequest if the handler has not run."""
+        """Reply and ack, once its sends are stored. Raises InvalidRequest if the handler has not run."""
         try:
             check_result(result)
         except InvalidRequest:
             self.release(job)
             raise
-        if job._future is not None:
+        if job._settled:
             return
         try:
-            if job._awaits_reply():
-                job.reply(self._encode(result))
+            reply = reply_to(job.headers, self._encode(result), None) if job._awaits_reply() else None
         except (InvalidRequest, RecordTooLarge) as error:
             self.failed(job, Reject(f"the handler ran, but its result cannot be sent: {error}"))
         else:
-            job.ack()
+            job._finish(reply)
 
     def _encode(self, result: object) -> Any:
         if self._codec is None and not isinstance(result, bytes | bytearray | memoryview | str | None):
@@ -58,9 +69,10 @@ class Handling:
 
     def failed(self, job: Job, error: BaseException) -> None:
         """Nack or reject it."""
-        if isinstance(error, Reject) and job._future is None:
-            job.__exit__(type(error), error, None)
+        if isinstance(error, Reject) and not job._settled:
+            job._conclude(error)
             return
+        job._note_error(error)
         _log.error("%r failed", job, exc_info=error)
         _fail(job, _describe(error))
 
@@ -68,6 +80,9 @@ class Handling:
         """Fail a job whose handler was at `stack` when its time was up."""
         summary = f"the time limit of {self.time_limit:g} s was exceeded"
         _log.error("%r failed: %s\n%s", job, summary, "".join(stack.format()).rstrip())
+        if job._span is not None:
+            job._span.fail("TimeoutError", summary)
+            job._span.end()  # a thread may never return
         _fail(job, _with_traceback(summary, stack))
 
     def interrupted(self, job: Job, error: BaseException) -> None:
@@ -82,11 +97,8 @@ class Handling:
 
 
 def _fail(job: Job, reason: str) -> None:
-    with suppress(InvalidRequest):
-        if job._awaits_reply():
-            job.reject(reason)  # a caller who is told of a failure must not have the work done later
-        else:
-            job.nack(reason=reason)
+    if not job._settled:
+        job._fail(reason)
 
 
 def _describe(error: BaseException) -> str:

@@ -3,19 +3,24 @@
 import logging
 import math
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from datetime import UTC, datetime
 from enum import Enum, auto
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self, cast
 
+from quorumlog.core.handlers import note_position
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.core.replies import ReplyFuture, is_request, reply_to
-from quorumlog.errors import InvalidRequest, QuorumlogError
-from quorumlog.futures import Completion
+from quorumlog.core.sends import JobSends, log_failed_send
+from quorumlog.errors import Closed, InvalidRequest, QuorumlogError
+from quorumlog.futures import COLLECTORS, Completion
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import plain_headers
 from quorumlog.proto.queue_headers import DUE, SCHEDULE, cut_error
 from quorumlog.proto.replies import ACCEPTS_ERROR, REPLY_ERROR
+from quorumlog.records import AnyK, AnyV, Typed
 from quorumlog.util.durations import Duration, Timeout, seconds
 
 if TYPE_CHECKING:
@@ -39,6 +44,25 @@ class Start(Enum):
     ANNOUNCED = auto()
     CONFIRMED = auto()
     STARTED = auto()
+    FINISHED = auto()
+    """Its handler has returned, and its sends decide how it is settled."""
+
+
+class JobSpan(Protocol):
+    """What a job needs of telemetry, without importing OpenTelemetry."""
+
+    def fail(self, error_type: str, text: str, error: BaseException | None = None) -> None:
+        """Set the error status, unless it has one."""
+
+    def leave(self) -> None:
+        """Stop being the current span."""
+
+    def end(self) -> None:
+        """End it, unless it has ended."""
+
+
+JobTracer = Callable[["Job"], JobSpan | None]
+_FAILURES: dict[int, str] = {pb.Settlement.NACK: "nack", pb.Settlement.REJECT: "Reject"}
 
 
 class SettleFuture(Completion):
@@ -70,10 +94,11 @@ class SettleFuture(Completion):
         self.result()
 
 
-class Job:
+class Job(Typed[AnyV, AnyK]):
     """A leased message. Settle it once, from any thread; no method blocks.
 
-    `with job:` acks it when the block ends. An exception nacks it, and is logged instead of raised, so that the worker
+    `with job:` acks it once the block has ended and what was sent in it is stored. Leaving the block does not wait.
+    An exception, or a failed send that was not retrieved, nacks it and is logged instead of raised, so that the worker
     goes on. `Reject` dead-letters it. Ctrl-C, `sys.exit` and cancellation release it, and are raised. From a message's
     second exit or cancellation on, each costs an attempt, unless the worker was stopped first.
 
@@ -83,8 +108,25 @@ class Job:
     """
 
     __slots__ = (
-        "_alone", "_future", "_record", "_replied", "_resent", "_session", "_settlement", "_start", "_stream",
-        "_tells_caller", "_values", "attempt", "lost", "offset", "redelivered", "token",
+        "_alone",
+        "_blocks",
+        "_future",
+        "_record",
+        "_replied",
+        "_resent",
+        "_sends",
+        "_session",
+        "_settlement",
+        "_span",
+        "_start",
+        "_stream",
+        "_tells_caller",
+        "_values",
+        "attempt",
+        "lost",
+        "offset",
+        "redelivered",
+        "token",
     )  # fmt: skip
 
     def __init__(
@@ -102,6 +144,10 @@ class Job:
         self._values: dict[str, Any] = {}
         self._future: SettleFuture | None = None
         self._settlement: pb.Settlement | None = None
+        self._blocks = 0
+        """How many handlers and `with` blocks are running for it."""
+        self._sends: JobSends | None = None
+        self._span: JobSpan | None = None
 
     @property
     def queue(self) -> str:
@@ -114,13 +160,14 @@ class Job:
         return self._session.source.partition
 
     @property
-    def value(self) -> Any:
+    def value(self) -> AnyV:
         """Bytes, or what `value_codec` makes of them; None for a tombstone. Raises `Reject` if decoding fails."""
         record = self._record
-        return self._decoded("value", record.value, self._session.decode_value) if record.HasField("value") else None
+        value = self._decoded("value", record.value, self._session.decode_value) if record.HasField("value") else None
+        return cast("AnyV", value)
 
     @property
-    def key(self) -> Any:
+    def key(self) -> AnyK | None:
         """Like `value`, with `key_codec`."""
         record = self._record
         return self._decoded("key", record.key, self._session.decode_key) if record.HasField("key") else None
@@ -170,7 +217,7 @@ class Job:
         return not self._replied and is_request(headers_of(self._record))
 
     def ack(self) -> SettleFuture:
-        """The job is done: remove the message."""
+        """The job is done: remove the message. Unlike `with job:`, this does not wait for any sends."""
         return self._settle(None)
 
     def nack(self, *, delay: Duration | None = None, reason: str = "") -> SettleFuture:
@@ -183,7 +230,11 @@ class Job:
 
     def reject(self, reason: str = "") -> SettleFuture:
         """No retry can succeed: dead-letter it now. In `Worker.run`, a waiting caller gets `RequestFailed`."""
-        future = self._settle(pb.Settlement(action=pb.Settlement.REJECT, reason=_text(reason)))
+        self._check_unsettled()
+        return self._reject(reason)
+
+    def _reject(self, reason: str) -> SettleFuture:
+        future = self._submit(pb.Settlement(action=pb.Settlement.REJECT, reason=_text(reason)))
 
         def tell_caller() -> None:
             if future.error is None and not self._replied:  # after a lost lease, another worker may yet succeed
@@ -202,7 +253,7 @@ class Job:
 
         Wait for the result before a call that blocks the event loop or keeps the GIL. Needs feature level 9.
         """
-        if self._future is not None:
+        if self._settled:
             raise InvalidRequest(f"{self!r} is already settled", hint="call renew before ack, nack, reject or release")
         return self._session.renew(self, lease_length_ms(lease))
 
@@ -216,24 +267,108 @@ class Job:
             reason = _text(f"interrupted by {error!r}")
             self._settle(pb.Settlement(action=pb.Settlement.RELEASE, interrupted=True, reason=reason))
 
-    def _settle(self, settlement: pb.Settlement | None) -> SettleFuture:
-        if self._future is not None:
+    @property
+    def _settled(self) -> bool:
+        """Whether the program has no more say in its outcome."""
+        return self._future is not None or self._start is Start.FINISHED
+
+    def _check_unsettled(self) -> None:
+        if self._settled:
             raise InvalidRequest(f"{self!r} is already settled", hint="call only one of ack, nack, reject and release")
+
+    def _settle(self, settlement: pb.Settlement | None) -> SettleFuture:
+        self._check_unsettled()
+        return self._submit(settlement)
+
+    def _submit(self, settlement: pb.Settlement | None) -> SettleFuture:
+        sends, self._sends = self._sends, None
+        if sends is not None:
+            sends.release()
+        if (span := self._span) is not None:
+            if settlement is not None and settlement.action in _FAILURES:
+                span.fail(_FAILURES[settlement.action], settlement.reason.partition("\n")[0])
+            if not self._blocks:
+                span.end()
         return self._session.submit(self, settlement)
+
+    def _fail(self, reason: str) -> None:
+        if self._tells_caller and self._awaits_reply():
+            self._reject(reason)  # a caller who is told of a failure must not have the work done later
+        else:
+            self._submit(pb.Settlement(action=pb.Settlement.NACK, reason=_text(reason)))
+
+    def _begin(self) -> None:
+        """Collect the sends of the current context, and start the span. `_end` must follow."""
+        self._blocks += 1
+        if self._settled:
+            return
+        if self._sends is None:
+            self._sends = JobSends()
+            if self._session.tracer is not None:
+                self._span = self._session.tracer(self)
+        if self._sends not in (collectors := COLLECTORS.get()):
+            COLLECTORS.set((*collectors, self._sends))
+
+    def _end(self) -> None:
+        self._blocks = max(0, self._blocks - 1)
+        COLLECTORS.set(tuple([one for one in COLLECTORS.get() if one.open]))
+        if self._span is not None and not self._blocks:
+            self._span.leave()
+            if self._sends is None:  # it is settled
+                self._span.end()
+
+    def _note_error(self, error: BaseException) -> None:
+        note_position(error, self._session.topic, self.partition, self.offset)
+        if self._span is not None:
+            with suppress(Exception):  # its __str__ may be broken
+                self._span.fail(type(error).__name__, str(error), error)
+
+    def _finish(self, reply: tuple[int, pb.ReplyRequest] | None = None) -> None:
+        """Reply and ack, once its sends are stored."""
+        if sends := self._sends:
+            self._start, sends.open = Start.FINISHED, False
+            self._session.defer(self)
+            sends.when_done(partial(self._on_sends_done, reply))
+        else:
+            self._on_sends_done(reply, None)
+
+    def _on_sends_done(self, reply: tuple[int, pb.ReplyRequest] | None, error: QuorumlogError | None) -> None:
+        if error is None:
+            if reply is not None and self._session.send_reply is not None:
+                with suppress(Closed):  # the ack fails too
+                    self._session.send_reply(*reply)
+            self._submit(None)
+            return
+        try:
+            if self._span is not None:
+                self._span.fail(type(error).__name__, str(error))
+            log_failed_send("%r failed, because what it sent was not stored: %s", self, error)
+        finally:
+            self._fail(f"{type(error).__name__}: {error}")
 
     def _lease(self) -> pb.Lease:
         return pb.Lease(offset=self.offset, leader_epoch=self.token[0], serial=self.token[1], attempt=self.attempt)
 
     def __enter__(self) -> Self:
+        self._begin()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        if self._future is not None:
+        try:
+            return self._conclude(error)
+        finally:
+            self._end()
+
+    def _conclude(self, error: BaseException | None) -> bool:
+        """Settle it as the end of a block does. Returns whether that has dealt with `error`."""
+        if isinstance(error, Exception):
+            self._note_error(error)
+        if self._settled:
             return False
         if error is None:
-            self.ack()
+            self._finish()
         elif isinstance(error, Reject):
             _log.warning("%r was rejected: %r", self, str(error))
             self.reject(str(error))
@@ -245,7 +380,7 @@ class Job:
         return isinstance(error, Exception)
 
     async def __aenter__(self) -> Self:
-        return self
+        return self.__enter__()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

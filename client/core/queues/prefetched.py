@@ -12,6 +12,8 @@ KEEP_SECONDS = 0.25
 """A job that has waited this long is better off with an idle worker."""
 ALONE_SECONDS_MIN = 10.0
 """Jobs wait for one that runs alone for this long, or for a lease. The program may need both to settle either."""
+FINISH_SECONDS = 0.25
+"""Jobs wait this long for the sends of one that their crash would be blamed on."""
 
 
 class Prefetched:
@@ -24,6 +26,8 @@ class Prefetched:
         """Each with the time from which it counts as waiting."""
         self._announced: dict[Job, float] = {}
         """Running jobs that a crash would be blamed on, with their start times."""
+        self._finished: dict[Job, float] = {}
+        """Since when those of them that wait for their sends have held up the next job."""
         self._narrowed: list[WorkSession] = []
         self._asked_at = now()
         self._gave_back = False
@@ -76,6 +80,7 @@ class Prefetched:
             self._narrowed = [session for session in self._narrowed if session.widen()]
         if self._announced:
             self._announced = {job: at for job, at in self._announced.items() if job._session.is_open(job)}
+            self._finished = {job: at for job, at in self._finished.items() if job in self._announced}
         while jobs and self._skip_conflicts():
             job, _ = jobs[0]
             if job.lost:
@@ -83,12 +88,17 @@ class Prefetched:
                 job.release()  # frees its place in the prefetch
             elif job._start is Start.FREE:
                 # If it crashes, a finished job whose ack has not left yet would take the blame.
-                return not (self._announced and any(one._future is not None for one in self._announced))
+                return not (self._announced and any(map(self._is_being_settled, self._announced)))
             else:
                 if job._start is Start.UNANNOUNCED:
                     job._session.announce(job)
                 return job._start is Start.CONFIRMED
         return False
+
+    def _is_being_settled(self, job: Job) -> bool:
+        if job._future is None and job._start is Start.FINISHED:
+            return self._asked_at - self._finished.setdefault(job, self._asked_at) < FINISH_SECONDS
+        return job._future is not None
 
     def _skip_conflicts(self) -> bool:
         """Bring the first job that may run beside the announced ones to the front. False if there is none."""

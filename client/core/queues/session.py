@@ -1,6 +1,6 @@
 """A worker's side of the Work streams to one partition: credit, held leases, and settlements until their commit.
 
-`submit`, `renew`, `announce` and `widen` may be called from any thread, and take no lock. The rest runs on the loop.
+`submit`, `defer`, `renew`, `announce` and `widen` are safe in any thread, and take no lock. The rest runs on the loop.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from itertools import chain, count
 from math import inf
 from typing import Any, NamedTuple
 
-from quorumlog.core.queues.job import Job, SettleFuture, Start
+from quorumlog.core.queues.job import Job, JobTracer, SettleFuture, Start
 from quorumlog.core.replies import ReplyFuture
 from quorumlog.errors import LeaseLost, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
@@ -25,6 +25,8 @@ LINGER_SETTLEMENTS_MAX = 64
 """More are worth a commit of their own."""
 UNCONFIRMED_MAX = 4096
 """Settlements awaiting their commit; beyond it no credit is given."""
+FINISHING_MAX = 1024
+"""So many jobs may wait for their sends without counting towards the prefetch."""
 
 _log = logging.getLogger("quorumlog")
 
@@ -40,6 +42,8 @@ class WorkSession:
 
     def __init__(self, source: pb.QueuePartition, worker_id: int, prefetch: int, wake: Callable[[], None]) -> None:
         self.source = source
+        self.topic = source.queue
+        self.tracer: JobTracer | None = None
         self.prefetch = prefetch
         self.cooperative = False
         """Whether its jobs pass through `Prefetched`; see `WorkRequest`."""
@@ -54,6 +58,8 @@ class WorkSession:
         """Its shortest lease."""
         self.held: dict[int, Job] = {}
         """Jobs whose lease stands and whose settlement was not sent, by offset."""
+        self.finishing: set[Job] = set()
+        """Jobs whose handler has returned, and whose sends have no outcome yet."""
         self.decode_value: Callable[[bytes], Any] | None = None
         self.decode_key: Callable[[bytes], Any] | None = None
         self.send_reply: Callable[[int, pb.ReplyRequest], ReplyFuture] | None = None
@@ -89,12 +95,25 @@ class WorkSession:
         future.loop, future._session = self.loop, self
         job._future, job._settlement = future, settlement
         self._outbox.append(job)
+        self.finishing.discard(job)
         if self._error is not None:
             self._fail_outbox()
         elif not self._woken:
             self._woken = True
             self._wake()
         return future
+
+    def defer(self, job: Job) -> None:
+        """Let the next job come while this one waits for its sends. It keeps its lease until `submit`."""
+        self.finishing.add(job)
+        if not self._woken:
+            self._woken = True
+            self._wake()
+
+    @property
+    def _occupied(self) -> int:
+        """How many places of the prefetch are taken."""
+        return self._unsettled - min(len(self.finishing), FINISHING_MAX)
 
     def renew(self, job: Job, lease_ms: int) -> SettleFuture:
         """Queue a change of one lease's length."""
@@ -135,7 +154,7 @@ class WorkSession:
 
     def widen(self) -> bool:
         """Make room for one more job. False once `prefetch` is reached."""
-        self._limit = min(max(self._limit, self._unsettled - len(self._outbox)) + 1, self.prefetch)
+        self._limit = min(max(self._limit, self._occupied - len(self._outbox)) + 1, self.prefetch)
         self._wake()
         return self._limit < self.prefetch
 
@@ -148,7 +167,7 @@ class WorkSession:
     def pending_results(self) -> int:
         """Of those, the ones that the program has made."""
         jobs = chain(self._outbox.copy(), *self._unconfirmed.values())
-        return sum(job._start is Start.STARTED for job in jobs)
+        return sum(job._start in (Start.STARTED, Start.FINISHED) for job in jobs)
 
     def open_request(self) -> pb.WorkRequest:
         """Begin a stream. It claims the leases, and then repeats the settlements that were not confirmed."""
@@ -189,6 +208,7 @@ class WorkSession:
         request, acks = pb.WorkRequest(renew=renew), []
         jobs = self._next_jobs()
         for job in jobs:
+            self.finishing.discard(job)  # `submit` may not have got that far
             if self.held.get(job.offset) is job:
                 del self.held[job.offset]
             if job._settlement is None and job._stream == self.stream:
@@ -214,7 +234,7 @@ class WorkSession:
         if withdraw:
             request.credit, self._withdrawal = -self._credit, self._sequence
         elif self.pending < UNCONFIRMED_MAX and not (self.stopped or self._withdrawal):
-            request.credit = max(0, self._limit - self._unsettled - self._credit)
+            request.credit = max(0, self._limit - self._occupied - self._credit)
             self._credit += request.credit
         if self.cooperative and self._node_cooperates and (request.credit or self.held):
             request.cooperative = True

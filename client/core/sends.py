@@ -1,0 +1,118 @@
+"""Ties sends to the message that is being handled, so that it is done only when they are stored.
+
+Producers report each send to the collectors in `futures.COLLECTORS`. A send is named by its batch and the index of its
+first record. Producers of different clients finish batches in different threads, and nothing here takes a lock.
+"""
+
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+
+from quorumlog.errors import NOT_DELIVERED, DeliveryFailed, FailedBatch, QuorumlogError
+from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
+
+SENDS_SHARE_OF_CLOSE = 0.9
+"""How much of its timeout a `close` waits for sends. The rest is for acks or commits."""
+SENDS_POLL_SECONDS = 0.005
+
+_log = logging.getLogger("quorumlog")
+
+
+class JobSends(Collector):
+    """The sends of one job."""
+
+    def __init__(self) -> None:
+        self.open = True
+        self._sends: dict[BatchCompletion, list[int]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._sends)
+
+    def add(self, batch: BatchCompletion, index: int) -> None:
+        """See Collector."""
+        if self.open:
+            if (indexes := self._sends.get(batch)) is None:
+                indexes = self._sends.setdefault(batch, [])
+                batch.claims.append(indexes)
+            indexes.append(index)
+
+    def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
+        """See Collector."""
+        return self._sends.copy().items() if self.open else ()
+
+    def when_done(self, callback: Callable[[QuorumlogError | None], None]) -> None:
+        """Call back once all have an outcome, with the first unretrieved failure. The callback must log it."""
+        waiting = list(self._sends)
+
+        def check() -> None:
+            while waiting:
+                if not (batch := waiting.pop()).done:
+                    batch.on_done(check)
+                    return
+            first = None
+            for batch, indexes in self._sends.copy().items():
+                for index, error in batch.unretrieved(indexes):
+                    if (first := first or error) is error:
+                        batch.logged.add(index)
+            self.release()
+            callback(first)
+
+        check()
+
+    def release(self) -> None:
+        """Leave their failures to the producer's log."""
+        self.open = False
+        while self._sends:
+            self._sends.popitem()[1].clear()
+
+
+class _Unlogged(Collector):
+    """Collects what logging handlers send about a failed send."""
+
+    def add(self, batch: BatchCompletion, index: int) -> None:
+        batch.logged.add(index)
+
+
+_UNLOGGED = (_Unlogged(),)
+
+
+def detached_collectors() -> tuple[Collector, ...]:
+    """Return the current collectors without those of messages."""
+    return _UNLOGGED if COLLECTORS.get() is _UNLOGGED else ()
+
+
+@contextmanager
+def collecting(collectors: tuple[Collector, ...]) -> Iterator[None]:
+    """Report the sends of this block only to `collectors`."""
+    before = COLLECTORS.get()
+    COLLECTORS.set(collectors)
+    try:
+        yield
+    finally:
+        COLLECTORS.set(before)
+
+
+def mark_retrieved(failed: Iterable[FailedBatch]) -> None:
+    """A flush raises these. That counts for the caller's own message, but not for others that share the producer."""
+    places = {(one.topic, one.partition) for one in failed}
+    for collector in COLLECTORS.get():
+        for batch, indexes in collector.current():
+            if batch.error is not None and (batch.topic, batch.partition) in places:
+                batch.retrieved.update(indexes)
+
+
+def log_failed_send(message: str, *args: object, level: int = logging.ERROR) -> None:
+    """Log a line. If a logging handler sends it and that fails too, nothing more is logged."""
+    with collecting(_UNLOGGED):
+        _log.log(level, message, *args)
+
+
+def is_failure_line(value: bytes | None) -> bool:
+    """Whether a record is such a line. Behind a `QueueHandler` the context is lost, and only its text tells."""
+    return value is not None and NOT_DELIVERED.encode() in value
+
+
+def only_failure_lines(error: QuorumlogError) -> bool:
+    """Whether nothing but such lines has failed."""
+    batches = error.batches if isinstance(error, DeliveryFailed) else ()
+    return bool(batches) and all(one.values and all(map(is_failure_line, one.values)) for one in batches)
