@@ -5,21 +5,19 @@ import asyncio
 import inspect
 import io
 import math
-import pkgutil
 import shutil
 import signal
 import sys
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 from quorumlog import aio
 from quorumlog.cli.arguments import CLIENT_ID, add_bootstrap, duration, open_client, positive
 from quorumlog.cli.errors import INTERRUPTED, CommandFailed, UsageError
 from quorumlog.cli.job_command import REJECT_EXIT_CODE, JobCommand
+from quorumlog.cli.loading import load, load_function
 from quorumlog.cli.queue_names import add_vhost, look_up, resolve
 from quorumlog.cli.streams import reason
 from quorumlog.cli.waiting import Waiting
@@ -99,39 +97,17 @@ def _flag(option: str) -> str:
 
 def _load_handler(name: str) -> Handler:
     hint = "for the function send in ./tasks.py, write --handler tasks:send"
-    handler: Handler = _load("--handler", name, hint)
-    if not callable(handler):
-        raise UsageError(f"--handler {name} is not a function", hint)
-    return handler
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # what a handler prints is a log
+    return load_function("--handler", name, hint)
 
 
 def _load_codec(flag: str, name: str) -> CodecLike[Any]:
     hint = "write json or str, or tasks:Order for a dataclass, pydantic model, protobuf class or codec in ./tasks.py"
     try:
-        return codec_for(CODECS.get(name.lower()) or _load(flag, name, hint), flag)
+        return codec_for(CODECS.get(name.lower()) or load(flag, name, hint), flag)
     except InvalidRequest as error:
         raise UsageError(error.message, hint) from None
-
-
-def _load(flag: str, name: str, hint: str) -> Any:
-    module, _, attribute = name.partition(":")
-    if not all(part.isidentifier() for part in f"{module}.{attribute}".split(".")):
-        raise UsageError(f"{flag} {name} is not MODULE:NAME", hint)
-    sys.path.insert(0, str(Path.cwd()))
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)  # what a handler prints is a log
-    try:
-        found = pkgutil.resolve_name(f"{module}:")
-    except Exception as error:
-        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
-            raise UsageError(f"there is no module {module} in this folder or on Python's path", hint) from None
-        traceback.print_exc()
-        raise CommandFailed(f"cannot import {module}: {error}") from error
-    for part in attribute.split("."):
-        found = getattr(found, part, None)
-    if found is None:
-        raise UsageError(f"{module} has no {attribute}", hint)
-    return found
 
 
 def _worker_options(arguments: argparse.Namespace) -> dict[str, Any]:
