@@ -2,16 +2,13 @@
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from decimal import Decimal
-from itertools import accumulate
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from uuid import UUID
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
-from quorumlog.util.plain_values import Nanoseconds, plain
+from quorumlog.util.plain_values import plain
 
 _ROW_GROUP_BYTES = 32 << 20
 
@@ -63,10 +60,12 @@ class TableBuilder:
 
     def take(self) -> Any:
         """Return the rows as a `pyarrow.Table`, and start empty again."""
+        from quorumlog.util.arrow_columns import column
+
         table = self._pa.Table.from_batches(self._batches, self.schema)
         for name, cells in self._decoded.items():
             try:
-                table = table.set_column(self.schema.get_field_index(name), name, _column(self._pa, cells))
+                table = table.set_column(self.schema.get_field_index(name), name, column(cells, (name,)))
             except (self._pa.ArrowException, OverflowError, TypeError) as error:
                 raise InvalidRequest(
                     f"the decoded {name}s do not fit one Arrow type: {error}",
@@ -75,51 +74,6 @@ class TableBuilder:
         self._batches, self._decoded = [], {}
         self.rows = self.size_bytes = 0
         return table
-
-
-def _column(pa: Any, cells: list[Any]) -> Any:
-    """Return an array of plain values, also where Arrow cannot infer the type by itself."""
-    unfit = (pa.ArrowException, OverflowError, TypeError)
-    with suppress(*unfit):
-        return pa.array(cells)
-    present = [cell for cell in cells if cell is not None]
-    kinds, nulls = set(map(type, present)), pa.array([cell is None for cell in cells])
-    if not kinds <= {dict} and not kinds <= {list, tuple}:
-        return _scalars(pa, cells, kinds)
-    if kinds == {dict}:
-        names = list(dict.fromkeys(name for cell in present for name in cell))
-        if all(isinstance(name, str) for name in names):
-            fields = [_column(pa, [(cell or {}).get(name) for cell in cells]) for name in names]
-            return pa.StructArray.from_arrays(fields, names, mask=nulls)
-    *starts, end = accumulate((len(cell or ()) for cell in cells), initial=0)
-    offsets = pa.array([*(None if cell is None else at for cell, at in zip(cells, starts, strict=True)), end], "int32")
-    try:
-        items = _column(pa, [item for cell in present for item in cell])
-    except unfit:
-        if kinds != {tuple}:
-            raise
-        return _column(pa, [None if cell is None else {str(i): item for i, item in enumerate(cell)} for cell in cells])
-    if kinds == {dict}:
-        values = _column(pa, [item for cell in present for item in cell.values()])
-        return pa.MapArray.from_arrays(offsets, items, values)
-    return pa.ListArray.from_arrays(offsets, items)
-
-
-def _scalars(pa: Any, cells: list[Any], kinds: set[type]) -> Any:
-    def array(convert: Callable[[Any], Any], kind: Any = None) -> Any:
-        return pa.array([None if cell is None else convert(cell) for cell in cells], kind)
-
-    if kinds == {int}:
-        with suppress(OverflowError, pa.ArrowException):
-            return pa.array(cells, pa.uint64())
-        return array(Decimal)
-    if kinds == {Nanoseconds}:
-        is_time = next(filter(None, cells)).since_epoch
-        fine, coarse = (pa.timestamp(unit, "UTC") if is_time else pa.duration(unit) for unit in ("ns", "us"))
-        with suppress(OverflowError, pa.ArrowException):  # 64 bits hold 292 years of nanoseconds
-            return array(lambda cell: cell.count, fine)
-        return array(lambda cell: cell.count // 1000, coarse)
-    return array(str) if kinds == {UUID} else pa.array(cells)  # older pyarrow does not know UUIDs
 
 
 @contextmanager

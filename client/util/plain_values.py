@@ -9,6 +9,9 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+DEPTH_MAX = 24
+"""Readers of Arrow and Parquet refuse a schema that is nested much deeper."""
+
 _SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
 _TEXT_PACKAGES = frozenset({"ipaddress", "pathlib", "fractions", "pydantic", "pydantic_core"})
 _JSON_MESSAGES = frozenset(f"google.protobuf.{name}" for name in ("Struct", "Value", "ListValue", "FieldMask", "Any"))
@@ -22,23 +25,23 @@ class Nanoseconds:
     since_epoch: bool
 
 
-def plain(value: Any) -> Any:
-    """Convert a value and all that it contains. An object of an unknown class stays as it is."""
+def plain(value: Any, depth: int = DEPTH_MAX) -> Any:
+    """Convert a value and its contents, `depth` levels down. An object of an unknown class stays as it is."""
     kind = type(value)
-    if kind in _SCALARS:
+    if kind in _SCALARS or depth < 0:
         return value
     if isinstance(value, Message):
         return _message(value)
     if isinstance(value, Enum):
         return plain(value.value)
     if isinstance(value, Mapping):
-        return {plain(key): plain(item) for key, item in value.items()}
+        return {plain(key): plain(item, depth - 1) for key, item in value.items()}
     if isinstance(value, tuple):
-        return tuple(map(plain, value))
+        return tuple(plain(item, depth - 1) for item in value)
     if isinstance(value, (list, set, frozenset, deque)):
-        return list(map(plain, value))
+        return [plain(item, depth - 1) for item in value]
     if dataclasses.is_dataclass(kind):
-        return {field.name: plain(getattr(value, field.name)) for field in dataclasses.fields(kind)}
+        return {field.name: plain(getattr(value, field.name), depth - 1) for field in dataclasses.fields(kind)}
     if hasattr(value, "model_dump"):
         return plain(value.model_dump())
     return str(value) if kind.__module__.partition(".")[0] in _TEXT_PACKAGES else value

@@ -2,6 +2,8 @@
 
 import dataclasses
 import enum
+import io
+import json
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import UUID
@@ -9,6 +11,9 @@ from uuid import UUID
 import pydantic
 import pytest
 from google.protobuf import descriptor_pb2, duration_pb2, struct_pb2, timestamp_pb2, wrappers_pb2
+from hypothesis import example, given
+from hypothesis import strategies as st
+from pyarrow import parquet
 
 from quorumlog import InvalidRequest, Record
 from quorumlog.proto import client_pb2 as pb
@@ -26,7 +31,8 @@ def column(*values):
     builder.add([Record("t", 0, 0, 0.0, None, value, (), 0) for value in values])
     table = builder.take()
     table.validate(full=True)
-    return table["value"].to_pylist()
+    parquet.write_table(table, file := io.BytesIO())
+    return parquet.ParquetFile(file).read(use_threads=False)["value"].to_pylist()
 
 
 @pytest.mark.parametrize(
@@ -50,7 +56,56 @@ def test_values_keep_their_types(value, expected):
     assert column(None, value, None, value, None) == [None, expected, None, expected, None]
 
 
-@pytest.mark.parametrize("values", [({"a": 1}, {"a": "b"}), ([1], {"a": 1}), (object(),)])
-def test_values_without_a_common_type_are_refused(values):
+def test_an_unknown_class_is_refused():
     with pytest.raises(InvalidRequest):
-        column(*values)
+        column(object())
+
+
+@pytest.mark.parametrize(
+    "values", [(200, "200"), (1.5, True), ({}, {}), (["a"], "bc"), (0.5, 2**53 + 1), (10**80,), ("\ud83d",)]
+)
+def test_only_the_odd_field_becomes_json_text_and_is_logged(values, caplog, request):
+    name = f"odd{request.node.callspec.id}"
+    rows = column(*({"n": 1, name: value} for value in values))
+    assert rows == [{"n": 1, name: json.dumps(value)} for value in values]
+    assert caplog.text.count(name) == 1
+
+
+def test_times_with_and_without_a_zone_stay_apart():
+    times = [NATIVE["at"], NATIVE["at"].replace(tzinfo=None)]
+    assert [datetime.fromisoformat(json.loads(text)) for text in column(*times)] == times
+
+
+def test_ids_as_keys_do_not_become_a_column_each():
+    values = [{f"user-{number}": 1} for number in range(1500)]
+    assert list(map(json.loads, column(*values))) == values
+
+
+def holds(cell, value):
+    if isinstance(cell, dict):
+        return value.keys() <= cell.keys() and all(holds(cell[name], value.get(name)) for name in cell)
+    if isinstance(cell, list):
+        return isinstance(value, list) and len(cell) == len(value) and all(map(holds, cell, value))
+    if isinstance(cell, str) and cell != value:
+        return json.dumps(json.loads(cell)) == json.dumps(value)
+    return cell == value and isinstance(cell, bool) == isinstance(value, bool)
+
+
+TEXT = st.sampled_from(["a", "b", "", "a.b", "\0", "é", "\udc00"])
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | TEXT,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXT, inner, max_size=3),
+    max_leaves=8,
+)
+
+
+@given(st.lists(JSON, min_size=1, max_size=3))
+@example([[0.5, 2**63], [-1]])
+def test_any_json_reaches_parquet_unchanged(values):
+    assert holds(column(*values), values)
+
+
+@pytest.mark.parametrize(("start", "end"), [("[", "]"), ('{"a":', "}")])
+def test_deep_json_reaches_parquet(start, end):
+    values = [json.loads(start * 700 + "1" + end * 700)]
+    assert holds(column(*values), values)
