@@ -37,6 +37,7 @@ nav:
   - Guides:
       - Python:
           - Python client: python-client.md
+          - Codecs: codecs.md
           - Web servers and notebooks: python-deployment.md
           - Testing with pytest: pytest-plugin.md
           - Examples: examples.md

@@ -1,26 +1,32 @@
-"""Codecs turn values and keys into bytes and back. Pass one as `value_codec=` or `key_codec=`.
+r"""Codecs turn values and keys into bytes and back. Pass one as `value_codec=` or `key_codec=`.
 
 | argument | type of the value | stored as |
 |---|---|---|
 | `str` | `str` | UTF-8 |
 | `quorumlog.JSON` | anything that `json` handles | JSON |
 | a dataclass or a pydantic model | that class | JSON |
+| `A \| B`, `list[A]`, `dict[str, A]` or `timedelta` | that type | JSON |
 | a protobuf message class | that class | protobuf |
 | an object with `encode` and `decode` | your choice | your choice |
 
-`None` (a tombstone, or no key) bypasses the codec in both directions.
+`None` (a tombstone, or no key) bypasses the codec in both directions. The built-in codecs log a warning, once for
+each class and cause, when a value will not read back as it was sent.
 """
 
 import dataclasses
 import json
 from collections.abc import Callable
-from functools import partial
+from datetime import timedelta
+from functools import lru_cache, partial
+from types import NoneType
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from quorumlog.errors import InvalidRequest
-from quorumlog.util.typed_json import reader_for, to_json
+from quorumlog.util.round_trip import SampleCheck, TypeCheck, name_of, shape_of
+from quorumlog.util.typed_json import dumps, members_of, reader_for, split
 
 _T = TypeVar("_T")
+_T_co = TypeVar("_T_co", covariant=True)
 
 
 class Codec(Protocol[_T]):
@@ -33,31 +39,57 @@ class Codec(Protocol[_T]):
         """Return the object that the bytes represent."""
 
 
-CodecLike: TypeAlias = type[_T] | Codec[_T]
-"""A codec, or a class that has a built-in one."""
+class _Union(Protocol[_T_co]):
+    """Matches `A | B`. Type checkers cannot infer its members, and this makes them infer Any instead of bytes."""
+
+    @property
+    def __args__(self) -> tuple[_T_co, ...]: ...
+
+
+CodecLike: TypeAlias = type[_T] | Codec[_T] | _Union[_T]
+"""A codec, or a type that has a built-in one."""
 
 
 class _Json:
+    def __init__(self, annotation: Any, name: object) -> None:
+        self._read = reader_for(annotation)
+        self._types = TypeCheck(annotation, name)
+        self._sample = SampleCheck(name, self.decode) if self._types.runs_own_code else None
+
+    def __reduce__(self) -> str:
+        return "JSON"  # the only instance that programs hold
+
     def encode(self, value: Any, /) -> bytes:
-        return json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=to_json).encode()
+        data = dumps(value).encode()
+        try:
+            self._types.check(value)
+        except RecursionError:  # the encoder can go deeper than the check
+            return data
+        if self._sample is not None:
+            self._sample(value, data, type(value))
+        return data
 
     def decode(self, data: bytes, /) -> Any:
-        return json.loads(data)
+        return self._read(json.loads(data))
 
 
-JSON: Codec[Any] = _Json()
-"""Compact UTF-8 JSON. Dates, times, UUIDs and decimals are written as strings."""
+JSON: Codec[Any] = _Json(Any, "quorumlog.JSON")
+"""Compact UTF-8 JSON. Dates, times, durations, UUIDs and decimals become strings, with a warning."""
 
 
 class _ClassCodec(Generic[_T]):
-    def __init__(self, cls: type[_T], encode: Callable[[_T], bytes], decode: Callable[[bytes], _T]) -> None:
-        self._cls = cls
+    def __init__(self, annotation: Any, encode: Callable[[_T], bytes], decode: Callable[[bytes], _T]) -> None:
+        self._name = name_of(annotation)
+        origins = [split(member)[0] for member in members_of(annotation)]
+        self._classes = tuple(one if isinstance(one, type) and one is not Any else object for one in origins)
+        if float in origins:
+            self._classes += (int,)
         self._encode = encode
         self._decode = decode
 
     def encode(self, value: _T, /) -> bytes:
-        if not isinstance(value, self._cls):
-            raise TypeError(f"expected {self._cls.__name__}, got {type(value).__name__}")
+        if not isinstance(value, self._classes):
+            raise TypeError(f"expected {self._name}, got {type(value).__name__}")
         return self._encode(value)
 
     def decode(self, data: bytes, /) -> _T:
@@ -70,37 +102,68 @@ def codec_for(given: CodecLike[_T], option: str = "codec") -> Codec[_T]:
     Raises:
         InvalidRequest: it is neither a codec nor a supported class.
     """
-    codec = _codec_for(given, option)
+    try:
+        codec = _codec_for(given)
+    except (TypeError, NameError, RecursionError) as error:
+        raise InvalidRequest(
+            f"{option}={name_of(given)} cannot be read from JSON: {error}",
+            hint="use a pydantic model, or an object with encode() and decode()",
+        ) from error
     if codec is None:
         raise InvalidRequest(
             f"{option}={given!r} is not a codec",
-            hint="use str, quorumlog.JSON, a dataclass, a pydantic model, a protobuf message class, or an object with "
-            "encode() and decode()",
+            hint="use str, quorumlog.JSON, a dataclass, a pydantic model, a union or list of those, a protobuf message "
+            "class, or an object with encode() and decode()",
         )
     return codec
 
 
-def _codec_for(given: Any, option: str) -> Codec[Any] | None:
-    cls: Any = given
-    if not isinstance(given, type):
+def _codec_for(given: Any) -> Codec[Any] | None:
+    if isinstance(given, type):
+        return _class_codec(given)
+    if given is None or split(given)[0] is given:
         return given if hasattr(given, "encode") and hasattr(given, "decode") else None
-    if given is str:
+    members = [member for member in members_of(given) if member is not NoneType]
+    if len(members) == 1 and isinstance(members[0], type):  # None bypasses the codec
+        return _class_codec(members[0])
+    if _has_model(given):
+        from pydantic import TypeAdapter
+
+        adapter = TypeAdapter(given)
+        return _model_codec(given, partial(adapter.dump_json, by_alias=True, round_trip=True), adapter.validate_json)
+    return _json_codec(given)
+
+
+@lru_cache(maxsize=256)  # each `Client.request` asks again
+def _class_codec(cls: Any) -> Codec[Any] | None:
+    if cls is str:
         return _ClassCodec(str, str.encode, bytes.decode)
-    if given is bytes:
+    if cls is bytes:
         return _ClassCodec(bytes, bytes, bytes)
-    if hasattr(given, "model_validate_json"):
+    if hasattr(cls, "model_validate_json"):
         dump = partial(cls.model_dump_json, by_alias=True, round_trip=True)
-        return _ClassCodec(cls, lambda model: dump(model).encode(), cls.model_validate_json)
-    if hasattr(given, "FromString"):
+        return _model_codec(cls, lambda model: dump(model).encode(), cls.model_validate_json)
+    if hasattr(cls, "FromString"):
         # Deterministic, so that equal keys go to the same partition.
         return _ClassCodec(cls, lambda message: message.SerializeToString(deterministic=True), cls.FromString)
-    if dataclasses.is_dataclass(given):
-        try:
-            read = reader_for(given)
-        except (TypeError, NameError) as error:
-            raise InvalidRequest(
-                f"{option}={cls.__name__} cannot be read from JSON: {error}",
-                hint="use a pydantic model, or an object with encode() and decode()",
-            ) from error
-        return _ClassCodec(cls, JSON.encode, lambda data: read(json.loads(data)))
-    return None
+    return _json_codec(cls) if dataclasses.is_dataclass(cls) or cls is timedelta else None
+
+
+def _json_codec(annotation: Any) -> Codec[Any]:
+    codec = _Json(annotation, annotation if isinstance(annotation, type) else name_of(annotation))
+    return _ClassCodec(annotation, codec.encode, codec.decode)
+
+
+def _has_model(annotation: Any) -> bool:
+    origin, arguments = split(annotation)
+    return hasattr(origin, "model_validate_json") or any(map(_has_model, arguments))
+
+
+def _model_codec(annotation: Any, dump: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> Codec[Any]:
+    check = SampleCheck(annotation if isinstance(annotation, type) else name_of(annotation), decode)
+
+    def encode(value: object) -> bytes:
+        check(value, data := dump(value), shape_of(value, len(data)))
+        return data
+
+    return _ClassCodec(annotation, encode, decode)

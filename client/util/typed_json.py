@@ -2,38 +2,45 @@
 
 import base64
 import dataclasses
+import json
 import types
 import typing
 from collections import abc
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 from uuid import UUID
 
+from quorumlog.util.iso_durations import format_duration, read_duration
+
 Reader = abc.Callable[[Any], Any]
 
-_FROM_TEXT: dict[object, Reader] = {
+FROM_TEXT: dict[object, Reader] = {
     datetime: datetime.fromisoformat,
     date: date.fromisoformat,
     time: time.fromisoformat,
+    timedelta: read_duration,
     UUID: UUID,
     Decimal: Decimal,
     bytes: partial(base64.b64decode, validate=True),
 }
-_COLLECTIONS: dict[object, Reader] = {list: list, abc.Sequence: list, tuple: tuple, set: set, frozenset: frozenset}
+COLLECTIONS: dict[object, type] = {list: list, abc.Sequence: list, tuple: tuple, set: set, frozenset: frozenset}
 _REJECTIONS = (TypeError, ValueError, ArithmeticError)
 
 
 def to_json(value: object) -> object:
     """The `default` function for `json.dumps`."""
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    kind: type = type(value)
+    if (names := _field_names(kind)) is not None:
+        return {name: getattr(value, name) for name in names}
     if isinstance(value, (date, time)):
         return value.isoformat()
     if isinstance(value, (UUID, Decimal)):
         return str(value)
+    if isinstance(value, timedelta):
+        return format_duration(value)
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, bytes):
@@ -43,33 +50,70 @@ def to_json(value: object) -> object:
     raise TypeError(f"{type(value).__name__} cannot be written as JSON")
 
 
+dumps = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=to_json).encode
+
+
+@lru_cache(maxsize=1024)
+def _field_names(cls: type) -> tuple[str, ...] | None:
+    return tuple(field.name for field in dataclasses.fields(cls)) if dataclasses.is_dataclass(cls) else None
+
+
+@lru_cache(maxsize=1024)
+def field_types(cls: Any) -> dict[str, Any]:
+    """The annotation of each field of a dataclass. Raises NameError if one cannot be resolved."""
+    annotations = typing.get_type_hints(cls)
+    return {field.name: annotations[field.name] for field in dataclasses.fields(cls)}
+
+
+def _unwrap(annotation: Any) -> Any:
+    if isinstance(annotation, typing.NewType):
+        return _unwrap(annotation.__supertype__)
+    if type(annotation).__name__ == "TypeAliasType":  # the `type` statement of Python 3.12
+        return _unwrap(annotation.__value__)
+    if typing.get_origin(annotation) is typing.Annotated:
+        return _unwrap(annotation.__origin__)
+    return types.NoneType if annotation is None else annotation
+
+
+def split(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Return `list` and `(int,)` for `list[int]`, or for an alias of it."""
+    annotation = _unwrap(annotation)
+    return typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+
+
+def members_of(annotation: Any) -> list[Any]:
+    """The members of a union. Any other annotation is its own only member."""
+    origin, arguments = split(annotation)
+    if origin in (typing.Union, types.UnionType):
+        return [member for argument in arguments for member in members_of(argument)]
+    return [_unwrap(annotation)]
+
+
 def reader_for(annotation: Any, known: dict[object, Reader] | None = None) -> Reader:
     """Return a function that checks a JSON value and converts it. Raises TypeError for an unsupported annotation."""
     known = {} if known is None else known
-    origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    origin, arguments = split(annotation)
     if origin in (Any, object):
         return lambda value: value
     if origin in (str, int, bool, types.NoneType):
         return partial(_expect, origin)
     if origin is float:
         return lambda value: value if type(value) is int else _expect(float, value)
-    if origin in _FROM_TEXT:
-        return lambda value: _FROM_TEXT[origin](_expect(str, value))
+    if origin in FROM_TEXT:
+        return lambda value: FROM_TEXT[origin](_expect(str, value))
     if origin is typing.Literal:
-        return partial(_one_of, arguments)
-    if isinstance(origin, typing.NewType):
-        return reader_for(origin.__supertype__, known)
+        return partial(_one_of, arguments, json.loads(dumps(arguments)))
+    if origin in (typing.Union, types.UnionType):
+        return _union_reader(members_of(annotation), known)
     if isinstance(origin, type) and issubclass(origin, Enum):
         return origin
     if dataclasses.is_dataclass(origin):
         return known.get(origin) or _dataclass_reader(origin, known)
     readers = [reader_for(argument, known) for argument in arguments or (Any, Any) if argument is not ...]
-    if origin in (typing.Union, types.UnionType):
-        return partial(_first_match, readers)
     if origin is tuple and arguments and ... not in arguments:
         return lambda value: tuple(read(item) for read, item in zip(readers, _expect(list, value), strict=True))
-    if origin in _COLLECTIONS:
-        return lambda value: _COLLECTIONS[origin](map(readers[0], _expect(list, value)))
+    if origin in COLLECTIONS:
+        return lambda value: COLLECTIONS[origin](map(readers[0], _expect(list, value)))
     if origin in (dict, abc.Mapping) and (not arguments or arguments[0] in (str, int, Any)):
         read_key: Reader = int if arguments and arguments[0] is int else str
         return lambda value: {read_key(key): readers[1](item) for key, item in _expect(dict, value).items()}
@@ -92,8 +136,7 @@ def _dataclass_reader(cls: Any, known: dict[object, Reader]) -> Reader:
         return result
 
     known[cls] = read  # before its fields, which may refer to it
-    annotations = typing.get_type_hints(cls)
-    readers = {field.name: reader_for(annotations[field.name], known) for field in dataclasses.fields(cls)}
+    readers = {name: reader_for(annotation, known) for name, annotation in field_types(cls).items()}
     not_in_init = [field.name for field in dataclasses.fields(cls) if not field.init]
     return read
 
@@ -104,17 +147,55 @@ def _expect(kind: type, value: Any) -> Any:
     return value
 
 
-def _one_of(choices: tuple[object, ...], value: object) -> object:
-    if value not in choices:
+def _one_of(choices: tuple[object, ...], stored: list[object], value: object) -> object:
+    if value not in stored:
         raise ValueError(f"expected one of {choices!r}")
-    return value
+    choice = choices[stored.index(value)]
+    return choice if isinstance(choice, Enum | bytes) else value
 
 
-def _first_match(readers: list[Reader], value: object) -> Any:
-    errors = []
-    for read in readers:
-        try:
-            return read(value)
-        except _REJECTIONS as error:
-            errors.append(str(error))
-    raise ValueError("; or ".join(errors))
+def _union_reader(members: list[Any], known: dict[object, Reader]) -> Reader:
+    readers = [reader_for(member, known) for member in members]
+    has_rivals = sum(member not in (str, int, float, bool, types.NoneType) for member in members) > 1
+    by_fields: dict[frozenset[str], list[Reader]] = {}
+    for member, reader in zip(members, readers, strict=True):
+        if isinstance(member, type) and (names := _field_names(member)) is not None:
+            by_fields.setdefault(frozenset(names), []).append(reader)
+    orders = {names: list(dict.fromkeys(exact + readers)) for names, exact in by_fields.items()}
+
+    def read(value: Any) -> Any:
+        """Choose the member that drops the fewest fields, then the one that needs the fewest defaults."""
+        errors, results = [], []
+        for reader in orders.get(frozenset(value), readers) if type(value) is dict else readers:
+            try:
+                result = reader(value)
+            except Exception as error:  # noqa: BLE001 - a member's own validation may raise anything
+                errors.append(str(error))
+                continue
+            if not has_rivals or not any(misfit := _misfit(value, result)):
+                return result
+            results.append((misfit, result))
+        if not results:
+            raise ValueError("; or ".join(errors))
+        return min(results, key=lambda one: one[0])[1]
+
+    return read
+
+
+def _misfit(value: Any, result: Any) -> tuple[int, int]:
+    """Count the fields of a JSON value that `result` has dropped, and those that it has filled with defaults."""
+    dropped = defaults = 0
+    kind: type = type(result)
+    pairs: list[tuple[Any, Any]] = []
+    if type(value) is dict and (names := _field_names(kind)) is not None:
+        pairs = [(value[name], getattr(result, name, None)) for name in names if name in value]
+        dropped, defaults = len(value) - len(pairs), len(names) - len(pairs)
+    elif isinstance(value, dict) and isinstance(result, dict):
+        pairs = list(zip(value.values(), result.values(), strict=False))
+    elif type(value) is list and kind in (list, tuple, set, frozenset):
+        pairs = list(zip(value, result if kind in (list, tuple) else sorted(result, key=repr), strict=False))
+    for item, read in pairs:
+        if item is not read:
+            inner = _misfit(item, read)
+            dropped, defaults = dropped + inner[0], defaults + inner[1]
+    return dropped, defaults

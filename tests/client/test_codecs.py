@@ -142,7 +142,7 @@ def test_annotations_may_leave_out_the_key():
 
 TYPED = """
 from dataclasses import dataclass
-from typing import assert_type
+from typing import Any, assert_type
 import quorumlog
 
 @dataclass
@@ -153,6 +153,8 @@ client = quorumlog.connect()
 for record in client.consumer("t", value_codec=Order, key_codec=str):
     assert_type(record.value, Order | None)
     assert_type(record.key, str | None)
+assert_type(next(client.consumer("t", value_codec=list[Order])).value, list[Order] | None)
+assert_type(next(client.consumer("t", value_codec=Order | str)).value, Any | None)
 plain = client.consumer("t")
 assert_type(next(plain).value, bytes | None)
 client.producer().send("t", "text", key=b"k")
