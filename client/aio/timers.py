@@ -91,7 +91,7 @@ class HalfMessage:
             what, outcome = _OUTCOMES[resolution]
             raise AlreadyResolved(
                 f"half message {self.id} was already {what}",
-                hint="a checker must return None while the transaction is open; or raise check_after",
+                hint="a checker must store its answer where the transaction conflicts with it: see docs/scheduling.md",
                 outcome=outcome,
             )
 
