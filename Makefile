@@ -68,14 +68,16 @@ $(BIN)/pip:
 # setuptools comes first and builds pysyncobj, which has no wheel: an isolated build is slower, and ignores the lock.
 # Little of setuptools is used, so it is compiled on import.
 INSTALL := PYTHONDONTWRITEBYTECODE= $(BIN)/pip install --disable-pip-version-check --use-pep517 --no-build-isolation
+# UV=/path/to/uv installs the same files faster.
+INSTALL_LOCK := $(if $(UV),$(UV) pip install --quiet --python $(BIN)/python --no-build-isolation,$(INSTALL))
 $(LOCKED): | $(BIN)/pip
 	$(call require,$(BIN)/python $(IS_SUPPORTED),.venv does not have Python 3.11 to 3.14. \
 		Run: rm -r .venv && make $(MAKECMDGOALS))
 	@echo "Installing $$(grep -c '^[a-z]' $(NEEDED_LOCK)) packages from $(NEEDED_LOCK)"
 	@rm -f .venv/.locked-*
 	@sed -n '/^setuptools==/,/[^\\]$$/p' $(NEEDED_LOCK) > .venv/setuptools.lock
-	@$(INSTALL) --no-compile --require-hashes --requirement .venv/setuptools.lock
-	@$(INSTALL) --require-hashes --requirement $(NEEDED_LOCK)
+	@$(INSTALL_LOCK) --no-compile --require-hashes --requirement .venv/setuptools.lock
+	@$(INSTALL_LOCK) --require-hashes --requirement $(NEEDED_LOCK)
 	@touch $@
 
 $(INSTALLED): | $(LOCKED)
@@ -87,17 +89,18 @@ $(INSTALLED): | $(LOCKED)
 demo: setup-demo ## three nodes, real data, a leader killed; under a minute
 	$(BIN)/python -m quorumlog.demo
 
-test: SELECT := --quick -m 'not slow'
-test-slow: SELECT := --quick -m slow
-test: ## the quick tests, about eight minutes on two cores
-test-slow: ## the other tests: upgrades, disk faults, recovery, packaging and the chaos tools
+test: SELECT := --quick -m 'main_path or not slow'
+test-slow: SELECT := --quick -m 'slow and not main_path'
+test: ## the units and the main paths, about three minutes on two cores
+test-slow: ## the other tests, which CI runs too
 test-long: ## both, with all seeds of the randomized tests
 test test-slow test-long: setup
 	$(MAKE) --assume-old=setup --jobs 2 --output-sync test-simulated test-in-real-time SELECT="$(SELECT)"
 
 # The parts of a suite. By default, files with few tests would start last, and some of those take longest.
 .PHONY: test-simulated test-in-real-time test-units test-processes
-PYTEST = $(BIN)/pytest --dist loadfile --no-loadscope-reorder $(SELECT)
+# Without bytecode, each worker would compile all tests again.
+PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder $(SELECT)
 # Captures in memory, so that a worker that waits for a core holds no lock of the file system.
 test-simulated: setup
 	$(PYTEST) -n 2 --background --capture=sys -o faulthandler_timeout=0 $(SIMULATED)
@@ -114,7 +117,7 @@ OLDEST := .tools/oldest
 test-oldest: setup ## the client's encoding and calls on the oldest grpcio and protobuf that it allows
 	rm -rf $(OLDEST)
 	$(BIN)/pip install --quiet --no-deps --only-binary :all: --require-hashes --requirement .ci/oldest.lock --target $(OLDEST)
-	PYTHONPATH=$(CURDIR)/$(OLDEST) $(BIN)/pytest --quick -m 'not slow' \
+	PYTHONPATH=$(CURDIR)/$(OLDEST) $(BIN)/pytest --quick -k 'not type_checker' \
 		$(patsubst %,tests/proto/test_%.py,batch columns errors items rows) \
 		$(patsubst %,tests/client/test_%.py,arrow asking codecs consuming encoding fetching membership producing)
 

@@ -1,7 +1,9 @@
 """What holds for all tests."""
 
+import fcntl
 import gc
 import os
+import re
 import signal
 import sys
 from collections import Counter
@@ -19,71 +21,6 @@ pytest_plugins = ["tests.harness.fixtures"]
 settings.register_profile("quorumlog", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("quorumlog")
 
-# Folders and files that `make test-slow` runs. Single tests join them with `@pytest.mark.slow`.
-SLOW = (
-    "tests/chaos/",
-    "tests/client/test_cli_ends.py",
-    "tests/docs/test_examples.py",
-    "tests/integration/test_bad_requests.py",
-    "tests/integration/test_bad_start.py",
-    "tests/integration/test_chaos.py",
-    "tests/integration/test_cli.py",
-    "tests/integration/test_cluster_init.py",
-    "tests/integration/test_dev.py",
-    "tests/integration/test_dev_cluster.py",
-    "tests/integration/test_doctor.py",
-    "tests/integration/test_full_disk.py",
-    "tests/integration/test_garbage.py",
-    "tests/integration/test_graceful_stop.py",
-    "tests/integration/test_hostile.py",
-    "tests/integration/test_kill.py",
-    "tests/integration/test_limits.py",
-    "tests/integration/test_membership.py",
-    "tests/integration/test_mistakes.py",
-    "tests/integration/test_size_limit.py",
-    "tests/integration/test_tls.py",
-    "tests/integration/test_without_coordination.py",
-    "tests/kafka/test_bad_input.py",
-    "tests/node/groups/test_random_groups.py",
-    "tests/node/net/test_options.py",
-    "tests/node/storage/kv/test_block_damage.py",
-    "tests/node/storage/log/test_log_damage.py",
-    "tests/node/storage/startup/test_open_rocks.py",
-    "tests/node/storage/startup/test_salvage.py",
-    "tests/outages/",
-    "tests/packaging/",
-    "tests/raft/test_random_cluster.py",
-    "tests/simulation/test_cluster.py",
-    "tests/simulation/test_entry_repair.py",
-    "tests/simulation/test_failing_disks.py",
-    "tests/simulation/test_forgotten_moves.py",
-    "tests/simulation/test_lasting_faults.py",
-    "tests/simulation/test_many_active_groups.py",
-    "tests/simulation/test_moving.py",
-    "tests/simulation/test_older_copies.py",
-    "tests/simulation/test_quarantine.py",
-    "tests/simulation/test_recover",
-    "tests/simulation/test_repair.py",
-    "tests/simulation/test_slowness.py",
-    "tests/simulation/test_snapshots.py",
-    "tests/simulation/test_wrong_clocks.py",
-)
-# Prefixes of the tests in those files that stay in `make test`, because they cover the main path of a feature.
-MAIN_PATHS = (
-    "tests/docs/test_examples.py::test_the_examples_of_a_page_work[README.md]",
-    "tests/integration/test_cli.py::test_lines_become_records",
-    "tests/integration/test_cli.py::test_the_life_of_a_topic",
-    "tests/integration/test_cluster_init.py::test_waiting_node_serves_nobody_and_says_what_to_do",
-    "tests/integration/test_kill.py::test_leader_killed_in_the_middle_of_a_stream",
-    "tests/node/storage/startup/test_open_rocks.py::test_a_killed_node_comes_back_whole",
-    "tests/raft/test_random_cluster.py::test_a_cluster_keeps_its_promises_and_recovers[range(0, 20)]",
-    "tests/simulation/test_cluster.py::test_every_acknowledged_record_is_there_once_and_in_order_on_every_replica",
-    "tests/simulation/test_entry_repair.py::test_a_follower_has_its_damaged_entries_back",
-    "tests/simulation/test_moving.py::test_a_replica_moves_to_a_node_that_had_none",
-    "tests/simulation/test_repair.py::test_a_node_that_lost_its_database_is_whole_again_without_a_hand",
-    "tests/simulation/test_snapshots.py::test_it_comes_in_pieces_none_of_them_twice",
-)
-
 
 @pytest.fixture(scope="module", autouse=True)
 def _collect_garbage():
@@ -100,11 +37,27 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--background", action="store_true", help="use only idle CPU; for tests under virtual time")
 
 
+def pytest_ignore_collect(collection_path, config):
+    """Spare `make test` the import of files from which it would select nothing."""
+    if config.getoption("markexpr") == "main_path or not slow" and collection_path.match("test_*.py"):
+        text = collection_path.read_text()
+        if re.search(r"^pytestmark = [\[\s]*pytest.mark.slow", text, re.MULTILINE) and "main_path" not in text:
+            return True
+    return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Workers take turns at a file, so that one rewrites its assertions and the others find the bytecode."""
+    if not isinstance(collector, pytest.Module) or sys.dont_write_bytecode:
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    for item in items:
-        if item.nodeid.startswith(SLOW) and not item.nodeid.startswith(MAIN_PATHS):
-            item.add_marker(pytest.mark.slow)
     if not config.getoption("quick"):
         return
     cases: Counter[str] = Counter()

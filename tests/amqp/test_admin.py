@@ -11,6 +11,8 @@ import quorumlog
 from tests.amqp.site import counts, holds, numbers, refused, send, take
 from tests.integration.test_cli import Program
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def amqp(cluster):
@@ -80,7 +82,6 @@ def test_a_policy_changes_an_existing_queue_until_it_is_deleted(site, amqp, excl
     holds(channel, dead, [])
 
 
-@pytest.mark.slow
 def test_policies_on_the_command_line(site, cluster):
     def cli(*words):
         return Program(cluster.bootstrap).run("amqp", *words).stdout
@@ -128,7 +129,6 @@ def test_a_delayed_exchange_takes_each_form_of_delay(site, amqp, cluster):
     assert holder not in [one.name for one in cluster.native.queues.list()]
 
 
-@pytest.mark.slow
 def test_a_body_of_16_mib_is_delayed_delivered_and_dead_lettered(site):
     channel, body = site.channel(), random.Random(1).randbytes(16 << 20)
     dead = channel.queue_declare("", exclusive=True).method.queue

@@ -23,7 +23,10 @@ from tests.amqp.site import (
     vanishes,
 )
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.main_path
 def test_nack_and_reject(site):
     """What is requeued comes again in its old place, marked; what is not is gone."""
     channel = site.channel()
@@ -39,6 +42,7 @@ def test_nack_and_reject(site):
     assert [(body, method.redelivered) for method, _, body in got] == [(b"0", True), (b"1", True), (b"4", False)]
 
 
+@pytest.mark.main_path
 def test_dropped_connection(site):
     """A worker dies without a word: what it had acknowledged stays done, the rest comes again."""
     channel = site.channel()
@@ -52,6 +56,7 @@ def test_dropped_connection(site):
     assert (exactly(channel, got, 2), [method.redelivered for method, _, _ in got]) == ([b"0", b"2"], [True, True])
 
 
+@pytest.mark.main_path
 def test_prefetch(site):
     """The limit is each consumer's own, and an acknowledgement makes room."""
     channel = site.channel()
@@ -108,7 +113,6 @@ def test_single_active_consumer(site):
     assert exactly(second, waiting, 1) == [b"next"]
 
 
-@pytest.mark.slow
 def test_short_lived_queues(site):
     """Exclusive goes with its connection, auto-delete with its last consumer or binding, x-expires when unused."""
     owner, other = site.channel(), site.connect()
@@ -134,6 +138,7 @@ def death(properties):
     return first["reason"], first["queue"], first["count"]
 
 
+@pytest.mark.main_path
 def test_dead_letter(site):
     channel = site.channel()
     queue, dead = with_dead_letters(site, channel, {})
@@ -147,7 +152,6 @@ def test_dead_letter(site):
     holds(channel, queue, [])
 
 
-@pytest.mark.slow
 def test_time_to_live(site):
     """The queue's or the message's, whichever is less, with no consumer to set it off."""
     channel = site.channel()
@@ -225,7 +229,6 @@ def test_handshake(site):
         assert (answer[:4], len(answer)) == (b"AMQP", 8)
 
 
-@pytest.mark.slow
 def test_heartbeats(site):
     """An idle client that beats stays; one that falls silent is dropped, and its message goes to another."""
     queue = site.queue(sender := site.channel())  # first, since pika beats only on the connection that is in use

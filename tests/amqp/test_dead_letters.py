@@ -8,6 +8,8 @@ import quorumlog
 from quorumlog.node.util.drops import Drop
 from tests.amqp.site import counts, holds, send, take
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def client(cluster):
@@ -96,6 +98,7 @@ def test_an_ignored_argument_is_logged_once(cluster, site):
     assert [cluster.logs().count(f"x-of-{kind}") for kind in ("exchange", "queue", "consumer")] == [1, 1, 1]
 
 
+@pytest.mark.main_path
 def test_the_manual_lists_every_reason_for_a_drop():
     page = (Path(__file__).parents[2] / "docs/delivery.md").read_text()
     assert [reason for reason in Drop if f"`{reason}`" not in page] == []

@@ -17,7 +17,10 @@ from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.integration.test_cli import Program
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.main_path
 def test_a_message_is_read_through_three_protocols(site, cluster):
     channel = site.channel()
     queue = site.queue(channel)
@@ -133,7 +136,6 @@ def test_exclusive_use_and_cancellation(site, cluster):
     assert queue not in [one.destination for one in cluster.native.amqp.describe().bindings]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_virtual_hosts_and_the_command_line(site, cluster):
     def cli(*words):
@@ -156,7 +158,6 @@ def test_virtual_hosts_and_the_command_line(site, cluster):
     assert json.loads(cli("vhosts", "--output=json")) == ["/"]
 
 
-@pytest.mark.slow
 def test_a_certificate_names_the_user_and_a_stopping_node_says_so(tmp_path):
     (port,), pki = free_ports(1), tmp_path / "pki"
     with contextlib.ExitStack() as stack:

@@ -12,7 +12,10 @@ from pika import exceptions as errors
 
 from tests.amqp.site import QUIET, exactly, holds, listen, numbers, private, pump, refused, send, take
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.main_path
 def test_hello_world(site):
     """Declare, publish without confirms, close at once: nothing may be lost."""
     site.queues.append("hello")
@@ -30,6 +33,7 @@ def test_hello_world(site):
     assert (method.exchange, method.routing_key, method.redelivered, method.delivery_tag) == ("", "hello", False, 1)
 
 
+@pytest.mark.main_path
 def test_work_queue(site):
     """With prefetch 1 a busy worker is passed over."""
     channel, busy, quick = site.channel(), site.channel(), site.channel()
@@ -46,6 +50,7 @@ def test_work_queue(site):
     assert channel.queue_declare(queue, passive=True).method.consumer_count == 2
 
 
+@pytest.mark.main_path
 def test_fanout(site):
     channel = site.channel()
     exchange = site.exchange(channel, "fanout")
@@ -60,6 +65,7 @@ def test_fanout(site):
         holds(reader, queue, numbers(3))
 
 
+@pytest.mark.main_path
 def test_direct(site):
     channel = site.channel()
     exchange, errors_only, everything = site.exchange(channel, "direct"), private(channel), site.queue(channel)
@@ -73,6 +79,7 @@ def test_direct(site):
     holds(channel, everything, [b"info", b"error"])
 
 
+@pytest.mark.main_path
 def test_topic(site):
     channel = site.channel()
     exchange = site.exchange(channel, "topic")
@@ -107,6 +114,7 @@ def serve_and_call(site, client, reply_to):
     return asked.reply_to
 
 
+@pytest.mark.main_path
 def test_rpc(site):
     client = site.channel()
     serve_and_call(site, client, private(client))
@@ -181,7 +189,6 @@ def test_transactions(site):
     refused(other.connection, 406, lambda new: (new.confirm_delivery(), new.tx_select()))
 
 
-@pytest.mark.slow
 def test_body_sizes(site):
     """Empty, around the frame boundary and 8 MiB, to a reader with smaller frames than the writer's."""
     channel, reader = site.channel(), site.connect(frame_max=8192).channel()

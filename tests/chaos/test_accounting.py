@@ -10,6 +10,8 @@ from quorumlog.chaos.checkers.validity import gates
 from quorumlog.chaos.history.reading import gather
 from quorumlog.node.broker.queues.deletion import STALL_SECONDS
 
+pytestmark = pytest.mark.slow
+
 
 def row(name, **changes):
     return {"id": name, "key": "k", "crc": 1, "topic": "t", "at": [0, "abc".index(name)]} | changes

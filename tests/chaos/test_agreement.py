@@ -6,6 +6,8 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import pytest
+
 from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.checkers.metadata import unexplained
 from quorumlog.chaos.checkers.order import program_order, realtime_order
@@ -25,6 +27,8 @@ from quorumlog.chaos.history.events import (
     Produce,
     Record,
 )
+
+pytestmark = pytest.mark.slow
 
 HISTORIES = 4000
 OPERATIONS_MAX = 8

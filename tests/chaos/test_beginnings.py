@@ -11,6 +11,8 @@ from quorumlog.chaos.judge import judge_history
 from tests.chaos.model import Play, Process, World, batches
 from tests.chaos.model_groups import Group, expulsions
 
+pytestmark = pytest.mark.slow
+
 GROUP = "users"
 
 

@@ -10,6 +10,8 @@ from quorumlog.chaos.sim.cluster.watching import Watcher
 from quorumlog.node.storage.kv.interface import Storage
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
 
+pytestmark = pytest.mark.slow
+
 
 class Turns(Watcher):
     def __init__(self, node: SimNode, happened: list[str]) -> None:

@@ -18,6 +18,8 @@ from tests.chaos.test_compaction_checkers import CASES as COMPACTION_CASES
 from tests.chaos.test_queue_checkers import CASES
 from tests.chaos.test_transaction_checkers import CASES as TRANSACTION_CASES
 
+pytestmark = pytest.mark.slow
+
 Breaker = Callable[[Tape], bool]
 
 BREAKERS: list[Breaker] = [

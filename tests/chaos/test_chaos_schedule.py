@@ -14,6 +14,8 @@ from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Layout
 from quorumlog.chaos.run import schedule
 
+pytestmark = pytest.mark.slow
+
 KINDS = tuple(FAULTS)
 SEEDS = range(50)
 

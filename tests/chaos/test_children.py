@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 RUN = """
 import pathlib, signal, sys, time
 from quorumlog.chaos.cluster.processes import spawn

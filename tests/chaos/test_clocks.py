@@ -5,6 +5,8 @@ import pytest
 from quorumlog.chaos.sim.cluster.clocks import NodeClock
 from quorumlog.node.clock import ManualClock
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_rate_holds_from_when_it_is_set() -> None:
     world = ManualClock(100.0)

@@ -19,6 +19,8 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import Ready
 
+pytestmark = pytest.mark.slow
+
 ONE = ["--seed", "1", "--nodes", "3", "--seconds", "6"]
 
 

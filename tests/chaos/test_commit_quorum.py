@@ -8,6 +8,8 @@ from quorumlog.chaos.sim.checks.invariants import Invariants
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.raft import Configuration, EntryKind
 
+pytestmark = pytest.mark.slow
+
 JOINT = Configuration(voters=(1, 2, 3), outgoing=(1, 2))
 FINAL = Configuration(voters=(1, 2, 3))
 

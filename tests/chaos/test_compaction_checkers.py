@@ -6,6 +6,8 @@ from quorumlog.chaos.checkers.all import CHECKERS
 from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.history.reading import gather
 
+pytestmark = pytest.mark.slow
+
 A, B, NO_A, C = (0, "a", "1"), (1, "b", "1"), (2, "a", None), (3, "c", "1")
 
 

@@ -46,6 +46,8 @@ from tests.simulation.test_forgotten_moves import moved_back
 from tests.simulation.test_moving import world_of
 from tests.simulation.test_recovering import admitted, go_on_from
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 30.0
 TRIMMING = Job(1, 3, 60.0, ())
 """Without faults; its topics keep so little that their first records are gone in the end."""

@@ -35,6 +35,8 @@ from tests.simulation.scenes import FAST, acked, batch, find_replica, leader, ot
 from tests.simulation.test_moving import decider, drain, hosts, reassign
 from tests.simulation.test_quarantine import lose_identity
 
+pytestmark = pytest.mark.slow
+
 TERM_BYTE = 26
 """Of a stored entry."""
 

@@ -28,6 +28,8 @@ from quorumlog.errors import InvalidRequest
 from quorumlog.node.net.binding import stop_listening
 from quorumlog.proto import client_pb2 as pb
 
+pytestmark = pytest.mark.slow
+
 WAIT_SECONDS = 20.0
 LAYOUT = Layout(nodes=3, replicas=2, victims=(2,), topic="orders", partitions=4, workloads=("log",))
 PROCESSES = ("kill", "kill_all", "pause", "restart_storm", "rolling")

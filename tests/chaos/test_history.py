@@ -14,6 +14,8 @@ from quorumlog.chaos.history.reading import HistoryInvalid, gather, read
 from quorumlog.chaos.history.values import fault_of, value_of
 from quorumlog.chaos.history.writer import Recorder
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:

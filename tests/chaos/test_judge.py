@@ -21,6 +21,8 @@ from quorumlog.cli.main import main
 from tests.chaos.model import MS, World
 from tests.chaos.model_groups import lawful
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = int(os.environ.get("QUORUMLOG_HISTORIES", "100"))
 """How many legal histories are judged; `make judge` takes 10,000."""
 PARTS = max(10, HISTORIES // 200)

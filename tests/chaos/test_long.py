@@ -15,6 +15,8 @@ from quorumlog.chaos.long import Job, Outcome, jobs, main
 from quorumlog.chaos.run.schedule import check_kinds
 from quorumlog.chaos.workloads.catalogue import check_workloads
 
+pytestmark = pytest.mark.slow
+
 PAIRS = len(FAULTS) * (len(FAULTS) - 1) // 2
 
 

@@ -1,6 +1,10 @@
 """Groups that sleep cost nothing: what passes between two nodes does not grow with them."""
 
+import pytest
+
 from quorumlog.chaos.sim.many import compare
+
+pytestmark = pytest.mark.slow
 
 
 def test_idle_messages_stay_the_same_with_ten_times_the_groups() -> None:

@@ -13,6 +13,8 @@ from quorumlog.chaos.workloads.mixed.messages import Actor
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.client_pb2 import RedriveQueueResponse
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_failed_job_does_not_wait_for_a_backoff():
     job = Mock()

@@ -14,6 +14,8 @@ from quorumlog.chaos.run import schedule
 from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.errors import InvalidRequest
 
+pytestmark = pytest.mark.slow
+
 PORT = 7070
 ECHO = (
     "import socket; s = socket.create_server(('', 7070)); print('up', flush=True)\nwhile True: s.accept()[0].send(b'.')"

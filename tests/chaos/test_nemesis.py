@@ -21,6 +21,8 @@ from quorumlog.chaos.run.nemesis import SERVED_MIN, Nemesis
 from quorumlog.chaos.run.schedule import Planned
 from quorumlog.util.clock import monotonic
 
+pytestmark = pytest.mark.slow
+
 
 class Shy(Fault):
     """Bites when it is told to."""

@@ -20,6 +20,8 @@ from quorumlog.node.replica.producers import Producer as Known
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
+pytestmark = pytest.mark.slow
+
 BATCHES = 300
 
 

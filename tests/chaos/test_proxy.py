@@ -18,6 +18,8 @@ from quorumlog.node.net.binding import stop_listening
 from quorumlog.util.clock import monotonic
 from tests.harness.waiting import until_async
 
+pytestmark = pytest.mark.slow
+
 WAIT_SECONDS = 10.0
 DIALLER, TARGET = 1, 2
 

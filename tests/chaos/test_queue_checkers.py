@@ -6,6 +6,8 @@ from quorumlog.chaos.checkers.all import CHECKERS
 from quorumlog.chaos.checkers.evidence import Evidence
 from quorumlog.chaos.history.reading import gather
 
+pytestmark = pytest.mark.slow
+
 
 def event(action, value="a", **details):
     return {"action": action, "value": value, **details}

@@ -14,6 +14,8 @@ from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.record import Record
 from quorumlog.chaos.sim.tally import Outcome, Tally
 
+pytestmark = pytest.mark.slow
+
 RECORD_OF_SEEDS = "chaos-runs/long-run.txt"
 
 

@@ -19,6 +19,8 @@ from quorumlog.chaos.report.timeline import Reign, timeline
 from tests.chaos.model import MS, World
 from tests.chaos.model_groups import lawful
 
+pytestmark = pytest.mark.slow
+
 SECOND = 1000 * MS
 
 

@@ -20,6 +20,8 @@ from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.errors import InvalidRequest
 
+pytestmark = pytest.mark.slow
+
 
 def orders(directory: Path, replay: Path | None = None) -> Orders:
     return Orders(directory, 3, 60.0, 1, ("kill",), ("log",), replay)

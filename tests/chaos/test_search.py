@@ -12,6 +12,8 @@ from quorumlog.raft.quorum import VoteResult
 from quorumlog.raft.types import Entry
 from tests.raft.script import run_script
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("bounds", "goals"),

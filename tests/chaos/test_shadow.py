@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from quorumlog.chaos.sim.cluster.shadow import GroupShadow
 from quorumlog.chaos.sim.cluster.storage import SimStorage
 from quorumlog.node.storage.datadir.votes import get_hard_state, put_hard_state
@@ -12,6 +14,8 @@ from quorumlog.node.storage.log.entry import decode_header, encode_entry
 from quorumlog.node.storage.log.raft_log import StoredRaftLog, delete_group
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft import Entry, EntryKind, HardState, LogIndex, NodeId, Term
+
+pytestmark = pytest.mark.slow
 
 GROUP = 3
 STEPS = 300

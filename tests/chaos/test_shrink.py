@@ -2,10 +2,13 @@
 
 from collections.abc import Sequence
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.chaos.sim.shrink import shrink
+
+pytestmark = pytest.mark.slow
 
 NUMBERS = st.integers(0, 60)
 

@@ -11,6 +11,8 @@ import pytest
 from quorumlog.chaos.cluster.supervisor import NodeFailed
 from quorumlog.chaos.run import setup
 
+pytestmark = pytest.mark.slow
+
 
 def test_nodes_that_end_at_once_are_named_with_their_last_words(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -12,6 +12,8 @@ from quorumlog.chaos.checkers.validity import Gate, gates
 from quorumlog.chaos.history.reading import gather
 from quorumlog.chaos.history.values import value_of
 
+pytestmark = pytest.mark.slow
+
 SECOND = 10**9
 Trouble = tuple[str, list[str], int, int]
 """A fault: its kind, what it hits, and from when to when in seconds."""

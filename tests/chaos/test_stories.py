@@ -10,6 +10,8 @@ from quorumlog.chaos.sim.disaster.rescue import Rescue
 from quorumlog.chaos.sim.stories import Story, main, play
 from tests.simulation.test_moving import decider, drain, group_of, settled
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", [11, 23, 30, 33])

@@ -12,6 +12,8 @@ import pytest
 from quorumlog.chaos.cluster.supervisor import Node, NodeFailed, Supervisor
 from tests.harness.waiting import until_async
 
+pytestmark = pytest.mark.slow
+
 SERVES = "import signal; signal.pause()"
 STOPS = (
     "import signal, sys; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); print('up', flush=True); signal.pause()"

@@ -9,6 +9,8 @@ from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.faults.catalogue import KINDS
 from quorumlog.chaos.sim.tally import ALWAYS, ENOUGH_SEEDS, MUST_HAPPEN, Outcome, Tally
 
+pytestmark = pytest.mark.slow
+
 
 def outcome(
     seed: int = 1, verdict: Verdict = Verdict.GREEN, acked: int = 1000, counts: dict[str, int] | None = None

@@ -24,6 +24,8 @@ from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("padding", [0, 1, 5, 700_000])
 def test_padding_is_taken_off_again(padding: int) -> None:

@@ -9,6 +9,8 @@ import pytest
 import quorumlog
 from tests.client.fake_cluster import FakeCluster
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60.0
 PROGRAM = [sys.executable, "-m", "quorumlog"]
 HELP = ["-m", "quorumlog", "--help"]

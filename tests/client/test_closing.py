@@ -303,6 +303,7 @@ def test_a_callback_sends_its_last_results_while_the_client_closes(cluster: Fake
     assert cluster.values("totals") == [b"5"]
 
 
+@pytest.mark.slow
 def test_a_callback_that_hangs_leaves_time_for_records_while_the_client_closes(cluster: FakeCluster) -> None:
     fill(cluster, "orders", 1, 5)
     cluster.create("totals", 1)
@@ -406,6 +407,7 @@ def test_a_program_that_ends_without_a_close_delivers_what_it_has_sent(cluster: 
     assert cluster.values("orders") == [b"%d" % number for number in range(1000)]
 
 
+@pytest.mark.slow
 def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
     cluster.hold_acks = asyncio.Event()
@@ -418,6 +420,7 @@ def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: Fake
     assert "ended without closing its client: 1 record(s) for orders[0] were not delivered" in ended.stderr
 
 
+@pytest.mark.slow
 def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
     ended = run(f"""
@@ -477,6 +480,7 @@ def test_a_consumer_whose_callback_never_returns_does_not_keep_a_program_from_en
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
+@pytest.mark.slow
 def test_a_program_whose_signal_handler_closes_the_client_ends_as_that_says(cluster: FakeCluster) -> None:
     fill(cluster, "orders", 1, 1)
     ended = run(f"""

@@ -244,6 +244,7 @@ WAITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", WAITS)
 def test_ctrl_c_ends_every_wait(cluster: FakeCluster, wait: str) -> None:
     cluster.create("empty", 1)
@@ -277,6 +278,7 @@ def test_ctrl_c_ends_every_wait(cluster: FakeCluster, wait: str) -> None:
             child.kill()
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_wait_that_it_did_not_interrupt(cluster: FakeCluster) -> None:
     """As one that comes in the microseconds before the thread sleeps: it is noted, and wakes nobody."""
     cluster.create("full", 1)
@@ -294,6 +296,7 @@ def test_ctrl_c_ends_a_wait_that_it_did_not_interrupt(cluster: FakeCluster) -> N
     subprocess.run([sys.executable, "-c", program], timeout=30, check=True)
 
 
+@pytest.mark.slow
 def test_leaving_the_contexts_by_ctrl_c_takes_no_minute(cluster: FakeCluster) -> None:
     cluster.create("full", 1)
     cluster.hold_acks = asyncio.Event()

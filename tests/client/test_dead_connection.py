@@ -62,6 +62,7 @@ class Behind(FakeCluster):
         await asyncio.gather(*self.relayed, return_exceptions=True)
 
 
+@pytest.mark.slow
 def test_a_producer_notices_and_takes_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
     quick: dict[str, Any] = {"grpc.keepalive_time_ms": 1000, "grpc.http2.ping_timeout_ms": 500}
     options = [(name, quick.get(name, value)) for name, value in channels._OPTIONS]

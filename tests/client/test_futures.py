@@ -100,6 +100,7 @@ def test_who_ends_it_is_never_held_up_by_a_wait_that_a_signal_handler_has_interr
             batch.wait(0, "the end")
 
 
+@pytest.mark.slow
 def test_a_child_is_told_that_what_its_parent_sent_is_not_its_own_to_wait_for() -> None:
     program = textwrap.dedent("""
         import asyncio, os, signal

@@ -42,6 +42,8 @@ runpy.run_module(sys.argv.pop(1), run_name="__main__")
 
 
 def in_history():
+    if not shutil.which("git"):
+        return False
     command = ["git", "show", "--no-patch", *(facts.commit for facts in RELEASES.values())]
     return subprocess.run(command, cwd=HERE, capture_output=True, check=False).returncode == 0
 

@@ -27,6 +27,7 @@ def client(cluster):
         yield connected
 
 
+@pytest.mark.slow
 def test_assigning_exit_seconds_limits_the_wait_at_exit(cluster):
     cluster.hold_acks = asyncio.Event()
     program = f"""

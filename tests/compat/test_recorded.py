@@ -15,6 +15,7 @@ from tests.compat.release import RELEASES
 from tests.compat.surface import surface
 
 SAMPLES = ("flushed", "unflushed")
+*OLDER, LATEST = RELEASES
 
 
 @pytest.fixture
@@ -40,7 +41,7 @@ def oldest_reader(data):
     return re.search(r'"oldest_version": (\d+)', (data / "identity").read_text())[1]
 
 
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", [*(pytest.param(one, marks=pytest.mark.slow) for one in OLDER), LATEST])
 def test_the_data_folder_opens_whole_and_keeps_its_level(cluster, version, tmp_path):
     (node,) = cluster.processes
     start_on_recorded_data(node, version)
@@ -62,6 +63,7 @@ def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, versi
     check_samples(node, version)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [version for version, facts in RELEASES.items() if facts.has_backups])
 def test_the_backup_is_restored_whole(cluster, version, tmp_path):
     (node,) = cluster.processes
@@ -78,6 +80,7 @@ def can_import(statement):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", RELEASES)
 def test_the_public_surface_is_still_offered(cluster, version):
     (node,) = cluster.processes

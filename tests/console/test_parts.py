@@ -110,6 +110,7 @@ def test_a_console_beyond_loopback_needs_tls(tmp_path):
         config.check_private()
 
 
+@pytest.mark.slow
 def test_a_node_imports_none_of_the_libraries():
     code = "import sys, quorumlog.node.commands, quorumlog.node.server; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()

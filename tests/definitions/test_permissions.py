@@ -45,6 +45,7 @@ def test_a_translation_is_never_wider_and_says_when_it_is_narrower():
     assert useful > 1000
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(4))
 def test_imported_acls_allow_nothing_that_rabbitmq_refuses(seed):

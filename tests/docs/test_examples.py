@@ -8,6 +8,8 @@ import quorumlog
 from tests.docs.examples import examples_in, run_page
 from tests.docs.markdown import ROOT, files
 
+pytestmark = pytest.mark.slow
+
 # The first node's port in `quorumlog dev`, by the setting that holds the address.
 DEV_PORTS = {"client_address": 7070, "kafka_address": 9092, "amqp_address": 5672, "console_address": 7370}
 DEV_PORTS["management_address"] = 15672
@@ -26,7 +28,9 @@ def addresses(cluster):
     }
 
 
-@pytest.mark.parametrize("name", PAGES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.main_path) if name == "README.md" else name for name in PAGES]
+)
 def test_the_examples_of_a_page_work(name, addresses, tmp_path):
     with quorumlog.connect(addresses[7070]) as client:
         for topic in client.topics.list():

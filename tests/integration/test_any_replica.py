@@ -1,9 +1,13 @@
 """Reading from replicas that do not lead."""
 
+import pytest
+
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
+
+pytestmark = pytest.mark.slow
 
 RECORDS = 200
 

@@ -21,6 +21,8 @@ from tests.harness.cluster import Cluster
 from tests.harness.node import NodeProcess
 from tests.integration.refusals import error_of
 
+pytestmark = pytest.mark.slow
+
 TOPIC = "bad-requests"
 FUTURE_FIELD = b"\xfa\x3e\x03new"
 """Field 1007 with the bytes `new`, as a later release might send it."""

@@ -15,6 +15,8 @@ from tests.harness.cluster import Cluster
 from tests.harness.node import COMMAND, NodeProcess
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node(tmp_path: Path) -> NodeProcess:

@@ -14,6 +14,8 @@ import pytest
 
 from quorumlog.chaos.history.reading import read
 
+pytestmark = pytest.mark.slow
+
 RUN_SECONDS = 110.0
 SECONDS = 16
 EXIT_CODES = {"passed": 0, "invalid": 4}

@@ -21,6 +21,8 @@ from quorumlog.demo.samples import Identity, Sample, encode
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.forking import run_cli
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60.0
 
 
@@ -87,6 +89,7 @@ def name() -> str:
     return f"cli-{secrets.token_hex(4)}"
 
 
+@pytest.mark.main_path
 @pytest.mark.timeout(300)
 def test_the_life_of_a_topic(program: Program, name: str) -> None:
     assert program.lines("topic", "create", name, "-p", 2, "-r", 3, "-c", "retention.ms=60000") == [
@@ -117,6 +120,7 @@ def test_a_dry_run_changes_nothing(program: Program, name: str) -> None:
     ]
 
 
+@pytest.mark.main_path
 def test_lines_become_records_and_records_lines(program: Program, name: str) -> None:
     program.run("topic", "create", name, "-p", 1)
     done = program.run(

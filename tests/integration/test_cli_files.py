@@ -16,6 +16,8 @@ from quorumlog.cli.main import main
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def node():
@@ -90,6 +92,7 @@ BAD = {
 }
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("arguments", GOOD)
 def test_files_become_records(run, client, tmp_path, arguments):
     (name, _, options), (data, expected), topic = arguments.partition(" "), GOOD[arguments], new_topic(client)
@@ -215,7 +218,6 @@ def test_group_reset_checks_the_range_and_reports_a_new_group(run, awkward):
     assert run(f"group reset biling -t {awkward} --to end").err == ""
 
 
-@pytest.mark.slow
 def test_doctor_finds_a_group_beyond_the_end_and_its_fix_works(run, client, awkward, caplog):
     client.groups.reset("stuck", awkward, to={0: 99, 1: 2})
     assert "beyond the end" in caplog.text

@@ -10,6 +10,8 @@ from tests.harness.node import NodeProcess
 from tests.harness.waiting import until
 from tests.integration.refusals import error_of
 
+pytestmark = pytest.mark.slow
+
 
 def init(node: NodeProcess, addresses: Mapping[int, str], cluster_id: bytes = b"") -> pb.InitClusterResponse:
     members = [pb.FoundingNode(node_id=number, address=address) for number, address in addresses.items()]
@@ -34,6 +36,7 @@ def waiting(make_cluster: MakeCluster) -> Cluster:
     return cluster
 
 
+@pytest.mark.main_path
 def test_waiting_node_serves_nobody_and_says_what_to_do(waiting: Cluster) -> None:
     node = waiting.node(2)
     error = error_of(lambda: node.log.Metadata(pb.MetadataRequest(), timeout=10.0))

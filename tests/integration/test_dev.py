@@ -23,6 +23,8 @@ from tests.harness.ports import free_dev_port, free_ports
 from tests.harness.waiting import until
 from tests.kafka.wire import Wire
 
+pytestmark = pytest.mark.slow
+
 NODE_LINE = re.compile(r"node (\d) pid (\d+) (127\.0\.0\.1:\d+)")
 LINE_SECONDS = 60.0
 
@@ -361,7 +363,6 @@ def test_kafka_ports_move_when_they_are_taken_unless_they_were_asked_for(make_de
         assert [f"{one['host']}:{one['port']}" for one in wire.call("Metadata", 1)["brokers"]] == [second.kafka]
 
 
-@pytest.mark.slow
 def test_the_console_moves_off_a_taken_port_and_is_left_out_without_its_extra(make_dev, tmp_path):
     def run(*arguments, console=True):
         prelude = "" if console else "import sys; sys.modules['starlette'] = None"

@@ -13,6 +13,8 @@ import quorumlog
 from quorumlog.testing.cluster import DevCluster, DevClusterFailed
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60.0
 
 

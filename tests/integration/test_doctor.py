@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
+
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.forking import run_cli
 from tests.harness.node import NodeProcess
 from tests.harness.waiting import until
+
+pytestmark = pytest.mark.slow
 
 PARTITIONS = 6
 

@@ -25,6 +25,8 @@ from tests.harness.node import NodeProcess
 from tests.harness.waiting import until
 from tests.integration.stream import Stream, check_everywhere
 
+pytestmark = pytest.mark.slow
+
 DISK_BYTES = 64 << 20
 ROOM_BYTES = 64 << 10
 """By which the longest file may still grow once growth is forbidden."""

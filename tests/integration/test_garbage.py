@@ -19,6 +19,8 @@ from tests.harness.cluster import Cluster
 from tests.harness.node import NodeProcess
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.slow
+
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
 HUGE_FRAME = struct.pack(">I", 0x7FFFFF)[1:] + b"\x00\x00\x00\x00\x00\x01"

@@ -7,6 +7,8 @@ import pytest
 from tests.harness.cluster import Cluster
 from tests.integration.stream import Stream, check_everywhere
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 6
 SOME = 50
 

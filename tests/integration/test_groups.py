@@ -16,6 +16,8 @@ from quorumlog.errors import GroupNotEmpty, UnknownGroup, UnknownPartition
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 6
 SOME = 40
 
@@ -131,6 +133,7 @@ def test_committed_offsets_survive_the_coordinator(cluster: Cluster) -> None:
     assert cluster.coordinator(group) is not coordinator
 
 
+@pytest.mark.main_path
 def test_lag_reset_and_delete(shared: Cluster) -> None:
     topic = group = "lag"
     shared.create_topic(topic, PARTITIONS)

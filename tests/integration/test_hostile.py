@@ -30,7 +30,11 @@ LONG = "QUORUMLOG_HOSTILE_LONG" in os.environ
 EACH_SECONDS, ALL_SECONDS = (4, 60) if LONG else (1.5, 8)
 ALWAYS_ALONE = ("unfinished-messages", "pipelined-produce", "unread-fetches", "unread-subscriptions")
 
-pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"),
+    pytest.mark.timeout(900),
+]
 
 
 @contextmanager

@@ -15,11 +15,14 @@ from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.integration.stream import Stream, check_everywhere
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 3
 SOME = 50
 """Acks per partition between two events."""
 
 
+@pytest.mark.main_path
 def test_leader_killed_in_the_middle_of_a_stream(shared: Cluster) -> None:
     shared.create_topic("leader-killed", PARTITIONS)
     with Stream(shared, "leader-killed", PARTITIONS) as stream:

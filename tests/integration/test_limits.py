@@ -26,6 +26,8 @@ from tests.integration.hostile_client import LOG, NOISE, PEER, produce, wire, wi
 from tests.integration.http2 import connected, dialled, frame
 from tests.integration.refusals import error_of
 
+pytestmark = pytest.mark.slow
+
 TIGHT: dict[str, object] = {
     "memory_bytes": 512 << 20,
     "request_bytes_max": 4 << 20,

@@ -1,9 +1,13 @@
 """`quorumlog dev` with the system calls of macOS, simulated on Linux."""
 
+import pytest
+
 import quorumlog
 from quorumlog.node.storage.datadir.database import DATABASE_NAME
 from quorumlog.node.storage.datadir.votes import VOTES_NAME
 from quorumlog.testing.cluster import DevCluster
+
+pytestmark = pytest.mark.slow
 
 MACOS = """
 import fcntl, os, pathlib, socket, sys

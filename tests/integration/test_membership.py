@@ -21,6 +21,8 @@ from tests.harness.waiting import until
 from tests.integration.stream import Stream, check_everywhere
 from tests.integration.test_cli import Program
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 TOPIC = "orders"
 PARTITIONS = 3

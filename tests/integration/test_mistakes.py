@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.harness.cluster import MakeCluster
 from tests.harness.waiting import until
 from tests.integration.test_doctor import quorumlog
+
+pytestmark = pytest.mark.slow
 
 AHEAD = """
 import runpy, time

@@ -13,6 +13,8 @@ from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.integration.collector import get
 
+pytestmark = pytest.mark.slow
+
 WITHOUT_THE_EXTRA = (
     "-c",
     "import runpy, sys; sys.modules['opentelemetry'] = None; runpy.run_module('quorumlog.node', run_name='__main__')",

@@ -11,6 +11,8 @@ from confluent_kafka.admin import AdminClient
 import quorumlog
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quorumlog_client):
     cluster, client = quorumlog_cluster, quorumlog_client
@@ -34,7 +36,6 @@ def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quoruml
         cluster.kill_leader("odrers")
 
 
-@pytest.mark.slow
 @pytest.mark.quorumlog(nodes=1)
 def test_leaders_are_found_with_permissions_on(quorumlog_cluster, quorumlog_client):
     cluster = quorumlog_cluster
@@ -66,7 +67,6 @@ def test_fails(quorumlog_cluster):
 """
 
 
-@pytest.mark.slow
 def test_the_guide_passes_and_a_failed_test_shows_the_logs_and_leaves_no_node(tmp_path):
     guide = (Path(__file__).parents[2] / "docs/pytest-plugin.md").read_text()
     (tmp_path / "test_user.py").write_text(USER_TESTS + re.search(r"```python(.*?)```", guide, re.DOTALL)[1])
@@ -85,7 +85,6 @@ with quorumlog.testing.LocalCluster(1) as cluster:
 """
 
 
-@pytest.mark.slow
 def test_nodes_stop_when_their_owner_dies(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     pid = subprocess.check_output([sys.executable, "-c", DYING_PROGRAM], text=True)

@@ -22,6 +22,8 @@ from tests.kafka.batches import batch_of, fetch_fields, produce_fields
 from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.wire import Wire
 
+pytestmark = pytest.mark.slow
+
 LARGE = b"x" * 50_000
 
 
@@ -78,7 +80,6 @@ def test_kafka_requests_are_counted(node, client):
         assert wire.call("Heartbeat", 4, group_id="g")["throttle_time_ms"] == 0
 
 
-@pytest.mark.slow
 def test_all_protocols_share_the_fetch_quota(node, client, log):
     topic = node.topic()
     node.send(topic, [LARGE])
@@ -101,7 +102,6 @@ def test_all_protocols_share_the_fetch_quota(node, client, log):
     reader.join()
 
 
-@pytest.mark.slow
 def test_a_grpc_producer_is_told_why_and_loses_nothing(node, client, log):
     topic = node.topic()
     client.quotas.set(None, produce_bytes=1)
@@ -212,7 +212,6 @@ def test_limits_on_the_amqp_topology(client, site):
         declare(connection.channel(), "")
 
 
-@pytest.mark.slow
 def test_limits_on_groups_producers_and_transactional_ids(node, client):
     topic = node.topic()
     allow(client, groups=1, transactional_ids=1)
@@ -240,7 +239,6 @@ def test_limits_on_groups_producers_and_transactional_ids(node, client):
         until(lambda: ask()["error_code"] == 44)
 
 
-@pytest.mark.slow
 def test_the_commands(node, client):
     program = Program(node.bootstrap)
     assert program.json("quota", "set", "User:app", "--produce-bytes", "10MB/s", "--requests", "unlimited") == [
@@ -250,6 +248,7 @@ def test_the_commands(node, client):
     assert program.lines("limit", "set", "--topics", 77)[1].split()[:2] == ["topics", "77"]
 
 
+@pytest.mark.main_path
 def test_a_quota_follows_the_login(node, client):
     topic = node.topic()
     client.users.create("billing", "billing-password")

@@ -7,6 +7,8 @@ import pytest
 import quorumlog
 from tests.harness.cluster import Cluster
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 2048
 VALUES = [b"%05d" % number + bytes(200) for number in range(300)]
 

@@ -10,6 +10,8 @@ from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.node import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 HELD_SECONDS = 1.5
 """How long the acknowledgement is waited for in vain; many times as long as it takes otherwise."""
 

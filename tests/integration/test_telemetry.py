@@ -24,6 +24,8 @@ from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.integration.collector import Collector, Scrape, Sent, attributes
 
+pytestmark = pytest.mark.slow
+
 
 class Watched(NamedTuple):
     cluster: Cluster
@@ -60,6 +62,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     assert [node.output() for node in cluster.processes if "Traceback" in node.output()] == []
 
 
+@pytest.mark.main_path
 def test_records_calls_and_errors_are_counted(watched: Watched) -> None:
     watched.cluster.create_topic("counted")
     with quorumlog.connect(watched.cluster.bootstrap) as client:

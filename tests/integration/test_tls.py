@@ -19,6 +19,8 @@ from tests.harness.waiting import until
 from tests.integration.collector import Scrape
 from tests.integration.test_cli import Program
 
+pytestmark = pytest.mark.slow
+
 TAKEN = "reloaded its TLS files"
 
 
@@ -101,7 +103,6 @@ def test_a_cluster_is_founded_used_and_given_another_authority_while_it_runs(
     assert program.json("cluster", "init", "--expect", 3) == founded | {"founded_before": True}
 
 
-@pytest.mark.slow
 def test_a_removed_node_is_no_peer_until_it_is_replaced_under_its_id(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster, pki = make_cluster(nodes=2), tmp_path / "pki"
     first, second = cluster.processes

@@ -10,6 +10,8 @@ from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def client(shared):

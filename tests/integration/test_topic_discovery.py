@@ -6,6 +6,8 @@ import pytest
 
 import quorumlog
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def client(shared, monkeypatch):

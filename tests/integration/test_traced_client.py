@@ -25,6 +25,8 @@ from quorumlog.aio.telemetry.otel_consumer import TracedConsumer
 from tests.harness.cluster import Cluster
 from tests.integration.collector import Collector, attributes
 
+pytestmark = pytest.mark.slow
+
 
 class Program:
     """Its provider, a topic of its own, and a client."""
@@ -69,6 +71,7 @@ def parent_ids(spans: list[ReadableSpan]) -> list[int | None]:
     return [None if span.parent is None else span.parent.span_id for span in spans]
 
 
+@pytest.mark.main_path
 def test_every_record_within_a_span_is_traced(program: Program) -> None:
     program.send(3)
     assert parent_ids(program.spans("send")) == 3 * span_ids(program.spans("request"))
@@ -249,6 +252,7 @@ def test_providers_need_not_be_those_of_the_sdk(program, monkeypatch):
     assert len(program.spans("send")) == 2
 
 
+@pytest.mark.main_path
 def test_plain_w3c_headers_are_continued_and_passed_on(program):
     headers = {"traceparent": f"00-{7:032x}-{8:016x}-01".encode(), "tracestate": b"a=1", "baggage": b"tenant=x"}
     with program.client.producer() as producer, program.client.consumer(program.topic, start="earliest") as consumer:

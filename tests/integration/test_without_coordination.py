@@ -2,9 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from quorumlog import aio
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.integration.stream import Stream, check_everywhere
+
+pytestmark = pytest.mark.slow
 
 PARTITIONS = 3
 SOME = 50

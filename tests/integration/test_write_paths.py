@@ -15,6 +15,8 @@ from tests.harness.waiting import WAIT, until
 from tests.integration.collector import Scrape
 from tests.kafka.cluster import LOG, fresh
 
+pytestmark = pytest.mark.slow
+
 SIZE_LIMIT = 2000
 APPEND_TIME = {"message.timestamp.type": "LogAppendTime"}
 COMPACT = {"cleanup.policy": "compact"}

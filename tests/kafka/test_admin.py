@@ -14,6 +14,8 @@ from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
 
+pytestmark = pytest.mark.slow
+
 
 def one(futures):
     (future,) = futures.values()
@@ -63,6 +65,7 @@ def test_a_topic_with_looser_limits_than_ours_keeps_its_other_configs(cluster):
     assert own == kept | {"max.message.bytes": str(16 << 20)}
 
 
+@pytest.mark.main_path
 def test_a_topic_is_created_deleted_and_created_again_empty(cluster):
     name = fresh()
     one(cluster.admin.create_topics([NewTopic(name, 3)], validate_only=True))
@@ -145,6 +148,7 @@ def test_records_are_not_deleted_from_a_topic_that_is_only_compacted(cluster):
     assert one(delete("compact,delete")).low_watermark == 0
 
 
+@pytest.mark.main_path
 def test_configs_are_described_updated_and_replaced(cluster):
     name = cluster.topic(retention_ms=0, min_insync_replicas=2)
 

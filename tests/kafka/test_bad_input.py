@@ -13,6 +13,8 @@ from tests.harness.waiting import until
 from tests.kafka.batches import batch_of, produce, produce_fields, record_of
 from tests.kafka.wire import Wire, framed, request
 
+pytestmark = pytest.mark.slow
+
 METADATA_V1 = struct.pack(">hhih", 3, 1, 0, -1)
 BAD_REQUESTS = {
     "speaks HTTP": b"GET / HTTP/1.1\r\n\r\n",

@@ -18,6 +18,8 @@ from tests.kafka.cluster import KafkaCluster, fresh
 from tests.kafka.members import PROTOCOLS, Group, result_of
 from tests.kafka.wire import Wire
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def group(cluster):
@@ -35,6 +37,7 @@ def ask(group, api, version, **fields):
         return wire.call(api, version, **fields)
 
 
+@pytest.mark.main_path
 def test_each_client_resumes_where_the_one_before_has_committed(cluster, group):
     group.name += " with/any:näme"
     cluster.send(group.topic, [b"%d" % number for number in range(10)])
@@ -63,7 +66,6 @@ def test_each_client_resumes_where_the_one_before_has_committed(cluster, group):
     assert cluster.native.groups.describe(group.name).lag == 3
 
 
-@pytest.mark.slow
 def test_aiokafka_and_librdkafka_rebalance_together(cluster, group):
     async def run():
         settings = {"bootstrap_servers": cluster.kafka, "group_id": group.name, "heartbeat_interval_ms": 100}
@@ -77,7 +79,6 @@ def test_aiokafka_and_librdkafka_rebalance_together(cluster, group):
     group.settle()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("protocol", "kind"), [("cooperative", "CLASSIC"), ("consumer", "CONSUMER")])
 def test_only_the_partitions_that_move_are_revoked(group, protocol, kind):
     first = group.join(protocol)
@@ -97,7 +98,6 @@ def test_only_the_partitions_that_move_are_revoked(group, protocol, kind):
     assert (before, group.received()[2:]) == ([0, 1, 2, 3], [4, 5, 6, 7])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["eager", "consumer"])
 def test_a_static_member_restarts_without_a_rebalance(group, protocol):
     first = group.join(protocol, group_instance_id="a")
@@ -111,7 +111,6 @@ def test_a_static_member_restarts_without_a_rebalance(group, protocol):
     assert (again.owned, second.revoked) == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("library", ["librdkafka", "aiokafka"])
 def test_a_consumer_finds_its_offset_although_the_coordinator_has_just_moved(cluster, group, library):
     cluster.send(group.topic, [b"done", b"next"])
@@ -187,7 +186,6 @@ def test_a_request_for_many_groups_answers_each(cluster):
     assert {one["error_code"] for one in fetched} <= {0, ck.KafkaError.NOT_COORDINATOR}
 
 
-@pytest.mark.slow
 def test_the_command_line_shows_a_classic_group(cluster, group):
     cluster.native.groups.reset(group.name, group.topic, to={0: 0})
     member = group.join("eager", client_id="the-member")
@@ -212,7 +210,6 @@ def test_the_command_line_shows_a_classic_group(cluster, group):
     ]
 
 
-@pytest.mark.slow
 def test_a_native_consumer_shares_a_group_with_one_that_subscribes_by_pattern(cluster, group):
     member = group.join("consumer", f"^{group.topic[:-1]}.")
     group.settle()
@@ -228,7 +225,6 @@ def test_a_native_consumer_shares_a_group_with_one_that_subscribes_by_pattern(cl
     group.settle()
 
 
-@pytest.mark.slow
 def test_groups_survive_their_coordinator_without_a_rebalance():
     with KafkaCluster() as cluster, ExitStack() as stack:
         groups = [stack.enter_context(closing(Group(cluster))) for _ in PROTOCOLS]

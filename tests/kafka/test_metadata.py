@@ -2,10 +2,14 @@
 
 import struct
 
+import pytest
+
 from quorumlog.node.listeners.kafka.errors import Code
 from tests.harness.waiting import WAIT
 from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire, request
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_client_finds_all_brokers_and_leaders(cluster):

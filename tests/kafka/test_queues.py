@@ -1,5 +1,9 @@
 """A Kafka producer feeds a work queue."""
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 
 def test_a_worker_gets_kafka_records_by_priority(cluster):
     topic = cluster.topic()

@@ -17,6 +17,8 @@ from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_
 from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
 
+pytestmark = pytest.mark.slow
+
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 HEADERS = [("a", b"1"), ("a", b"2"), ("null", None), ("empty", b""), ("größe", b"\xff\0")]
 RECORDS = [(None, b"v" * 999, HEADERS, 5000), (b"", b"", [], 1), (b"k", None, [], 2**41), (None, None, [("", b"x")], 7)]
@@ -58,6 +60,7 @@ def listed(cluster, topic, spec):
     return future.result(WAIT).offset, future.result().timestamp
 
 
+@pytest.mark.main_path
 def test_a_topic_is_created_on_first_use(cluster):
     topic, client = fresh(), kafka.KafkaProducer(bootstrap_servers=cluster.kafka)
     client.send(topic, b"Hello World!")
@@ -66,6 +69,7 @@ def test_a_topic_is_created_on_first_use(cluster):
     assert cluster.admin.list_topics("no spaces", WAIT).topics["no spaces"].error.code() == Code.INVALID_TOPIC_EXCEPTION
 
 
+@pytest.mark.main_path
 def test_keys_nulls_headers_and_timestamps_cross_protocols_both_ways(cluster):
     topic, expected = cluster.topic(), RECORDS * 2
     cluster.send(topic, AS_ARGUMENTS, compression_type="gzip")
@@ -110,7 +114,6 @@ def test_a_large_native_batch_is_read_in_pieces(cluster):
     assert [(one.offset(), one.value()) for one in read] == list(enumerate(numbered(9000)))[7:]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not in_history(), reason="needs release 0.1 from the git history")
 def test_the_client_of_release_0_1_reads_what_kafka_clients_wrote(cluster, tmp_path):
     topic, release = cluster.topic(), Release(tmp_path)
@@ -181,6 +184,7 @@ def test_responses_keep_their_order_behind_a_long_poll(cluster):
     assert values(cluster.read(topic)) == [b"wakes", b"unanswered", b"answered"]
 
 
+@pytest.mark.main_path
 def test_idempotence(cluster):
     topic = cluster.topic()
     with cluster.wire(topic) as wire:
@@ -265,6 +269,7 @@ def test_pipelined_first_batches_keep_their_order_across_an_election(cluster, fi
     assert values(cluster.read(topic)) == [b"0", b"1", b"2"]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("times", ["CreateTime", "LogAppendTime"])
 def test_a_share_consumer_gets_the_records_that_a_consumer_gets(cluster, times):
     def fields(one):

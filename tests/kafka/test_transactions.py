@@ -13,6 +13,8 @@ from tests.kafka.batches import batch_of, produce
 from tests.kafka.cluster import fresh
 from tests.kafka.test_admin import call
 
+pytestmark = pytest.mark.slow
+
 
 def transactional(cluster, name=None, **more):
     producer = cluster.producer(transactional_id=name or fresh("txn"), **more)
@@ -32,6 +34,7 @@ def read(cluster, topic, **more):
     return [(message.offset(), message.value()) for message in cluster.read(topic, **more)]
 
 
+@pytest.mark.main_path
 def test_every_client_reads_committed_records_only(cluster):
     topic, producer = cluster.topic(), transactional(cluster)
     begin(producer, topic, b"a", b"b")
@@ -52,7 +55,6 @@ def test_every_client_reads_committed_records_only(cluster):
         assert [next(consumer).offset for _ in committed] == [0, 1, 6]
 
 
-@pytest.mark.slow
 def test_an_open_transaction_holds_readers_back_until_a_new_instance_fences_it(cluster):
     topic, name = cluster.topic(), fresh("txn")
     old = transactional(cluster, name)
@@ -73,7 +75,6 @@ def test_an_open_transaction_holds_readers_back_until_a_new_instance_fences_it(c
     assert read(cluster, topic, offset=3) == [(4, b"successor")]
 
 
-@pytest.mark.slow
 def test_a_timeout_aborts(cluster):
     topic, producer = cluster.topic(), transactional(cluster, transaction_timeout_ms=3000)
     begin(producer, topic, b"forgotten")
@@ -85,7 +86,6 @@ def test_a_timeout_aborts(cluster):
         transactional(cluster, transaction_timeout_ms=2_000_000_000)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_offsets_take_effect_with_the_commit(cluster, protocol):
     topic, group, producer = cluster.topic(), fresh("group"), transactional(cluster)

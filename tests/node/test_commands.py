@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 WAIT_SECONDS = 30.0
 FAILS = """
 import argparse, asyncio, sys, threading

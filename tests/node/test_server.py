@@ -283,6 +283,7 @@ def at_its_address(node: NodeServer) -> NodeConfig:
     return replace(node.config, client_address=node.identify().client_address)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_long_at_its_database_says_so_and_is_not_given_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -314,6 +315,7 @@ def test_a_node_that_is_long_at_its_database_says_so_and_is_not_given_up(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_node_that_is_long_at_its_database_is_not_said_to_wait_for_a_cluster(tmp_path: Path) -> None:
     async def main() -> None:
         former = await started(1, tmp_path)
@@ -335,6 +337,7 @@ def test_a_node_that_is_long_at_its_database_is_not_said_to_wait_for_a_cluster(t
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_node_that_is_stopped_while_it_says_so_gives_its_port_back(tmp_path: Path) -> None:
     async def main() -> None:
         former = await started(1, tmp_path)

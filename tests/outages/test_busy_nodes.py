@@ -15,6 +15,8 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.raft import NodeId, RawNode
 from tests.outages.scenes import Scene, broker_of, play
 
+pytestmark = pytest.mark.slow
+
 HANDED_OVER_SECONDS = 30.0
 LATELY_SECONDS = LAG_REMEMBERED_ROUNDS * BALANCE_SECONDS
 

@@ -13,6 +13,8 @@ from quorumlog.proto.errors import make_error
 from quorumlog.records import TopicPartition
 from tests.outages.scenes import broker_of, play
 
+pytestmark = pytest.mark.slow
+
 
 async def values(consumer):
     return [record.value for record in await consumer.poll(timeout=3.0)]
@@ -99,7 +101,6 @@ def test_a_quota_slows_a_stream_down_and_delivered_records_hold_no_memory(monkey
     play(act, nodes=1)
 
 
-@pytest.mark.slow
 def test_a_stream_to_a_silent_leader_is_given_up_before_any_ping_fails():
     async def act(scene):
         async with scene.client.consumer("t") as consumer:

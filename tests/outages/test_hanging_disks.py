@@ -14,6 +14,8 @@ from quorumlog.node.server import LAST_SYNC_SECONDS
 from quorumlog.node.storage.datadir.opened import Opened
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("threads", [{"sync"}, {"votes"}, set()], ids=["a sync", "a vote", "closing"])
 @pytest.mark.sweep(quick=1)

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+import pytest
+
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.topics import Partition
 from tests.harness.waiting import until_async
 from tests.outages.scenes import Scene, broker_of, play
+
+pytestmark = pytest.mark.slow
 
 until = partial(until_async, pause=0.01, seconds=None)
 

@@ -8,6 +8,8 @@ import pytest
 
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_client_puts_together_what_each_node_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorumlog.chaos.outages.sites.COORDINATED_SHARE", 0.0)

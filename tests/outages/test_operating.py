@@ -13,6 +13,8 @@ from quorumlog.node.peer.links import RECONNECT_SECONDS_MAX
 from quorumlog.records import TopicPartition
 from tests.outages.scenes import Scene, broker_of, play
 
+pytestmark = pytest.mark.slow
+
 
 async def wipe(*machines: Machine) -> None:
     """Start them with empty disks, and let whoever else runs find that out."""

@@ -13,6 +13,8 @@ from quorumlog.chaos.outages.outcomes import play
 from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.proto import client_pb2 as pb
 
+pytestmark = pytest.mark.slow
+
 
 def first_failure(fault: str) -> Verdict | None:
     verdicts = (play(fault, seed).verdict for seed in range(1, 20))

@@ -15,6 +15,8 @@ from quorumlog.errors import UnknownQueue
 from quorumlog.node.api.queues import QueuesApi
 from tests.outages.scenes import SOON_SECONDS, broker_of, play
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 24
 
 

@@ -10,6 +10,8 @@ import pytest
 from quorumlog.cli.top.command import watch
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
+pytestmark = pytest.mark.slow
+
 INTERVAL_SECONDS = 2.0
 
 

@@ -6,6 +6,8 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import patch
 
+import pytest
+
 from quorumlog.chaos.outages.machine import Machine
 from quorumlog.cli.doctor.backlogs import BACKLOG_SECONDS
 from quorumlog.cli.doctor.causes import Diagnosis
@@ -13,6 +15,8 @@ from quorumlog.cli.doctor.command import consult
 from quorumlog.node.runtime.disk_monitor import DiskMonitor
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, play
+
+pytestmark = pytest.mark.slow
 
 
 async def troubles(asked: Machine) -> list[Diagnosis]:

@@ -15,6 +15,8 @@ import quorumlog
 from quorumlog.cli import main as cli
 from tests.queues.test_workers import dead_letters, send, take
 
+pytestmark = pytest.mark.slow
+
 
 def in_job_block(cluster, client, name, error):
     with client.worker(name) as worker, next(worker):
@@ -103,7 +105,6 @@ def test_an_idle_worker_gets_the_jobs_that_a_busy_one_has_not_started(client, na
         assert stopped or next(busy).value == b"d"
 
 
-@pytest.mark.slow
 def test_a_command_that_kills_its_worker_takes_no_other_job_along(cluster, client, name):
     client.queues.create(name, partitions=2, max_attempts=2)
     send(client, name, b"bad", b"1", b"2", partition=0)

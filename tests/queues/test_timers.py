@@ -13,12 +13,15 @@ import pytest
 import quorumlog
 from quorumlog.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 
 def read(client, topic, count):
     with client.consumer(topic) as consumer:
         return list(islice(consumer, count))
 
 
+@pytest.mark.main_path
 def test_delayed_records_keep_their_content_and_are_not_early(client, name):
     client.topics.create(name, partitions=1)
     at = time.time() + 0.3
@@ -68,6 +71,7 @@ def test_bad_options_are_refused_by_send(client, options, message):
         producer.send("any", "x", **options)
 
 
+@pytest.mark.main_path
 def test_a_schedule_fires_and_follows_its_key(client, name):
     client.topics.create(name, partitions=3)
     places = {client.schedules.put("tick", name, "old", key=key, cron="0 0 29 2 *").partition for key in "abcd"}
@@ -91,6 +95,7 @@ def test_a_job_knows_its_schedule(client, name):
     assert job.due < stored.next_run
 
 
+@pytest.mark.main_path
 def test_half_messages_with_asyncio(cluster, name, caplog):
     asked = []
 
@@ -121,6 +126,7 @@ def test_half_messages_with_asyncio(cluster, name, caplog):
     assert "the database is down" in caplog.text
 
 
+@pytest.mark.main_path
 def test_concurrent_requests_get_their_own_replies(cluster, name):
     async def run():
         async with quorumlog.aio.connect(cluster.bootstrap) as client:
@@ -172,7 +178,6 @@ def test_the_commands(cluster, client, name, tmp_path, capsys):
     assert "no schedule 'n'" in run("schedule", "delete", "n", code=1).err
 
 
-@pytest.mark.slow
 def test_a_reply_and_timers_survive_the_kill_of_their_node(cluster, client, name):
     client.topics.create(name, partitions=1)
     with ThreadPoolExecutor() as pool, client.producer() as producer:

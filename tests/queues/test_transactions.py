@@ -14,6 +14,8 @@ from quorumlog.cli.main import main
 from tests.compat.release import Release, in_history
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def topic(client, *values, **options):
     client.topics.create(name := uuid.uuid4().hex, **{"partitions": 1} | options)
@@ -41,6 +43,7 @@ def producer(client, request):
         yield opened
 
 
+@pytest.mark.main_path
 def test_records_and_offsets_commit_together_and_an_abort_rewinds_the_consumer(client, producer):
     source, sinks, seen = topic(client), [topic(client), topic(client)], []
     write(producer, source, b"a", b"b")
@@ -72,7 +75,6 @@ os._exit(0)
 """
 
 
-@pytest.mark.slow
 def test_a_restarted_program_does_not_wait_for_its_old_session(cluster, client):
     name = topic(client, b"a")
     subprocess.run([sys.executable, "-c", CRASH, cluster.bootstrap, name], check=True)
@@ -180,7 +182,6 @@ def test_a_second_program_fences_the_first(client):
     assert read(client, name) == [b"a"]
 
 
-@pytest.mark.slow
 def test_a_producer_goes_on_after_a_transaction_has_timed_out(client):
     name = topic(client)
     with client.producer(transactional_id=name, transaction_timeout=2) as producer:
@@ -214,7 +215,6 @@ def test_a_commit_that_succeeds_after_its_timeout_copies_nothing_twice(client, p
     assert read(client, sink) == [b"a", b"b"]
 
 
-@pytest.mark.slow
 def test_records_of_a_partition_that_a_rebalance_took_are_not_committed(client, producer):
     source, sink = topic(client, partitions=2), topic(client)
     with producer.transaction():
@@ -300,7 +300,6 @@ with quorumlog.connect(sys.argv[1]) as client:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not in_history(), reason="needs the repository's history")
 def test_the_client_of_release_0_1_reads_committed_records_and_stops(cluster, client, producer, tmp_path):
     name, release = topic(client, b"a"), Release(tmp_path)

@@ -11,7 +11,7 @@ from quorumlog import InvalidRequest
 from quorumlog.core.queues.session import WorkSession
 from tests.harness.waiting import until
 
-slow = pytest.mark.slow
+pytestmark = pytest.mark.slow
 
 
 def send(client, topic, *values, **options):
@@ -34,6 +34,7 @@ def dead_letters(client, name, count):
     return letters
 
 
+@pytest.mark.main_path
 def test_workers_share_a_queue_and_each_message_is_done_once(client, name):
     client.queues.create(name, partitions=2)
     values, done = [b"%d" % number * 20 for number in range(5000)], []
@@ -57,6 +58,7 @@ def test_workers_share_a_queue_and_each_message_is_done_once(client, name):
     assert (found.ready, found.leased, found.totals) == (0, 0, {"acked": 5000})
 
 
+@pytest.mark.main_path
 def test_failures_are_retried_then_dead_lettered_and_can_be_redriven(client, name):
     client.queues.create(name, max_attempts=2, backoff=0.01)
     send(client, name, b"{", b"0", key=b"k", headers={"mine": b"1"})
@@ -146,7 +148,6 @@ def test_mistakes_name_their_fix(client):
         send(client, "emails", b"", priority=256)
 
 
-@slow
 def test_asyncio_renews_leases_unless_its_loop_is_blocked(cluster, client, name):
     client.queues.create(name, lease=1)
     send(client, name, b"long", b"blocked")
@@ -164,7 +165,6 @@ def test_asyncio_renews_leases_unless_its_loop_is_blocked(cluster, client, name)
     asyncio.run(main())
 
 
-@slow
 @pytest.mark.parametrize(("fault", "repair"), [("pause", "resume"), ("kill", "restart")])
 def test_a_failover_doubles_no_running_job(cluster, client, name, fault, repair):
     client.queues.create(name)
@@ -181,7 +181,6 @@ def test_a_failover_doubles_no_running_job(cluster, client, name, fault, repair)
     assert client.queues.describe(name).totals == {"acked": 2}
 
 
-@slow
 def test_idle_streams_share_their_renewals_and_still_leave_a_frozen_leader(cluster, client, name, monkeypatch):
     renewals, next_request = [], WorkSession.next_request
 
@@ -210,7 +209,6 @@ def test_idle_streams_share_their_renewals_and_still_leave_a_frozen_leader(clust
             cluster.resume(node)
 
 
-@slow
 def test_a_running_worker_serves_added_partitions(cluster, client, name, monkeypatch):
     monkeypatch.setattr("quorumlog.aio.worker.NEW_PARTITIONS_SECONDS", 1)
     client.queues.create(name)

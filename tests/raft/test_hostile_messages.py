@@ -131,6 +131,7 @@ def assert_refused(shell: Shell, message: Message) -> None:
     assert observable(shell) == before
 
 
+@pytest.mark.slow
 @settings(max_examples=400, suppress_health_check=[HealthCheck.too_slow])
 @given(
     st.lists(ACTIONS, min_size=5, max_size=25),

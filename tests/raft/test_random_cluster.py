@@ -11,6 +11,8 @@ from tests.raft.echoing_cluster import EchoingCluster
 from tests.raft.interrupted_cluster import InterruptedCluster
 from tests.raft.random_cluster import NOBODY, RandomCluster
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 200
 STEPS = 3000
 INTERRUPTED_SEEDS = 30
@@ -50,7 +52,9 @@ def run_and_recover(seed: int) -> Counter[str]:
 
 
 @pytest.mark.sweep(quick=3)
-@pytest.mark.parametrize("seeds", ranges(SEEDS, 20), ids=str)
+@pytest.mark.parametrize(
+    "seeds", [pytest.param(one, marks=pytest.mark.main_path) if 0 in one else one for one in ranges(SEEDS, 20)], ids=str
+)
 def test_a_cluster_keeps_its_promises_and_recovers(seeds: range) -> None:
     for seed in seeds:
         run_and_recover(seed)

@@ -51,6 +51,7 @@ def test_script_prints_what_it_says(path: Path, expect: Expect) -> None:
     expect(path, run_script(path.read_text()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", NODE_SCRIPTS, ids=lambda path: path.stem)
 def test_node_script_prints_what_it_says_under_any_seed(path: Path, expect: Expect) -> None:
     expect(path, run_script(path.read_text(), NodeScript(seed=1)))

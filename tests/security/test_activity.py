@@ -8,6 +8,8 @@ from quorumlog.errors import NotAuthorized
 from quorumlog.proto.activity_pb2 import ActivityRequest
 from tests.harness.waiting import WAIT, until
 
+pytestmark = pytest.mark.slow
+
 
 def ask(client, kind, **filters):
     session, request = client._session, ActivityRequest(**{kind: True}, **filters)

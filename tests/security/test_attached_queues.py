@@ -10,6 +10,8 @@ from tests.kafka.cluster import fresh
 from tests.security.site import acl_of
 from tests.security.test_teams import client, send, team  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 
 def group_queue(site, user, group, topic, **policy):
     name, policy = group_queue_name("rocketmq", group, topic), {"follows_retention": True, "dead_letters": ""} | policy

@@ -21,6 +21,8 @@ from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire, framed
 from tests.security.site import PASSWORD, acl_of
 
+pytestmark = pytest.mark.slow
+
 
 def with_roles(site, prefix, *roles):
     user = site.user()
@@ -28,6 +30,7 @@ def with_roles(site, prefix, *roles):
     return user
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
 def test_kafka_clients_log_in(site, mechanism):
     topic = site.topic()
@@ -45,7 +48,6 @@ def test_kafka_clients_log_in(site, mechanism):
     until(lambda: wrong.poll(0) is not None and any("wrong user name or password" in one.str() for one in errors))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_a_kafka_pattern_and_transaction_work_within_a_prefix(site, protocol):
     topic, _hidden = site.topic(), site.topic()
@@ -159,7 +161,6 @@ def test_a_change_reaches_running_producers_consumers_and_workers(site, monkeypa
             client.close()
 
 
-@pytest.mark.slow
 def test_a_change_reaches_subscriptions_and_kafka_and_amqp_connections(site):
     topic, requests = site.topic(), queue.SimpleQueue()
     site.native.queues.create(topic + "-q", topic=topic)
@@ -233,6 +234,7 @@ def test_items_are_judged_one_by_one_and_by_topic_id(site):
     assert events == {("allowed", "admin", "127.0.0.1"), ("denied", user, "127.0.0.1")}
 
 
+@pytest.mark.main_path
 def test_only_administrators_get_hashes_or_change_other_users(site):
     user = site.user("describe cluster", "read topic")
     assert "_key" not in str(site.rpc("DescribeSecurity", user))
@@ -249,6 +251,7 @@ def test_only_administrators_get_hashes_or_change_other_users(site):
     assert site.native.acls.export_state() == saved
 
 
+@pytest.mark.main_path
 def test_amqp_replies_need_no_acl_and_virtual_hosts_are_separate(site):
     site.native.amqp.create_vhost("shop")
     with site.amqp(site.user("all topic /shop/*"), vhost="shop") as connection:

@@ -20,6 +20,8 @@ from tests.kafka.wire import BY_NAME, Wire, request
 from tests.security.site import METHODS, PASSWORD
 from tests.tidy.test_code import SOURCES, calls
 
+pytestmark = pytest.mark.slow
+
 ADMIN, VIEW = "alter cluster", "describe cluster"
 T, Q, G, X = {"topic": "t"}, {"queue": "q"}, {"group": "g"}, {"transactional_id": "x"}
 BATCHES = {"batches": [T | {"rows": {"records": [{"value": b"v"}]}}]}

@@ -16,6 +16,8 @@ from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire
 from tests.security.site import PASSWORD
 
+pytestmark = pytest.mark.slow
+
 POLICY_VIOLATION = 44
 
 

@@ -20,6 +20,8 @@ from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.security.site import PASSWORD, Site, acl_of
 
+pytestmark = pytest.mark.slow
+
 DLX, KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
 
 
@@ -285,7 +287,6 @@ def test_a_redrive_takes_no_letter_that_another_team_has_forged(site, amqp, clie
     assert [one.value for one in site.native.queues.peek(other)] == [b"corrected"]
 
 
-@pytest.mark.slow
 def test_a_restore_keeps_the_owners_of_timers_and_routes(tmp_path, monkeypatch):
     monkeypatch.setenv("QUORUMLOG_USER", "admin")
     monkeypatch.setenv("QUORUMLOG_PASSWORD", PASSWORD)

@@ -15,6 +15,8 @@ from tests.simulation.amqp_client import AmqpClient, publish_frames
 from tests.simulation.scenes import founded, isolate, leader, others, replica_of, restart, values_on
 from tests.simulation.test_queues import stats, transfer
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = [b"%d" % number for number in range(60)]
 CLOSE = Method.CONNECTION_CLOSE, 200, b"", 0, 0
 
@@ -26,6 +28,7 @@ def with_queue(seed=1, **options):
     return world, *(AmqpClient(world, node).open() for node in others(world, leader(world)))
 
 
+@pytest.mark.main_path
 def test_confirms_and_close_ok_wait_for_the_commit_and_connections_share_a_batch():
     world, careful, _ = with_queue()
     hasty, silent = (AmqpClient(world, careful.node).open() for _ in range(2))
@@ -124,7 +127,6 @@ def test_a_dead_node_gives_up_its_messages_and_transient_queues():
     assert not topology.describe().bindings
 
 
-@pytest.mark.slow
 def test_a_node_that_is_cut_off_tells_its_clients():
     world, careful, _ = with_queue()
     hasty, reader = (AmqpClient(world, careful.node).open() for _ in range(2))
@@ -292,7 +294,6 @@ def random_command(client, rng):
         client.send(*command)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1])
 def test_random_commands_and_restarts_leave_nothing_behind(seed, caplog):
     world, rng, clients = founded(seed), random.Random(seed), {}

@@ -18,6 +18,8 @@ from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.scenes import answer, founded, leader, others
 from tests.simulation.test_amqp import NUMBERS, with_queue
 
+pytestmark = pytest.mark.slow
+
 QUORUM = {"x-queue-type": "quorum"}
 
 
@@ -114,6 +116,7 @@ def test_below_level_9_nothing_new_is_stored_and_declarations_stay_valid():
     assert client.declare(arguments=arguments).queue == "t"
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("crash_after", [0.5, 2.1])
 def test_delayed_messages_survive_their_leader_and_take_the_bindings_of_their_time(crash_after):
     world, first, _ = with_queue()

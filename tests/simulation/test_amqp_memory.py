@@ -12,6 +12,8 @@ from tests.simulation.amqp_client import AmqpClient, publish_frames
 from tests.simulation.scenes import leader
 from tests.simulation.test_amqp import NUMBERS, with_queue
 
+pytestmark = pytest.mark.slow
+
 POOL_BYTES = 4 << 20
 LARGE = [number.ljust(100_000) for number in NUMBERS]
 
@@ -159,6 +161,7 @@ def test_a_full_transient_target_holds_up_no_dead_letter_for_another():
     assert len(writer.deliveries) == 30
 
 
+@pytest.mark.main_path
 def test_a_full_transient_queue_blocks_only_its_publisher_and_loses_nothing():
     world, writer, reader, transient = with_transient()
     writer.publish(*LARGE, key=b"mine")

@@ -6,6 +6,8 @@ from quorumlog.node.listeners.amqp.codec import Method
 from tests.simulation.scenes import isolate
 from tests.simulation.test_amqp import with_queue
 
+pytestmark = pytest.mark.slow
+
 
 def bind(client, queue):
     assert client.call(Method.QUEUE_BIND, queue, "amq.fanout", b"", False, b"").name == "Queue.BindOk"
@@ -29,6 +31,7 @@ def test_a_node_that_missed_a_change_does_not_route_by_the_old_topology(queue):
     assert admin.bodies(2) == [b"a", b"b"]
 
 
+@pytest.mark.main_path
 def test_slow_metadata_answers_delay_a_publish_but_do_not_fail_it(monkeypatch):
     world, *clients = with_queue()
     writer = next(client for client in clients if not client.broker.cluster.decides)

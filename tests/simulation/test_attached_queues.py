@@ -21,6 +21,8 @@ from tests.simulation.scenes import answer, founded, leader, restart, with_topic
 from tests.simulation.test_held_messages import ask, churn, copies, freed, holding, peek, put, receive, record  # noqa: F401
 from tests.simulation.test_queues import SOURCE, Worker, call, small, with_queue, work  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 
 def retag(world, name, *tags):
     queue = ask(world, "change_queue", pb.AlterQueueRequest(name=name, policy={"tags": tags}, fields=["tags"])).queue
@@ -58,6 +60,7 @@ def test_a_restore_ends_the_long_leases_of_the_old_clusters_workers():
     assert counts(restored(source, leader(source).broker.catalogue.queues["t"])) == (1, 0, 0)
 
 
+@pytest.mark.main_path
 def test_a_following_queue_keeps_its_counts_tags_and_leases_through_restarts_and_a_restore():
     source = with_queue(with_topic()[0], topic="t", follows_retention=True, tags=["a"])
     for number in range(20):

@@ -13,6 +13,8 @@ from quorumlog.proto.internal_pb2 import PartitionSnapshot, RestoreControl, Stor
 from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, restart, with_topic
 from tests.simulation.test_compaction import EAGER, alter, compact, keyed, offsets, put, rows_on, small  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 
 def call(node, method, request):
     results = []
@@ -67,6 +69,7 @@ def content(world):
     return [(row.offset, row.key, row.value, row.timestamp_ms) for row in rows_on(world, leader(world))]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_checkpoint_outlives_cleaning_and_is_imported_exactly_once(seed):
     source, _ = with_topic(seed, configs=EAGER)

@@ -8,6 +8,8 @@ from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.scenes import founded, leader
 from tests.simulation.test_amqp import with_queue
 
+pytestmark = pytest.mark.slow
+
 JOBS = [b"bad", b"a", b"b", b"c"]
 
 
@@ -28,6 +30,7 @@ def crash(world, node):
     return worker.bodies(0)
 
 
+@pytest.mark.main_path
 def test_messages_that_an_amqp_worker_had_only_prefetched_outlive_the_one_that_crashes_it():
     world, client = after_two_crashes()
     leader(world).crash()

@@ -10,6 +10,8 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.log import view
 from tests.simulation.scenes import acked, batch, isolate, leader, others, produce, replica_of, values_on, with_topic
 
+pytestmark = pytest.mark.slow
+
 VALUES = [b"%d" % number for number in range(20)]
 
 
@@ -27,6 +29,7 @@ def scene():
     return world, node, behind
 
 
+@pytest.mark.main_path
 def test_writes_go_on_while_the_read_hangs_and_the_event_loop_reads_nothing(scene, monkeypatch):
     world, node, behind = scene
     monkeypatch.setattr(view, "read_entries", on_loop := Mock(wraps=view.read_entries))

@@ -35,6 +35,8 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
+pytestmark = pytest.mark.slow
+
 EAGER = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
 VALUE = b"v" * 50
 
@@ -133,6 +135,7 @@ def test_the_minimum_lag_and_the_dirty_ratio_delay_a_pass_and_the_maximum_lag_fo
     assert offsets(world) == [1, *range(3, 9)]
 
 
+@pytest.mark.main_path
 def test_a_tombstone_goes_after_its_delay_also_on_a_replica_that_never_saw_it():
     world, _ = with_topic(configs=EAGER | {"delete.retention.ms": "4s"})
     put(world, "abcd")

@@ -15,6 +15,8 @@ from quorumlog.node.coordination.view import CoordinationView, LeaderHint, NoCoo
 from quorumlog.raft import NodeId, Term
 from tests.simulation.scenes import founded, leader, values_on
 
+pytestmark = pytest.mark.slow
+
 
 class LyingCoordination:
     """Answers at random: any node may be up or lead; some nodes do not exist and some terms are absurd."""
@@ -76,6 +78,7 @@ class StoppableWorld(World):
         return plane
 
 
+@pytest.mark.main_path
 def test_producing_and_consuming_go_on_when_the_coordination_plane_is_stopped() -> None:
     world = founded(3, make=StoppableWorld)
     assert isinstance(world, StoppableWorld)

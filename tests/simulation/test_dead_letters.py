@@ -19,6 +19,8 @@ from tests.simulation.test_full_disks import find
 from tests.simulation.test_queue_operations import dead, kill, redrive
 from tests.simulation.test_queues import SOURCE, Worker, call, send, stats, with_queue, work
 
+pytestmark = pytest.mark.slow
+
 BODIES = [b"%02d" % number for number in range(20)]
 FAN_OUT = {"x-dead-letter-exchange": "amq.fanout"}
 AT_LEAST_ONCE = {"x-dead-letter-strategy": "at-least-once"}
@@ -141,6 +143,7 @@ def test_auto_delete_waits_for_at_least_once_letters_that_were_not_tried_yet():
     assert (ready(watcher, "parked"), drops(world)) == (20, {})
 
 
+@pytest.mark.main_path
 def test_a_letter_whose_target_answers_late_is_stored_once(monkeypatch):
     monkeypatch.setattr(internal_producer, "TIMEOUT_SECONDS", 0.5)
     world = with_queue(founded())
@@ -286,7 +289,6 @@ def test_retention_counts_as_a_drop_once():
     assert drops(world) == {"retention": 2}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unit_bytes", "size_bytes", "codec", "limit"),
     [

@@ -39,6 +39,8 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_moving import group_of, reassign, settled, world_of, written
 
+pytestmark = pytest.mark.slow
+
 RECORDS = [b"%d" % number for number in range(12)]
 
 
@@ -105,6 +107,7 @@ def test_a_repaired_replica_is_part_of_the_next_write_despite_a_backlog(monkeypa
     assert (replica, with_repair) in collected
 
 
+@pytest.mark.main_path
 def test_a_follower_has_its_damaged_entries_back_without_losing_its_vote() -> None:
     world, node = filled()
     group_id = replica_of(node).group_id

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
@@ -22,6 +24,8 @@ from tests.simulation.test_recovering import (
     settled_unknown_to_one,
     with_a_stray,
 )
+
+pytestmark = pytest.mark.slow
 
 
 def moved_soon_after_birth() -> tuple[World, list[SimNode], list[SimNode]]:

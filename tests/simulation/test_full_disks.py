@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
+
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
@@ -25,6 +27,8 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_moving import reassign, settled, world_of
 
+pytestmark = pytest.mark.slow
+
 TOLD_SECONDS = 2 * FAST.tick_seconds
 """By then a node has told the others how its disk is."""
 
@@ -36,6 +40,7 @@ def find(world: World, node: SimNode, *, full: bool) -> None:
     world.run(TOLD_SECONDS)
 
 
+@pytest.mark.main_path
 def test_a_partition_takes_no_records_while_the_disk_of_any_replica_is_full() -> None:
     world, _ = with_topic()
     node = leader(world)

@@ -17,6 +17,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.murmur2 import partition_for_key
 from tests.simulation.scenes import answer, founded, isolate, leader, leaders, others
 
+pytestmark = pytest.mark.slow
+
 GROUP = "g"
 PARTITION = partition_for_key(GROUP.encode(), GROUPS_PARTITIONS)
 
@@ -64,6 +66,7 @@ def committed(world: World) -> World:
     return world
 
 
+@pytest.mark.main_path
 def test_the_coordinator_lists_describes_and_tells_offsets() -> None:
     world = committed(founded())
     node = coordinator(world)

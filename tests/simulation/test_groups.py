@@ -18,6 +18,8 @@ from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from tests.simulation.scenes import FAST, founded, leader, leaders
 from tests.simulation.test_topics import delete_topic
 
+pytestmark = pytest.mark.slow
+
 GROUP = "g"
 PARTITIONS = 6
 RECORDS = 60
@@ -79,6 +81,7 @@ def coordinator(world: World) -> SimNode:
     raise AssertionError("nobody coordinates the group")
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("seed", range(3))
 def test_a_group_of_three_over_six_partitions_skips_nothing_when_a_member_dies(seed: int) -> None:
     world = scene(seed)

@@ -38,6 +38,8 @@ from tests.simulation.test_queues import CONTEXT, SOURCE, Worker, call, small, s
 from tests.simulation.test_scheduling import HOUR_MS, store
 from tests.simulation.test_transactions import Producer
 
+pytestmark = pytest.mark.slow
+
 BULK = b"x" * 2000
 
 
@@ -114,6 +116,7 @@ def freed(world):
     world.run_until(lambda: all(replica_of(one).log.size_bytes < 12_000 for one in running), 10, "the log stays")
 
 
+@pytest.mark.main_path
 def test_leased_retried_blocked_and_delayed_messages_keep_their_state_but_not_the_log():
     world = queue(ordered_by_key=True)
     put(world, record(b"leased", key=b"k"), record(b"blocked", key=b"k"), record(b"retried"))
@@ -294,7 +297,6 @@ def test_a_backup_has_the_copies():
     assert backup.content(world)[0][2] == b"held"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_two_queues_keep_exactly_their_unsettled_messages(seed):
     world, rng = queue(seed, max_priority=2), random.Random(seed)

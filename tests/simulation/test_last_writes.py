@@ -7,6 +7,8 @@ import pytest
 from quorumlog.node.storage.datadir.watermark import WATERMARK_NAME
 from tests.simulation.scenes import acked, batch, leader, others, produce, values_on, with_topic
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("noted", "witnessed", "kept"),

@@ -16,6 +16,8 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, values_on
 from tests.simulation.test_moving import decider, drain, group_of, reassign, settled, world_of, written
 
+pytestmark = pytest.mark.slow
+
 WAYS = ["out", "in", "both"]
 
 

@@ -10,6 +10,8 @@ from quorumlog.node.broker.core.peers.liveness import SILENT_SECONDS
 from quorumlog.raft import Role
 from tests.simulation.scenes import acked, batch, find_replica, leader, leaders, others, produce, replica_of, with_topic
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 6
 
 
@@ -71,6 +73,7 @@ def test_votes_that_were_shared_are_asked_for_again_at_once(world: World) -> Non
     assert replica_of(left[0]).raft.term == before + 2
 
 
+@pytest.mark.main_path
 def test_a_frozen_leader_is_replaced_after_little_more_than_its_silence(world: World) -> None:
     node = leader(world)
     node.pause()

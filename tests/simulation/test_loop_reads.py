@@ -16,6 +16,8 @@ from tests.simulation.test_compaction import EAGER, put
 from tests.simulation.test_snapshots import behind
 from tests.simulation.test_stored_bytes import set_limit
 
+pytestmark = pytest.mark.slow
+
 DOCUMENTED = {"take_snapshot", "truncate", "repair_entries", "__init__", "start"}
 """The functions under which docs/design/storage.md lets the loop read."""
 

@@ -17,6 +17,8 @@ from quorumlog.node.broker.core.peers import ticker
 from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from tests.simulation.scenes import founded, leaders, replica_of
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 100
 SCALE = 50
 """One group here stands for so many."""

@@ -24,6 +24,8 @@ from tests.simulation.scenes import acked, answer, founded, leader, produce, rep
 from tests.simulation.test_compaction import EAGER, alter, keyed, offsets, rows_on
 from tests.simulation.test_transactions import Producer, start
 
+pytestmark = pytest.mark.slow
+
 FOREVER = {"retention.ms": "-1"}
 
 
@@ -66,6 +68,7 @@ def sparse(base, deltas, span=None, *, stamp=0, headers=()):
     return seal(header, payload, pb.RecordBatch(base_offset=base, append_time_ms=stamp or 100))
 
 
+@pytest.mark.main_path
 @pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_records_keep_offsets_and_timestamps_through_failovers_and_compaction(seed):

@@ -24,6 +24,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import Message, MessageType, NodeId
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, leaders, others, produce, replica_of, values_on
 
+pytestmark = pytest.mark.slow
+
 GROUPS_MAX = 8
 """So many may be on their way at once."""
 
@@ -107,6 +109,7 @@ def written(world: World, first: int, count: int = 5) -> list[bytes]:
     return values
 
 
+@pytest.mark.main_path
 def test_a_replica_moves_to_a_node_that_had_none() -> None:
     world = world_of(4)
     settled(world)

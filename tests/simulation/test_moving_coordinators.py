@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from quorumlog.chaos.sim.clients.members import Delivery, SimMember
 from quorumlog.chaos.sim.clients.producers import SimProducer
 from quorumlog.chaos.sim.cluster.logs import committed_offsets
@@ -10,6 +12,8 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, answer, leader
+
+pytestmark = pytest.mark.slow
 
 
 def move(world: World, replicas: list[int]) -> None:

@@ -10,6 +10,8 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.storage.datadir.opened import NodeState
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, values_on, with_topic
 
+pytestmark = pytest.mark.slow
+
 
 def state_of(node: SimNode) -> NodeState | None:
     return None if node.opened is None else node.opened.state

@@ -8,6 +8,8 @@ from quorumlog.node.listeners.kafka.connection import kafka_connections
 from tests.simulation.amqp_client import AmqpClient, publish_frames
 from tests.simulation.test_amqp import with_queue
 
+pytestmark = pytest.mark.slow
+
 PIECE = bytes(128 << 10)
 
 
@@ -35,6 +37,7 @@ def send(world, unsent, seconds):
         world.run(0.01)
 
 
+@pytest.mark.main_path
 def test_half_read_requests_of_both_protocols_that_fill_the_pool_all_finish():
     world, first, _ = with_queue()
     first.node.api.pool.size_bytes_max = 8 << 20

@@ -3,6 +3,8 @@
 import random
 from functools import partial
 
+import pytest
+
 from quorumlog.node.metadata.amqp_bindings import Binding
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.metadata.features import FeatureLevel
@@ -10,6 +12,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ChangeAmqp, ChangeSecurity, ClusterCommand
 from tests.simulation.scenes import acked, answer, leader, restart, with_topic
 from tests.simulation.test_scheduling import CANCELLED, HOUR_MS, call, send, store, visible
+
+pytestmark = pytest.mark.slow
 
 WRITE = {user: pb.Acl(principal=user, operation="write", resource_type="topic", name="t") for user in ("bank", "shop")}
 
@@ -33,6 +37,7 @@ def resolve(world, user, **action):
     return answer(world, call(node, handler, pb.ResolveRequest(topic="t", **action)))
 
 
+@pytest.mark.main_path
 def test_owners_survive_restarts_and_timers_without_one_are_open_to_all():
     world = shared_topic()
     kinds = {"delay_ms": [HOUR_MS]}, {"checker": "c"}, {"schedule": pb.Schedule(name="s", cron="@yearly")}

@@ -31,7 +31,10 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_reading import deposed_leader
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.main_path
 def test_a_retry_of_a_committed_batch_gets_its_offset_and_is_not_appended_again() -> None:
     world, _ = with_topic()
     node = leader(world)

@@ -24,6 +24,8 @@ from tests.simulation.scenes import FAST, answer, leader, leaders, others, repli
 from tests.simulation.test_moving import decider, drain, group_of, hosts, reassign, settled, written
 from tests.simulation.test_recovering import recover
 
+pytestmark = pytest.mark.slow
+
 FOLDER = "quarantine/0001-wiped"
 
 

@@ -16,6 +16,8 @@ from tests.simulation.scenes import acked, batch, founded, leader, produce, repl
 from tests.simulation.test_amqp import CLOSE, NUMBERS, with_queue
 from tests.simulation.test_queues import call, stats, transfer
 
+pytestmark = pytest.mark.slow
+
 
 def calls_of(monkeypatch, owner, name):
     calls, original = [], getattr(owner, name)

@@ -14,6 +14,8 @@ from tests.simulation.test_recovering import recovered
 from tests.simulation.test_scheduling import set_clocks
 from tests.simulation.test_topic_admin import controller
 
+pytestmark = pytest.mark.slow
+
 
 def findings(world):
     found = leader(world).broker.parts.reporting.status().findings
@@ -45,6 +47,7 @@ def dead(world):
     return call(world, leader(world, topic="t.dead"), "describe_queue", pb.QueuePartition(queue="t.dead")).ready
 
 
+@pytest.mark.main_path
 def test_a_redrive_into_a_full_queue_keeps_the_rest():
     kill(world := with_queue(founded(), max_length=2), b"a", b"b", b"c")
     response = redrive(world)

@@ -33,6 +33,8 @@ from tests.simulation.scenes import (
     values_on,
 )
 
+pytestmark = pytest.mark.slow
+
 CONTEXT = RequestContext("test")
 SOURCE = pb.QueuePartition(queue="t")
 
@@ -113,6 +115,7 @@ def work(world, *workers, seconds=0.4):
         world.run(0.02)
 
 
+@pytest.mark.main_path
 def test_an_ack_is_confirmed_only_after_its_commit_and_survives_a_restart():
     world = with_queue(founded())
     send(world, b"a", b"b")

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
+
 from quorumlog.chaos.sim.cluster.world import Pace, World
 from tests.simulation.scenes import founded
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.main_path
 def test_a_learner_that_woke_alone_and_gave_its_leader_up_finds_it_again() -> None:
     world = founded(pace=Pace(), make=partial(World, nodes=4))
     world.run(20.0)

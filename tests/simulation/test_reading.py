@@ -22,6 +22,8 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def deposed_leader(world: World, tail: list[bytes]) -> tuple[SimNode, SimNode]:
     """(a leader that has been cut off and does not know of its successor, the successor). `tail` is what the former
@@ -106,6 +108,7 @@ def test_a_subscription_without_credit_does_not_take_two_short_interruptions_for
     assert got[1].partitions[0].batches, got[1]
 
 
+@pytest.mark.main_path
 def test_a_subscription_at_a_follower_outlives_an_election() -> None:
     world, _ = with_topic()
     acked(world, produce(leader(world), batch([b"a"])))

@@ -24,6 +24,8 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_recovering import recovered
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("position", [2, 3, 4])
 def test_the_logs_part_before_what_a_deposed_leader_alone_had_appended(position: int) -> None:

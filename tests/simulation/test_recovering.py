@@ -45,6 +45,8 @@ from tests.simulation.test_entry_repair import flip, lose_snapshots, short_log_o
 from tests.simulation.test_moving import ask_to_reassign, decider, group_of, hosts, reassign, settled, world_of
 from tests.simulation.test_repair import lose_database
 
+pytestmark = pytest.mark.slow
+
 
 def recover(
     node: SimNode, topic: str, *, accept_loss: bool, partition: int = 0, from_quarantine: bool = False, folder: str = ""

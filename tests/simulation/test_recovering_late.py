@@ -10,6 +10,8 @@ from tests.simulation.scenes import acked, batch, leader, others, produce, value
 from tests.simulation.test_moving import group_of, hosts, reassign, settled, world_of
 from tests.simulation.test_recovering import recover, recovered
 
+pytestmark = pytest.mark.slow
+
 
 def left_unawares(staying: int) -> tuple[World, SimNode]:
     """The only node that runs. While it was down the group has left it; so many other replicas are where they were."""

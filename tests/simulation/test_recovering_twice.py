@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
+
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
@@ -21,6 +23,8 @@ from tests.simulation.scenes import (
     with_topic,
 )
 from tests.simulation.test_recovering import recover, recovered, survivor_that_lacks
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_later_of_two_recoveries_that_do_not_know_of_each_other_stands() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
@@ -9,6 +11,8 @@ from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.broker.core.peers.liveness import GONE_SECONDS
 from quorumlog.raft import NodeId, Role
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
+
+pytestmark = pytest.mark.slow
 
 
 def waits_for(node: SimNode) -> str | None:
@@ -20,6 +24,7 @@ def until_caught_up(world: World, node: SimNode, seconds: float = 5.0) -> None:
     world.run_until(lambda: waits_for(node) is None, seconds, "it does not catch up")
 
 
+@pytest.mark.main_path
 def test_it_has_all_that_it_missed_by_then_also_of_a_topic_that_it_did_not_know() -> None:
     world, _ = with_topic()
     node = others(world, leader(world))[0]

@@ -50,6 +50,8 @@ from tests.simulation.test_moving import (
     world_of,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def lose_database(node: SimNode, *, disk_hangs: bool = False) -> None:
     """Crash a node that has promised something in every group, and leave of its data folder the small files only:
@@ -70,6 +72,7 @@ def in_repair(node: SimNode) -> list[int]:
     return sorted(group_id for group_id, replica in node.broker.multi.replicas.items() if not replica.counting)
 
 
+@pytest.mark.main_path
 def test_a_node_that_lost_its_database_is_whole_again_without_a_hand() -> None:
     world, _ = with_topic(partitions=2)
     node = leader(world)

@@ -13,6 +13,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import NodeId
 from tests.simulation.scenes import answer, batch, leader, others, produce, replica_of, with_topic
 
+pytestmark = pytest.mark.slow
+
 REASSIGNED = pb.ReassignRequest(placements=[pb.PartitionPlacement(topic="t", partition=0, replicas=[1, 2])])
 REQUESTS: dict[str, Callable[[Broker, Callable[[Any], None]], None]] = {
     "reassign": lambda broker, reply: broker.parts.members.reassign(REASSIGNED, reply),

@@ -33,6 +33,8 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
+pytestmark = pytest.mark.slow
+
 CONFIGS = {"retention.bytes": "4000", "max.message.bytes": "3000"}
 
 
@@ -50,6 +52,7 @@ def fill(world: World, node: SimNode, count: int, first: int = 0) -> None:
         acked(world, produce(node, record))
 
 
+@pytest.mark.main_path
 def test_every_replica_drops_the_same_prefix_and_says_where_it_begins(small: None) -> None:
     world, _ = with_topic(configs=CONFIGS)
     node = leader(world)

@@ -34,6 +34,8 @@ from tests.simulation.scenes import (
 from tests.simulation.test_queues import Worker, with_queue, work
 from tests.simulation.test_queues import call as call_queues
 
+pytestmark = pytest.mark.slow
+
 CANCELLED, SENT, NOT_FOUND = pb.ResolveResponse.CANCELLED, pb.ResolveResponse.SENT, pb.ResolveResponse.NOT_FOUND
 HOUR_MS = 3_600_000
 
@@ -90,6 +92,7 @@ def assert_replicas_agree(world):
     assert len({replica_of(node).machine.snapshot() for node in world.nodes.values()}) == 1
 
 
+@pytest.mark.main_path
 def test_timers_fire_in_due_order_and_on_time_in_a_quiesced_group():
     world, _ = with_topic()
     now = world.clock.wall_ms()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
 from quorumlog.chaos.sim.cluster.watching import Watcher
@@ -15,6 +17,8 @@ from quorumlog.node.storage.log import reads as group_read
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, with_topic
 from tests.simulation.test_entry_repair import RECORDS, flip
+
+pytestmark = pytest.mark.slow
 
 OFTEN = replace(FAST, scrub_period_seconds=2.0)
 
@@ -48,6 +52,7 @@ class Sleep(Watcher):
         self.steps += 1
 
 
+@pytest.mark.main_path
 def test_a_flipped_bit_that_nobody_reads_is_mended_while_its_group_sleeps() -> None:
     world, node = filled()
     one = others(world, node)[0]

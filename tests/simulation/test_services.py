@@ -11,6 +11,8 @@ from quorumlog.raft import EntryKind
 from tests.simulation.scenes import answer, isolate, leader, others, replica_of, with_topic
 from tests.simulation.test_transfer import transfer
 
+pytestmark = pytest.mark.slow
+
 
 class Terms(Service):
     def __init__(self, context):

@@ -32,6 +32,8 @@ from tests.simulation.share_client import ACCEPT, GAP, GROUP, REJECT, RELEASE, R
 from tests.simulation.test_owners import change_security
 from tests.simulation.test_scheduling import call
 
+pytestmark = pytest.mark.slow
+
 EARLIEST = {shares.OFFSET_RESET: "earliest"}
 
 
@@ -70,6 +72,7 @@ def alter_queue(client, **policy):
     client.world.run(0.2)
 
 
+@pytest.mark.main_path
 def test_only_the_holder_settles_and_a_refused_request_changes_nothing():
     _, admin, a, b = started()
     assert (a.fetch(max_records=4), b.fetch(max_bytes=1)) == ([(0, 3, 1)], [(4, 4, 1)])

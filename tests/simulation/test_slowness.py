@@ -14,6 +14,8 @@ from quorumlog.raft import LogIndex, Message, MessageType
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, with_topic
 from tests.simulation.test_repair import lose_database
 
+pytestmark = pytest.mark.slow
+
 BATCH_SIZE_BYTES = 9000
 BATCHES_PER_SECOND = 1.5
 """What a link carries. As batches of 900 kB on 10 Mbit: each is on its way for several heartbeats."""

@@ -35,6 +35,8 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_moving import decider, reassign, settled
 
+pytestmark = pytest.mark.slow
+
 CONFIGS = {"retention.bytes": "1000", "max.message.bytes": "900"}
 PIECE = 16
 
@@ -103,6 +105,7 @@ def same_state(world: World, *nodes: SimNode, partition: int = 0) -> bool:
     return len({(one.raft.applied, one.machine.snapshot()) if one is not None else None for one in replicas}) == 1
 
 
+@pytest.mark.main_path
 def test_it_comes_in_pieces_none_of_them_twice(small: None) -> None:
     world, node, dead = behind()
     sent = pieces_sent(node)

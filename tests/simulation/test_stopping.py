@@ -27,6 +27,8 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
+pytestmark = pytest.mark.slow
+
 MANY = 15 * TRANSFERS_MAX
 """Partitions: five rounds for each of three nodes."""
 
@@ -39,6 +41,7 @@ def hand_over(world: World, nodes: list[SimNode]) -> None:
     world.run(0.2)
 
 
+@pytest.mark.main_path
 def test_a_stopping_node_hands_its_leadership_over_within_moments_and_without_an_election_timeout() -> None:
     world, _ = with_topic(partitions=3)
     node = leader(world)

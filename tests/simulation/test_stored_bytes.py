@@ -11,6 +11,8 @@ from quorumlog.proto.internal_pb2 import ClusterCommand
 from tests.simulation.scenes import acked, answer, batch, leader, others, produce, restart, with_topic
 from tests.simulation.test_scheduling import HOUR_MS, resolve, send, store, visible
 
+pytestmark = pytest.mark.slow
+
 
 def set_limit(world, size_bytes):
     settings = pb.QuotaSettings(teams=[{"scope": "prefix", "name": "t", "limits": {"stored_bytes": size_bytes}}])
@@ -69,6 +71,7 @@ def test_a_batch_counts_when_sizes_are_measured_between_its_proposal_and_its_wri
     assert [write(world, 0), write(world, 0)] == [0, pb.LIMIT_EXCEEDED]
 
 
+@pytest.mark.main_path
 def test_timers_count_and_schedules_pause():
     world, _ = with_topic()
     set_limit(world, 10_000)

@@ -8,7 +8,10 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from tests.simulation.scenes import FAST, acked, answer, batch, founded, leader, others, produce, values_on, with_topic
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.main_path
 def test_nothing_is_acknowledged_while_two_of_three_nodes_hold_their_syncs() -> None:
     world, _ = with_topic()
     node = leader(world)

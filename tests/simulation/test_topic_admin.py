@@ -27,6 +27,8 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_topics import decider
 
+pytestmark = pytest.mark.slow
+
 
 def send(node, operation, request):
     responses = []
@@ -110,6 +112,7 @@ def test_a_forwarded_request_reports_refusals_and_unknown_outcomes():
     assert ask(world, asker, "create_topic", pb.CreateTopicRequest(name="u")).error.outcome == pb.OUTCOME_UNKNOWN
 
 
+@pytest.mark.main_path
 def test_added_partitions_are_not_denied_by_a_stale_node_and_survive_a_restart():
     world, _ = with_topic()
     acked(world, produce(leader(world), batch([b"old"])))

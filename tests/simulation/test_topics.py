@@ -31,6 +31,8 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def delete_topic(world: World, name: str = "t") -> None:
     """Delete a topic, and wait until every running node has heard."""
@@ -165,6 +167,7 @@ def test_a_node_that_slept_through_a_deletion_deletes_when_it_hears_of_it() -> N
     assert rows_of(sleeper, group_id) == 0
 
 
+@pytest.mark.main_path
 def test_a_topic_made_again_under_its_name_is_another_one() -> None:
     world, first = with_topic()
     node = leader(world)

@@ -28,6 +28,8 @@ from tests.simulation.scenes import (
 )
 from tests.simulation.test_recovering import recovered
 
+pytestmark = pytest.mark.slow
+
 COORDINATOR = "__transactions"
 
 
@@ -156,6 +158,7 @@ def test_open_and_aborted_transactions_survive_snapshots_and_restarts(world):
     assert without_begins.transactions.aborted.bounds == replica_of(node).partition.transactions.aborted.bounds
 
 
+@pytest.mark.main_path
 def test_a_new_coordinator_finishes_a_commit_and_a_deposed_one_answers_nothing(world):
     producer = Producer(world, new_epoch=False)
     producer.write(b"a")

@@ -11,6 +11,8 @@ from tests.node.broker.lone_broker import LoneBroker
 from tests.simulation.scenes import FAST, acked, answer, batch, isolate, leader, others, produce, replica_of, with_topic
 from tests.simulation.test_moving import group_of, reassign, settled, world_of
 
+pytestmark = pytest.mark.slow
+
 ELECTION_SECONDS = 10 * FAST.tick_seconds
 
 
@@ -31,6 +33,7 @@ def refused(world: World, answers: list[pb.TransferLeadershipResponse]) -> pb.Er
     return response.error
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("seed", range(5))
 def test_it_answers_once_the_other_node_leads(seed: int) -> None:
     world, _ = with_topic(seed)

@@ -24,6 +24,8 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
+pytestmark = pytest.mark.slow
+
 DAY_SECONDS = 86_400
 YEAR_SECONDS = 365 * DAY_SECONDS
 

@@ -1,12 +1,13 @@
 """The house: what is packaged, what is written down, nothing left lying about."""
 
 import re
-import subprocess
 import tomllib
 from collections import Counter
 from pathlib import Path
 
 import pytest
+
+from tests.docs.markdown import files
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("chaos", "client", "node", "proto", "raft")
@@ -14,13 +15,7 @@ FOLDERS = ("chaos", "client", "node", "proto", "raft")
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 SETUPTOOLS = PROJECT["tool"]["setuptools"]
 
-TRACKED = [
-    Path(name)
-    for name in subprocess.run(
-        ["git", "ls-files", "--cached"], cwd=ROOT, capture_output=True, text=True, check=True
-    ).stdout.splitlines()
-    if (ROOT / name).exists()
-]
+TRACKED = [Path(name) for name in files("*", untracked=False)]
 MARKDOWN = [path for path in TRACKED if path.suffix == ".md"]
 
 

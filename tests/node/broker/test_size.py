@@ -8,6 +8,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from tests.node.broker.lone_broker import LoneBroker
 
+pytestmark = pytest.mark.slow
+
 
 def calls(work):
     with cProfile.Profile(builtins=False) as profile:

@@ -85,6 +85,7 @@ class Liar:
         return message | {"entries": rows, "prevLogIdx": previous, "prevLogTerm": previous_term}
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("huge", [False, True])
 @pytest.mark.parametrize("seed", range(5))

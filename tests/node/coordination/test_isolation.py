@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 REPOSITORY = Path(__file__).parents[3]
 
 WATCHED_RUN = """
@@ -68,12 +70,14 @@ def run(program: str, hash_seed: str = "random") -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_the_messages_are_the_same_in_every_process() -> None:
     traces = {run(TRACED_RUN, hash_seed) for hash_seed in ("1", "2")}
     assert len(traces) == 1
     assert int(traces.pop().split()[0]) > 100
 
 
+@pytest.mark.slow
 def test_from_import_to_snapshot_nothing_opens_a_socket_a_file_a_process_a_thread_or_a_pickle() -> None:
     run(WATCHED_RUN)
 

@@ -117,6 +117,7 @@ def test_two_voters_that_restart_empty_while_the_third_is_cut_off_agree_with_it_
     assert all(plane.failures <= 2 for plane in network.planes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_nodes_that_hear_of_a_removal_one_after_the_other_know_everything_again_within_seconds(seed: int) -> None:
     network = settled(5, seed)
@@ -203,6 +204,7 @@ def test_with_a_fifth_of_all_messages_lost_everyone_hears_everyone(seed: int) ->
     assert all(plane.failures == 0 for plane in network.planes.values()), "loss alone contradicts nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("members", "seed"), [(members, seed) for members in (3, 6) for seed in range(6)])
 def test_after_any_mixture_of_kills_cuts_and_losses_everyone_hears_everyone(members: int, seed: int) -> None:
     print(f"seed {seed}")

@@ -21,6 +21,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from tests.node.groups.world import FakeMember, World
 
+pytestmark = pytest.mark.slow
+
 LOG_END_OFFSET = 60
 TIMEOUT_SECONDS = 2.0
 STEPS = 300

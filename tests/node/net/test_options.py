@@ -20,6 +20,8 @@ from quorumlog.proto.peer_pb2_grpc import PeerStub
 from tests.node.peer.test_links import relayed, serve
 from tests.node.peer.test_service import Host
 
+pytestmark = pytest.mark.slow
+
 PING = b"\0\0\x08\x06\0\0\0\0\0"
 """The header of one (RFC 9113, 6.7)."""
 

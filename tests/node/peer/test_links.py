@@ -88,6 +88,7 @@ def links_of_node_2(reached: asyncio.Queue[int]) -> PeerLinks:
     )
 
 
+@pytest.mark.slow
 def test_a_peer_is_reached_whose_every_answer_takes_more_than_a_second() -> None:
     async def scene() -> int:
         server, port = await serve(Host())
@@ -181,6 +182,7 @@ class Busy(Host):
         return frames
 
 
+@pytest.mark.slow
 def test_a_frame_crosses_a_link_on_which_a_ping_waits_too_long_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorumlog.node.net.http2.client.PING_SECONDS", 1.0)
     monkeypatch.setattr("quorumlog.node.peer.links.PING_TIMEOUT_SECONDS", 0.4)
@@ -237,6 +239,7 @@ async def linked_to(host: Busy, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         await server.stop(None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lane", Lane)
 def test_what_is_said_to_a_busy_peer_reaches_it_in_few_frames(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scene() -> list[list[int]]:

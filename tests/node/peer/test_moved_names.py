@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import subprocess, sys, grpc
 from concurrent.futures import ThreadPoolExecutor

@@ -81,6 +81,7 @@ class Attached(Queue):
         self.send()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alters_tags", [False, True])
 def test_every_message_is_delivered_once_or_counted_as_missed(alters_tags, monkeypatch):
     for module in (backlog, removals, state):

@@ -10,6 +10,8 @@ from quorumlog.node.queues.lazy_heap import LazyHeap
 from quorumlog.proto import client_pb2 as pb
 from tests.node.queues.test_dispatcher import Queue
 
+pytestmark = pytest.mark.slow
+
 
 def lines_run(action):
     count, previous = 0, sys.gettrace()
@@ -131,7 +133,6 @@ def test_a_release_that_overtakes_its_claim_frees_the_message(monkeypatch):
     assert queue.receive() == [b"4"]
 
 
-@pytest.mark.slow
 def test_a_new_message_passes_more_than_a_hundred_thousand_held_ones():
     queue = Queue(dispatcher.NodeUsage(open_bytes_max=128 << 20))
     queue.send(*[b""] * 110_000, b"now")

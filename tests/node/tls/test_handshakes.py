@@ -131,6 +131,7 @@ async def finding_of(node: NodeServer, words: str) -> pb.Finding:
     return told[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("of_peer", "said"),
     [

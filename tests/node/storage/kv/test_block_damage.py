@@ -33,6 +33,8 @@ from quorumlog.proto.batch import header_for, pack_stored
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind, HardState, LogIndex, NodeId, Term
 
+pytestmark = pytest.mark.slow
+
 BLOCK_BYTES = 512
 GROUPS = {7: 150, 8: 5000}
 """Group id and size of its records: many in a block of a table, and more than a block each."""

@@ -296,6 +296,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(mount_point)], check=True)  # lazy: a failed test may hold files open
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_a_failed_write_and_loses_nothing_synced(small_disk: Path) -> None:
     folder = small_disk / "database"
     storage, synced = RocksStorage(folder), 0

@@ -9,6 +9,8 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
 
+pytestmark = pytest.mark.slow
+
 IO_COUNTS = Path("/proc/self/io")
 ENTRIES = 240_000
 """Of one small record each: so many fill a table."""

@@ -18,6 +18,8 @@ from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind, LogIndex, Term
 from tests.node.storage.time_search import search_start
 
+pytestmark = pytest.mark.slow
+
 GROUP, OTHER = 7, 8
 ENTRIES = 3000
 

@@ -25,6 +25,8 @@ from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind, HardState, LogIndex, NodeId, Term
 from tests.node.storage.time_search import search_start
 
+pytestmark = pytest.mark.slow
+
 GROUP = 7
 
 

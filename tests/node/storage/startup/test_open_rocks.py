@@ -26,6 +26,8 @@ from quorumlog.node.storage.kv.rocks_options import COMPACTION_OFF_OPTION
 from quorumlog.node.storage.startup.open import open_node
 from quorumlog.raft.types import HardState, NodeId, Term
 
+pytestmark = pytest.mark.slow
+
 GROUP = 7
 SYNCED = 300
 
@@ -170,6 +172,7 @@ def flip(path: Path, offset: int) -> None:
 # --- a damaged write-ahead log ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.main_path
 def test_a_killed_node_comes_back_whole(node: Node, runner: Runner) -> None:
     opened = runner.start(node)
     assert opened.state is NodeState.WHOLE

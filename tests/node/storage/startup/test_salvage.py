@@ -53,6 +53,8 @@ from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind, HardState, LogIndex, NodeId, Term
 from tests.node.storage.time_search import search_start
 
+pytestmark = pytest.mark.slow
+
 NODE = NodeId(1)
 SMALL, LARGE, CUT = 7, 8, 1 << 54
 """Groups: of small entries, of large ones, and one whose log was cut at a fold, made after a recovery of the
