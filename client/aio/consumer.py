@@ -5,29 +5,37 @@ import contextlib
 import inspect
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextvars import copy_context
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.consuming.record_sends import RecordSends
 from quorumlog.aio.consuming.subscription import ConsumerSettings, Subscription
 from quorumlog.aio.consuming.table_read import TableRead
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.consumer.cursor import Chunk
 from quorumlog.core.consumer.positions import to_offset, to_partition
-from quorumlog.core.handlers import check_handler, check_result
+from quorumlog.core.handlers import check_handler, check_result, note_position
 from quorumlog.core.refusals import needing
-from quorumlog.errors import InvalidRequest, TimedOut, UnknownPartition, leaving
+from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE, collecting
+from quorumlog.errors import DeliveryFailed, InvalidRequest, TimedOut, UnknownPartition, leaving
 from quorumlog.records import K, Offset, Record, TopicPartition, Typed, V
+from quorumlog.util.contexts import await_in
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.frames import AsyncLoopIterator, Loops
 from quorumlog.util.process import PROCESS
+from quorumlog.util.signals import Termination, exiting_on_sigterm
 from quorumlog.util.timeouts import within
 
 Pausable = TopicPartition | Iterable[TopicPartition] | None
 # So many iterations of the event loop send a fetch, or take over its response.
 _FETCH_LOOP_ITERATIONS = 4
+_CLOSE_SECONDS = 10.0
+_INTERRUPTED_SECONDS = 1.0
+"""How long a close waits for sends after Ctrl-C or a cancellation."""
 
 
 class Consumer(Subscription, Typed[V, K]):
@@ -35,6 +43,9 @@ class Consumer(Subscription, Typed[V, K]):
 
     Asking for the next record marks the previous one as done. In a group, done records are committed every second,
     before a partition is revoked, and on close. If an exception ends a loop, the next loop gets that record again.
+
+    These commits wait until what the loop sent for a record is stored. If such a send fails, and the program has
+    neither retrieved the failure nor added a callback, the next read raises it and goes back to that record.
 
     A group member keeps its partitions until it is closed, however slowly it reads. It closes itself at its `stop`,
     unless it has `commit="manual"`.
@@ -51,6 +62,9 @@ class Consumer(Subscription, Typed[V, K]):
         self._commit_in_doubt = False
         """Whether a transaction is committing its offsets, and the program has not heard the outcome."""
         self._stopped = False
+        self._sends = RecordSends(self._wake_reader, enabled=settings.group is not None and settings.commit == "after")
+        self._left_by: type[BaseException] | None = None
+        """The kind of exception that has ended its `with` block."""
         self._loops = Loops()
         self._ended = False
         """Whether it has closed itself, at its stop."""
@@ -98,6 +112,7 @@ class Consumer(Subscription, Typed[V, K]):
         self._cluster.pool.check_loop()
         self.hand_back()
         await self._let_fetches_run()
+        self._check_sends()
         if self._stopping:
             await self._end()
             return None
@@ -117,17 +132,25 @@ class Consumer(Subscription, Typed[V, K]):
                 self._watching.result()
             if self._membership is not None:
                 self._membership.check()
+            self._check_sends()
             fetcher.news.clear()
             fetcher.wake_for_chunk()
             chunk = self._core.take()
             if chunk is not None:
                 self._chunk = chunk  # first of all: see `take`
+                self._sends.source = chunk.cursor, chunk.cursor.reading
                 chunk.cursor.in_hand = True
                 if chunk.cursor.fetch_offset < chunk.cursor.high_watermark:
                     fetcher.wake()
                 return chunk
             fetcher.wake()
             if self._core.at_stop or self._nothing_to_read:
+                if (self._sends.pending or self._sends.failed) and not self._stop_requested():
+                    await asyncio.sleep(SENDS_POLL_SECONDS)
+                    self._check_usable()
+                    if deadline.passed:
+                        return None
+                    continue
                 await self._end()
                 return None
             try:
@@ -140,6 +163,12 @@ class Consumer(Subscription, Typed[V, K]):
                 await self._end()
                 return None
             self._check_usable()
+
+    def _check_sends(self) -> None:
+        """Raise the failure of a send that was made for a record, and go back to that record."""
+        if self._sends.failed and (error := self._sends.review()) is not None:
+            self._rewound()
+            raise error
 
     async def _let_fetches_run(self) -> None:
         """A program that never awaits anything else would otherwise start no fetch until all buffers are empty."""
@@ -155,6 +184,9 @@ class Consumer(Subscription, Typed[V, K]):
         if self._close_requested or (self._membership is not None and self._settings.commit == "after"):
             self._ended = True
             await self.close()
+        else:
+            await self._sends.wait(_CLOSE_SECONDS)
+            self._check_sends()
 
     def stop(self) -> None:
         """End iteration after the current record. Does not wait; safe in a signal handler and from any thread.
@@ -163,6 +195,10 @@ class Consumer(Subscription, Typed[V, K]):
         you can commit after the loop.
         """
         self._stopping = True
+        self._wake_reader()
+
+    def _wake_reader(self) -> None:
+        """Make the current or next read pass through `next_chunk`. Safe in a signal handler and from any thread."""
         self._records = iter(())
         if self._loop is not None and self._process == PROCESS.generation:
             with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -174,6 +210,7 @@ class Consumer(Subscription, Typed[V, K]):
         return self._stopped
 
     def _iterate(self, step: Callable[[], Awaitable[Any]], *, iterating: bool = False) -> AsyncIterator[Any]:
+        self._sends.collect()
         return self._loops.start(AsyncLoopIterator, step, sys._getframe(2), self._redeliver, iterating=iterating)
 
     def _redeliver(self) -> None:
@@ -197,18 +234,23 @@ class Consumer(Subscription, Typed[V, K]):
         """Let `take_record` go on with another chunk; False at the end or at `deadline`."""
         chunk = await self.next_chunk(deadline)
         self._records = chunk.records() if chunk is not None else iter(())
-        if self._stopping:  # checked afterwards: another thread may call `stop` at any moment
+        if self._stopping or self._sends.failed:  # checked afterwards: other threads set them at any moment
             self._records = iter(())
         return chunk is not None
 
     def __aiter__(self) -> AsyncIterator[Record[V, K]]:
-        return self._iterate(self.__anext__, iterating=True)
+        return self._iterate(self._next_record, iterating=True)
 
     async def __anext__(self) -> Record[V, K]:
+        self._sends.collect()
+        return await self._next_record()
+
+    async def _next_record(self) -> Record[V, K]:
         if self._plain:
             for ready in self._records:
                 return ready
         while (record := self.take_record()) is None:
+            self._sends.collect()
             if not await self.next_records(_NO_DEADLINE):
                 raise StopAsyncIteration
         return record
@@ -216,27 +258,46 @@ class Consumer(Subscription, Typed[V, K]):
     async def run(self, handler: Callable[[Record[V, K]], object]) -> None:
         """Call `handler` with each record, until `stop()` is called or the consumer's `stop` is reached.
 
-        A record is done when its handler returns. If the handler raises or is cancelled, `run` raises the same
-        exception: that record is not committed, and the next read gets it again.
+        A record is done once its handler has returned and what it sent is stored. If the handler raises or is
+        cancelled, `run` raises the same exception: that record is not committed, and the next read gets it again.
+        Each handler runs in a copy of the caller's context variables.
 
         Args:
             handler: a function of one record. With asyncio it may be an `async` function.
 
         Raises:
             InvalidRequest: `handler` is not a function, or calling it does not run it, as with a generator.
+            DeliveryFailed: a handler's send failed, and was not retrieved. The next read gets its record again.
+            SystemExit: with code 143, after SIGTERM has stopped it. This needs the main thread, and no other handler
+                of that signal.
         """
-        check_handler(handler)
-        try:
+        with self._running(handler) as termination:
             async for record in self:
-                result = handler(record)
-                check_result(await result if inspect.isawaitable(result) else result)
-        except BaseException as error:
-            self._handler_failed(error)
-            raise
+                try:
+                    context = copy_context()
+                    if (result := context.run(handler, record)) is not None:
+                        check_result(await await_in(context, result) if inspect.isawaitable(result) else result)
+                except Exception as error:
+                    note_position(error, record.topic, record.partition, record.offset)
+                    raise
+            while termination.must_wait():  # noqa: ASYNC110 - once, before the exit
+                await asyncio.sleep(SENDS_POLL_SECONDS)
 
-    def _handler_failed(self, error: BaseException) -> None:
-        self._redeliver()
-        self.end_handling(error)
+    @contextlib.contextmanager
+    def _running(self, handler: object) -> Iterator[Termination]:
+        """Surrounds the loop of the blocking and the asyncio `run`. Here sends count even without a group."""
+        check_handler(handler)
+        sends, was_enabled = self._sends, self._sends.enabled
+        with exiting_on_sigterm(self.stop) as termination, collecting(()):
+            try:
+                sends.enabled = self._settings.commit == "after"
+                yield termination
+            except BaseException as error:
+                self._redeliver()
+                self.end_handling(error)
+                raise
+            finally:
+                sends.enabled = was_enabled and not self._closed
 
     def batches(self) -> AsyncIterator[list[Record[V, K]]]:
         """Iterate over lists of records, each from one partition. Asking for a list marks the previous one as done.
@@ -299,8 +360,9 @@ class Consumer(Subscription, Typed[V, K]):
         """Return the next list of the present chunk; empty if another chunk is needed. What was returned before is
         done."""
         self._records = iter(())
+        self._sends.collect()
         chunk = self._chunk
-        if chunk is None or not chunk.valid or self._stopping:
+        if chunk is None or not chunk.valid or self._stopping or self._sends.failed:
             return []
         self.hand_back()
         chunk.cursor.in_hand = True
@@ -311,8 +373,9 @@ class Consumer(Subscription, Typed[V, K]):
     def take_values(self) -> list[V | None]:
         """Return the next values of the present chunk; otherwise as `take_list`."""
         self._records = iter(())
+        self._sends.collect()
         chunk = self._chunk
-        if chunk is None or not chunk.valid or self._stopping:
+        if chunk is None or not chunk.valid or self._stopping or self._sends.failed:
             return []
         self.hand_back()
         chunk.cursor.in_hand = True
@@ -445,14 +508,14 @@ class Consumer(Subscription, Typed[V, K]):
         """Whether it was closed."""
         return self._closed
 
-    async def close(self, *, timeout: Timeout = 10.0) -> None:
-        """Call `on_revoke`, commit the records that are done, and leave the group.
+    async def close(self, *, timeout: Timeout = _CLOSE_SECONDS) -> None:
+        """Wait for the sends of the records that are done, call `on_revoke`, commit, and leave the group.
 
         The current record is not committed; use `stop` to finish it first. If this is cancelled, the session ends at
         once.
 
         Raises:
-            QuorumlogError: a background failure, such as in a callback, had not been reported. The consumer is closed.
+            QuorumlogError: a background failure, as of a send or callback, was not reported. The consumer is closed.
         """
         self._closed = True
         self._chunk = None
@@ -460,12 +523,29 @@ class Consumer(Subscription, Typed[V, K]):
         try:
             if tasks := [task for task in (self._opening, self._watching) if task is not None and task.cancel()]:
                 await asyncio.wait(tasks)
-            if self._membership is not None:
-                await self._membership.close(limit("timeout", timeout))
+            deadline = Deadline(limit("timeout", timeout))
+            try:
+                failed = await self._finish_sends(deadline.timeout)
+            except BaseException:
+                deadline = Deadline(0)
+                raise
+            finally:
+                if self._membership is not None:
+                    await self._membership.close(deadline.left())
+            if failed is not None:
+                raise failed
         finally:
+            self._sends.close()
             if self._fetcher is not None:
                 await self._fetcher.stop()
                 self._fetcher.news.set()
+
+    async def _finish_sends(self, timeout: float | None) -> DeliveryFailed | None:
+        seconds = None if timeout is None else timeout * SENDS_SHARE_OF_CLOSE
+        if self._left_by is not None and not issubclass(self._left_by, Exception | SystemExit):
+            seconds = _INTERRUPTED_SECONDS
+        await self._sends.wait(seconds)
+        return self._sends.review(interrupted=self._left_by is not None)
 
     async def __aenter__(self) -> Self:
         return self
@@ -473,6 +553,7 @@ class Consumer(Subscription, Typed[V, K]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._left_by = kind
         with leaving("consumer", error):
             await self.close()
 

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -12,14 +13,16 @@ from quorumlog.aio.consumer import Consumer as AsyncConsumer
 from quorumlog.aio.consumer import Pausable
 from quorumlog.aio.consuming.table_read import TableRead
 from quorumlog.core.consumer.commits import Committable, positions_of
-from quorumlog.core.handlers import check_handler, check_result
+from quorumlog.core.handlers import check_result, note_position
+from quorumlog.core.sends import SENDS_POLL_SECONDS
 from quorumlog.errors import QuorumlogError, leaving
 from quorumlog.records import K, Record, TopicPartition, Typed, V
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.session import Session, portal_of
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.frames import LoopIterator, in_signal_handler
-from quorumlog.util.process import PROCESS, check_process
+from quorumlog.util.locks import Latch
+from quorumlog.util.process import PROCESS, check_process, uses_gevent
 
 _T = TypeVar("_T")
 _NO_DEADLINE = Deadline(None)
@@ -43,34 +46,42 @@ class Consumer(Typed[V, K]):
         self._portal.call(self._consumer.open(timeout=timeout), timeout)
 
     def __iter__(self) -> Iterator[Record[V, K]]:
-        return self._loop(self.__next__, iterating=True)
+        return self._loop(self._next_record, iterating=True)
 
     def _loop(self, step: Callable[[], _T], *, iterating: bool = False) -> Iterator[_T]:
         check_process(self._consumer._process, "consumer")
+        self._consumer._sends.collect()
         return self._consumer._loops.start(
             LoopIterator, step, sys._getframe(2), self._consumer._redeliver, iterating=iterating
         )
 
     def __next__(self) -> Record[V, K]:
+        self._consumer._sends.collect()
+        return self._next_record()
+
+    def _next_record(self) -> Record[V, K]:
         consumer = self._consumer
         if consumer._plain:
             for ready in consumer._records:
                 return ready
         while (record := consumer.take_record()) is None:
+            consumer._sends.collect()
             if not self._portal.call(consumer.next_records(_NO_DEADLINE)):
                 raise StopIteration
         return record
 
     def run(self, handler: Callable[[Record[V, K]], object]) -> None:
         """Call `handler` with each record. If it raises, that record comes again; see `quorumlog.aio.Consumer.run`."""
-        consumer = self._consumer
-        check_handler(handler)
-        try:
+        with self._consumer._running(handler) as termination:
             for record in self:
-                check_result(handler(record))
-        except BaseException as error:
-            consumer._handler_failed(error)
-            raise
+                try:
+                    if (result := copy_context().run(handler, record)) is not None:
+                        check_result(result)
+                except Exception as error:
+                    note_position(error, record.topic, record.partition, record.offset)
+                    raise
+            while uses_gevent() and termination.must_wait():  # nothing else can go on in this thread
+                Latch().wait(SENDS_POLL_SECONDS)
 
     def batches(self) -> Iterator[list[Record[V, K]]]:
         """Iterate over lists of records, each from one partition; see `quorumlog.aio.Consumer.batches`."""
@@ -187,6 +198,7 @@ class Consumer(Typed[V, K]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._consumer._left_by = kind
         with leaving("consumer", error):
             self._consumer.end_handling(error)
             self.close()

@@ -18,6 +18,7 @@ from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.fetcher import FetchCore
 from quorumlog.core.consumer.group_member import Assigned, Committed, Event, Lost, Member, Positions, Revoked
 from quorumlog.core.consumer.transactional import TransactionalPositions
+from quorumlog.core.sends import SENDS_POLL_SECONDS, collecting
 from quorumlog.errors import (
     Closed,
     Fatal,
@@ -219,7 +220,8 @@ class Membership(GroupSession):
         call = _Call(self)
         outer = _call.set(call)
         try:
-            await callback(partitions)
+            with collecting(()):  # its sends belong to no record
+                await callback(partitions)
         except (Exception, asyncio.CancelledError) as error:
             task = asyncio.current_task()
             if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
@@ -258,7 +260,7 @@ class Membership(GroupSession):
             cursor = self._fetch.remove(tp) or self._draining.get(tp)
             if cursor is not None:
                 self._draining[tp] = cursor
-            if cursor is not None and cursor.in_hand:
+            if cursor is not None and (cursor.in_hand or cursor.holds):
                 self._hold(cursor)
             else:
                 free.append(tp)
@@ -270,7 +272,7 @@ class Membership(GroupSession):
         await self._call_back(self._on_revoke, told)
 
     def _hold(self, cursor: Cursor) -> None:
-        """Let a revoked partition wait until the user is done with what he has in hand of it."""
+        """Let a revoked partition wait until its current records are done, and the sends for its records have ended."""
         former = self._holding.pop(cursor.tp, None)
         if former is not None:
             former.cancel()  # it came back since, and its time begins anew
@@ -282,6 +284,8 @@ class Membership(GroupSession):
                 while cursor.in_hand:
                     self._handed_back.clear()
                     await self._handed_back.wait()
+                while cursor.waits_for_sends:  # noqa: ASYNC110 - they end in the threads of any clients
+                    await asyncio.sleep(SENDS_POLL_SECONDS)
         except TimeoutError:
             pass  # given back all the same: what is committed later is refused by its epoch
         await self._events.put(_Drained(cursor.tp, asyncio.current_task()))

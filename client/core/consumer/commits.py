@@ -36,8 +36,10 @@ def choose(cursor: Cursor, position: Offset) -> None:
         cursor.move(position)
     reading = cursor.reading
     cursor.told = Mark(position.offset - 1, position.leader_epoch)
+    _release_holds(cursor, position.offset - 1)
     if position.offset > (_after(reading.done) or reading.position).offset:
-        reading.done = cursor.told
+        handed = reading.handed  # `done is handed` tells later sends that no record waits for them
+        reading.done = handed if _after(handed) == position else cursor.told
     reading.chosen = position, reading.done
 
 
@@ -52,8 +54,22 @@ def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
         done = reading.done = handed
     if done is not None:
         cursor.told = done
+        _release_holds(cursor, done.offset)
     elif reading.sought:
         choose(cursor, reading.position)
+
+
+def _release_holds(cursor: Cursor, last_offset: int) -> None:
+    """An explicit commit does not wait for sends. If it covers part of the current list, the rest still waits."""
+    reading = cursor.reading
+    current = (_after(reading.done) or reading.position).offset - 1
+    partial = last_offset + 1 < reading.next_offset()
+    for hold in cursor.holds.copy().values():
+        for index, offset in hold.sends.copy().items():
+            if offset < last_offset and offset == current and partial:
+                hold.sends[index] = last_offset
+            elif offset < last_offset:
+                del hold.sends[index]
 
 
 def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
@@ -64,6 +80,9 @@ def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
         position = reading.chosen[0]
     if position is None and reading.looked_up:
         position = reading.position
+    # After reading `done`: a record's sends are noted before it is done.
+    if position is not None and (limit := _after(cursor.commit_limit())) is not None and limit.offset < position.offset:
+        position = limit
     # The epoch counts: in a recovered log, the same offset is another position.
     return None if position == (cursor.committed, cursor.committed_epoch) else position
 

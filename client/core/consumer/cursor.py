@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from quorumlog.core.consumer.opened import OpenedBatch
 from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
+from quorumlog.futures import BatchCompletion
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import with_plain_headers
 from quorumlog.proto.batch import CONTROL, BatchInvalid, BatchLimits, RecordColumns, offsets_of, open_batch
@@ -35,6 +36,21 @@ class Mark(NamedTuple):
 
     offset: int
     leader_epoch: int | None
+
+
+class Hold:
+    """The sends in one produce batch that records of one partition wait for."""
+
+    __slots__ = ("_first", "sends")
+
+    def __init__(self, first: Mark) -> None:
+        self._first = first
+        self.sends: dict[int, int] = {}
+        """For each send's index in the batch, the last offset that was done when it was made."""
+
+    def mark(self, offset: int) -> Mark:
+        """Return one of those offsets, with its leader epoch if that is known."""
+        return self._first if offset == self._first.offset else Mark(offset, None)
 
 
 class Reading:
@@ -99,6 +115,7 @@ class Cursor:
         "fetching",
         "generation",
         "high_watermark",
+        "holds",
         "in_doubt",
         "in_hand",
         "missed_tombstones",
@@ -135,6 +152,8 @@ class Cursor:
         self.retry_at = 0.0
         self.fetching = False
         self.asked_at = -math.inf
+        self.holds: dict[BatchCompletion, Hold] = {}
+        """Any thread adds and removes them, so iterate over a copy."""
         self.in_doubt = False
         self.in_hand = False
         self.unreadable = False
@@ -181,6 +200,17 @@ class Cursor:
     def next_offset(self) -> int:
         """Return the offset of the next record to hand out."""
         return self.reading.next_offset()
+
+    @property
+    def waits_for_sends(self) -> bool:
+        """Whether a send that was made for one of its records has no outcome yet."""
+        return any(hold.sends and not batch.done for batch, hold in self.holds.copy().items())
+
+    def commit_limit(self) -> Mark | None:
+        """Return the last record before the first one whose sends are not stored; None if all are."""
+        holds = (hold for batch, hold in self.holds.copy().items() if not batch.done or batch.error is not None)
+        marks = (hold.mark(min(sends.values())) for hold in holds if (sends := hold.sends.copy()))
+        return min(marks, key=lambda mark: mark.offset, default=None)
 
     def move(self, position: Offset, *, looked_up: bool = False) -> None:
         """Go on from another position; everything on its way is void."""

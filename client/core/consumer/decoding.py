@@ -110,9 +110,18 @@ class _DecodingChunk(Chunk):
             if self._records:
                 return self.valid
             if error is not None:
-                self._deserializer.reject(error)
-                self._reading.handed = self._reading.done = error.record
+                self._reject(error)
         return False
+
+    def _reject(self, error: DecodeFailed) -> None:
+        reading, before = self._reading, self._reading.handed
+        try:
+            reading.handed = error.record  # so that it waits for what `on_decode_error` sends
+            self._deserializer.reject(error)
+        except BaseException:
+            reading.handed = before
+            raise
+        reading.done = error.record
 
     def _decode(self, raws: Iterable[Record]) -> DecodeFailed | None:
         """Decode up to a bad record, and return its error. With "skip", bad records between good ones end no list."""
