@@ -76,14 +76,17 @@ class Worker(Typed[AnyV, AnyK]):
             with needing("read"):
                 self._start(await RemoteQueue.find(self._cluster, self._name, Deadline(limit("timeout", timeout))))
 
-    def _start(self, queue: RemoteQueue) -> None:
+    def _start(self, *queues: RemoteQueue) -> None:
+        """Begin to prefetch. Jobs of several queues are taken in the order of their arrival."""
         if self._watching is None and not self._stopped:
             self._replier = Replier(self._cluster)
-            self._add_streams(queue, queue.partitions)
-            self._watching = asyncio.ensure_future(self._watch_partitions(queue))
+            for queue in queues:
+                self._add_streams(queue, queue.partitions)
+            self._watching = asyncio.ensure_future(self._watch_partitions(queues))
 
     def _add_streams(self, queue: RemoteQueue, partitions: int) -> None:
-        for partition in range(len(self._streams), partitions):
+        known = sum(stream.session.source.queue == queue.queue.name for stream in self._streams)
+        for partition in range(known, partitions):
             stream = WorkStream(queue, partition, self._prefetch, self._on_jobs)
             stream.session.decode_value, stream.session.decode_key = self._decode_value, self._decode_key
             stream.session.topic, stream.session.tracer = queue.queue.topic, self._tracer
@@ -92,12 +95,13 @@ class Worker(Typed[AnyV, AnyK]):
             stream.session.cooperative, stream.session.stopped = True, self._stopped
             self._streams[stream] = asyncio.ensure_future(self._run(stream))
 
-    async def _watch_partitions(self, queue: RemoteQueue) -> None:
+    async def _watch_partitions(self, queues: tuple[RemoteQueue, ...]) -> None:
         while True:
             await asyncio.sleep(NEW_PARTITIONS_SECONDS)
-            with suppress(QuorumlogError):  # the streams report what lasts
-                topic = await self._cluster.topic(queue.queue.topic, NEW_PARTITIONS_SECONDS)
-                self._add_streams(queue, len(topic.leaders))
+            for queue in queues:
+                with suppress(QuorumlogError):  # the streams report what lasts
+                    topic = await self._cluster.topic(queue.queue.topic, NEW_PARTITIONS_SECONDS)
+                    self._add_streams(queue, len(topic.leaders))
 
     async def _run(self, stream: WorkStream) -> None:
         try:

@@ -72,6 +72,7 @@ EXAMPLES = (
     "quorumlog amqp create-vhost staging",
     "quorumlog amqp delete-vhost staging",
     "quorumlog work emails -j 4 --handler tasks:send_email --time-limit 2m",
+    "quorumlog work videos --processes 4 --handler tasks:transcode --time-limit 1h",
     "quorumlog work emails -j 4 -- ./send-email.sh",
     "quorumlog bridge rocketmq",
     "quorumlog bridge rocketmq --listen 0.0.0.0:8081 --listen-tls bridge-tls --users users.txt",

@@ -1,5 +1,6 @@
 """The handler with which `quorumlog work` runs a command."""
 
+import logging
 import os
 import re
 import signal
@@ -9,7 +10,6 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 
-from quorumlog.cli.output import note
 from quorumlog.core.queues.job import Job
 from quorumlog.proto.queue_headers import DEAD_ERROR_BYTES_MAX
 
@@ -22,6 +22,8 @@ HEADERS_BYTES_MAX = 32 << 10
 TAIL_BYTES = DEAD_ERROR_BYTES_MAX - 100
 DRAIN_SECONDS = 1.0
 """A command's background process may keep its standard error open."""
+
+_log = logging.getLogger("quorumlog")
 
 
 class JobCommand:
@@ -93,7 +95,7 @@ class JobCommand:
         else:
             job.nack(reason=reason)
         if code:
-            note(f"{job.queue}[{job.partition}] offset {job.offset}, attempt {job.attempt}: {why}")
+            _log.error("%s[%d] offset %d, attempt %d: %s", job.queue, job.partition, job.offset, job.attempt, why)
 
     def _run(self, job: Job, tail: bytearray) -> tuple[int, str]:
         why = ""

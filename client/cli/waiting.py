@@ -1,6 +1,7 @@
 """What a command waits for, on standard error."""
 
 import sys
+from collections.abc import Callable
 
 from quorumlog.proto.text import printable
 from quorumlog.waiting import Wait
@@ -9,13 +10,20 @@ PATIENCE_SECONDS = 1.0
 """What is over sooner is nobody's business."""
 
 
+def _to_stderr(text: str) -> None:
+    clear = "\r\x1b[K" if sys.stderr.isatty() else ""  # a line of progress may stand there
+    sys.stderr.write(f"{clear}quorumlog: {text}\n")
+    sys.stderr.flush()
+
+
 class Waiting:
     """Told why calls wait, it says so: each cause once, in one line. A call that waits although nothing listens at any
     address is ended: whoever types a command wants to hear of a wrong port, not wait for a cluster to come. Unless
     it is `patient`, as a job that is started together with the nodes has to be.
     """
 
-    def __init__(self, *, patient: bool = False) -> None:
+    def __init__(self, *, patient: bool = False, say: Callable[[str], None] = _to_stderr) -> None:
+        self._say = say
         self._patient = patient
         self._told: set[str] = set()
 
@@ -28,7 +36,4 @@ class Waiting:
         said = str(wait.cause)  # with the hint: what to do about the same thing may change
         if said not in self._told:
             self._told.add(said)
-            # A line of progress may stand there.
-            clear = "\r\x1b[K" if sys.stderr.isatty() else ""
-            sys.stderr.write(f"{clear}quorumlog: waiting: {printable(said)}\n")
-            sys.stderr.flush()
+            self._say(f"waiting: {printable(said)}")

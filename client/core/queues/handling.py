@@ -78,12 +78,15 @@ class Handling:
 
     def timed_out(self, job: Job, stack: traceback.StackSummary) -> None:
         """Fail a job whose handler was at `stack` when its time was up."""
-        summary = f"the time limit of {self.time_limit:g} s was exceeded"
-        _log.error("%r failed: %s\n%s", job, summary, "".join(stack.format()).rstrip())
+        self.aborted(job, "TimeoutError", f"the time limit of {self.time_limit:g} s was exceeded", stack)
+
+    def aborted(self, job: Job, error_type: str, summary: str, stack: traceback.StackSummary) -> None:
+        """Fail a job whose handler has neither returned nor raised."""
+        _log.error("%r failed: %s", job, f"{summary}\n{''.join(stack.format())}".rstrip())
         if job._span is not None:
-            job._span.fail("TimeoutError", summary)
+            job._span.fail(error_type, summary)
             job._span.end()  # a thread may never return
-        _fail(job, _with_traceback(summary, stack))
+        _fail(job, _with_traceback(summary, stack) if stack else summary)
 
     def interrupted(self, job: Job, error: BaseException) -> None:
         """Treat an exit as `with job:` does."""

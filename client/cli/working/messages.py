@@ -1,0 +1,80 @@
+"""What `work --processes` and a child tell each other over their private socket: pickles, each after its length."""
+
+import pickle
+import struct
+from enum import Enum, auto
+from typing import NamedTuple
+
+from quorumlog.aio.credentials import Credentials
+from quorumlog.cli.working.options import HandlerSpec
+from quorumlog.errors import QuorumlogError
+
+LENGTH = struct.Struct("!I")
+
+
+def frame(message: object) -> bytes:
+    """The bytes to write for one message."""
+    data = pickle.dumps(message)
+    return LENGTH.pack(len(data)) + data
+
+
+class Setup(NamedTuple):
+    """The parent's first message."""
+
+    spec: HandlerSpec
+    argv: list[str]
+    client_id: str
+    login: Credentials | None
+
+
+class Delivery(NamedTuple):
+    """The child's next job."""
+
+    queue: str
+    topic: str
+    partition: int
+    record: bytes
+    attempt: int
+    redelivered: bool
+    token: tuple[int, int]
+
+
+class Notice(Enum):
+    """Messages without content."""
+
+    READY = auto()
+    """From the child: its imports are done, or its handler has returned."""
+    LOST = auto()
+    """From the parent: the lease of the current job has ended."""
+    EXIT = auto()
+
+
+class Settle(NamedTuple):
+    """Settles the current job. An ack has no `settlement`."""
+
+    call_id: int
+    settlement: bytes | None
+    waited: bool
+
+
+class Renew(NamedTuple):
+    """Changes the length of the current job's lease."""
+
+    call_id: int
+    lease_ms: int
+
+
+class Reply(NamedTuple):
+    """Answers a request."""
+
+    call_id: int
+    node_id: int
+    request: bytes
+
+
+class Result(NamedTuple):
+    """The outcome of a `Settle`, `Renew` or `Reply`."""
+
+    call_id: int
+    error: QuorumlogError | None
+    delivered: bool

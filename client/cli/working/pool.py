@@ -1,0 +1,115 @@
+"""Runs jobs in child processes, and replaces those. The leases stay in this process, which no handler can block."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+from itertools import count, islice
+
+from quorumlog import aio
+from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.working.messages import Setup
+from quorumlog.cli.working.process import ChildProcess, spawned
+from quorumlog.core.queues.handling import Handling
+from quorumlog.core.queues.job import Job
+from quorumlog.util.threads import in_thread
+
+STARTS_MAX = 5
+"""So many failed starts in a row end the worker."""
+RESTART_SECONDS = 0.5
+IDLE_CHECK_SECONDS = 1.0
+
+_log = logging.getLogger("quorumlog")
+
+
+class ProcessPool:
+    """Keeps `handling.concurrency` children, each for at most `jobs_max` jobs."""
+
+    def __init__(self, worker: aio.Worker, handling: Handling, setup: Setup, jobs_max: int | None) -> None:
+        self._worker = worker
+        self._handling = handling
+        self._setup = setup
+        self._jobs_max = jobs_max
+        self._idle = 0
+
+    def busy(self) -> bool:
+        """Whether any child starts, works or exits."""
+        return self._idle < self._handling.concurrency
+
+    async def run(self, admit: Callable[[Job], bool]) -> None:
+        """Work until the worker is stopped and no job runs. `admit` says whether to run a job."""
+        slots = [self._keep_child(admit) for _ in range(self._handling.concurrency)]
+        for outcome in await asyncio.gather(*slots, return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    async def _keep_child(self, admit: Callable[[Job], bool]) -> None:
+        failures = 0
+        try:
+            while not self._worker._stopped:
+                if (failure := await self._use_child(admit)) is None:
+                    failures = 0
+                elif (failures := failures + 1) < STARTS_MAX:
+                    _log.warning("a child process did not start: %s", failure)
+                    await asyncio.sleep(RESTART_SECONDS * failures)
+                else:
+                    hint = "see its output above; each process imports the handler's module"
+                    raise CommandFailed(f"a child process failed to start {failures} times: {failure}", hint)
+        finally:
+            self._worker.stop()
+
+    async def _use_child(self, admit: Callable[[Job], bool]) -> str | None:
+        """Return the cause if it did not start."""
+        started = False
+        try:
+            async with spawned(self._setup) as child:
+                await child.wait_until(lambda: child.ready or self._worker._stopped)
+                if started := child.ready:
+                    await self._feed(child, admit)
+                elif self._worker._stopped:
+                    return None
+                await child.exit()
+        except OSError as error:
+            if started:
+                raise
+            return str(error)
+        if child.error is not None:
+            raise child.error
+        return None if started else child.cause_of_death()
+
+    async def _feed(self, child: ChildProcess, admit: Callable[[Job], bool]) -> None:
+        for _ in islice(count(), self._jobs_max):
+            if (job := await self._next_job(child)) is None or not admit(job):
+                return
+            if not await child.run(job, self._handling.time_limit):
+                late = child.alive
+                await (child.interrupt() if late else child.exit())
+                await child.kill()  # before the job can be retried
+                if child.error is None:
+                    await in_thread(partial(self._fail, job, child, late=late))
+                return
+
+    async def _next_job(self, child: ChildProcess) -> Job | None:
+        job = None
+        self._idle += 1
+        while job is None and child.alive and not self._worker._stopped:
+            job = await self._worker.get(timeout=IDLE_CHECK_SECONDS)
+        self._idle -= 1
+        if child.alive:
+            return job
+        if job is not None:
+            job.release()
+        await child.exit()
+        _log.warning("an idle child process ended: %s", child.cause_of_death())
+        return None
+
+    def _fail(self, job: Job, child: ChildProcess, *, late: bool) -> None:
+        self._handling.begin(job)  # the child's span has died with it
+        try:
+            if late:
+                self._handling.timed_out(job, child.last_stack())
+            else:
+                summary = f"its process ended: {child.cause_of_death()}"
+                self._handling.aborted(job, "ProcessEnded", summary, child.last_stack())
+        finally:
+            self._handling.end(job)

@@ -1,0 +1,199 @@
+"""The parent's side of one child of `work --processes`."""
+
+import asyncio
+import os
+import pickle
+import re
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from traceback import FrameSummary, StackSummary
+from typing import IO, cast
+
+from quorumlog.aio.cluster import Deadline
+from quorumlog.cli.working.messages import LENGTH, Delivery, Notice, Renew, Reply, Result, Settle, Setup, frame
+from quorumlog.core.queues.job import Job, SettleFuture
+from quorumlog.core.replies import ReplyFuture, reply_header
+from quorumlog.errors import InvalidRequest
+from quorumlog.proto import client_pb2 as pb
+
+POLL_SECONDS = 0.1
+EXIT_POLL_SECONDS = 0.005
+EXIT_SECONDS = 10.0
+"""For a child's exit hooks, which flush its producers and telemetry."""
+DUMP_SECONDS = 1.0
+
+# Not multiprocessing: it imports the parent's main module again, and its children skip their exit hooks.
+_PROGRAM = "import sys; sys.path[:] = sys.argv[1:]; from quorumlog.cli.working.child import main; main{}"
+_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+
+
+class ChildProcess(asyncio.Protocol):
+    """Gives the child its jobs, and makes its calls on them."""
+
+    def __init__(self, process: "subprocess.Popen[bytes]", dump: IO[bytes]) -> None:
+        self._process = process
+        self._dump = dump
+        self._received = bytearray()
+        self._changed = asyncio.Event()
+        self._disconnected = False
+        self._job: Job | None = None
+        self.ready = False
+        self.error: InvalidRequest | None = None
+        """Why the handler cannot be run at all."""
+
+    @property
+    def alive(self) -> bool:
+        """False once it has begun to exit. The socket alone does not tell: a fork of the child may hold it open."""
+        return not self._disconnected and self._process.poll() is None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def eof_received(self) -> bool:
+        self.connection_lost(None)
+        return True
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._disconnected = True
+        self._changed.set()
+
+    def data_received(self, data: bytes) -> None:
+        received = self._received
+        received += data
+        while len(received) >= LENGTH.size and len(received) >= (end := LENGTH.size + LENGTH.unpack_from(received)[0]):
+            message = pickle.loads(received[LENGTH.size : end])
+            del received[:end]
+            if message is Notice.READY:
+                self.ready = True
+            elif isinstance(message, InvalidRequest):
+                self.error = message
+            elif self._job is not None:
+                self._call(self._job, message)
+        if self.ready:
+            self._changed.set()
+
+    def _call(self, job: Job, call: Settle | Renew | Reply) -> None:
+        def answer() -> None:
+            self.send(Result(call.call_id, future.error, isinstance(future, ReplyFuture) and future.result()))
+
+        future: SettleFuture | ReplyFuture
+        if isinstance(call, Reply):
+            assert job._session.send_reply is not None
+            request = pb.ReplyRequest.FromString(call.request)
+            future = job._session.send_reply(call.node_id, request)
+            # A thread may still answer an earlier job.
+            job._replied |= reply_header(call.node_id, request.inbox_id, request.request_id) in job.headers
+        elif isinstance(call, Renew):
+            future = job._session.renew(job, call.lease_ms)
+        else:
+            job._session.waited |= call.waited
+            future = job._future or _settle(job, call.settlement)
+        future.on_done(answer)
+
+    def send(self, message: object) -> None:
+        if not self._disconnected and not self._transport.is_closing():
+            self._transport.write(frame(message))
+
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Return when it holds, or the child has ended."""
+        while not condition() and self.alive:
+            self._changed.clear()
+            timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._changed.set)
+            await self._changed.wait()
+            timer.cancel()
+
+    async def run(self, job: Job, time_limit: float | None) -> bool:
+        """Return False if the child ends or the time is up before the job is done. Its sends may take longer."""
+
+        def returned() -> bool:
+            return self.ready or deadline.passed
+
+        self._job, self.ready, job._tells_caller = job, False, True
+        deadline, record = Deadline(time_limit), job._record.SerializeToString()
+        topic = job._session.topic
+        self.send(Delivery(job.queue, topic, job.partition, record, job.attempt, job.redelivered, job.token))
+        await self.wait_until(lambda: returned() or job.lost)
+        if job.lost:
+            self.send(Notice.LOST)
+            await self.wait_until(returned)
+        if self.ready:  # the next job must wait, because its crash would lose the sends of this one
+            await self.wait_until(lambda: job._settled)
+        return self.ready and job._settled
+
+    async def exit(self) -> None:
+        """Let an idle or exiting child run its exit hooks."""
+        self.send(Notice.EXIT)
+        if not await self._exited(EXIT_SECONDS):
+            await self.kill()
+
+    async def interrupt(self) -> None:
+        """Have it dump its stack and die. That needs no GIL."""
+        self._process.send_signal(signal.SIGVTALRM)
+        await self._exited(DUMP_SECONDS)
+
+    async def kill(self) -> None:
+        """Kill it with the processes that it has started."""
+        with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies
+            os.killpg(self._process.pid, signal.SIGKILL)
+        await asyncio.sleep(EXIT_POLL_SECONDS)  # its last messages are read meanwhile
+        await self._exited(EXIT_SECONDS)
+        self._job = None
+
+    async def _exited(self, seconds: float) -> bool:
+        deadline = Deadline(seconds)
+        while self._process.poll() is None and not deadline.passed:  # noqa: ASYNC110 - no portable event tells
+            await asyncio.sleep(EXIT_POLL_SECONDS)
+        return self._process.returncode is not None
+
+    def cause_of_death(self) -> str:
+        if (code := self._process.returncode or 0) >= 0:
+            return f"exit code {code}"
+        return f"killed by signal {-code} ({signal.strsignal(-code)})"
+
+    def last_stack(self) -> StackSummary:
+        """Where it was when it crashed or was interrupted; empty after SIGKILL or an exit."""
+        self._dump.seek(0)
+        frames = _FRAME.findall(self._dump.read().decode(errors="replace"))
+        return StackSummary.from_list([FrameSummary(file, int(line), name) for file, line, name in reversed(frames)])
+
+
+def _settle(job: Job, data: bytes | None) -> SettleFuture:
+    if data is None:
+        return job.ack()
+    settlement = pb.Settlement.FromString(data)
+    return job.reject(settlement.reason) if settlement.action == pb.Settlement.REJECT else job._settle(settlement)
+
+
+@asynccontextmanager
+async def spawned(setup: Setup) -> AsyncIterator[ChildProcess]:
+    """Start a child in a session of its own. It is killed if it outlasts the block. Raises OSError."""
+    with ExitStack() as ours:
+        dump = ours.enter_context(tempfile.TemporaryFile())
+        connection, process = _spawn(ours, dump)
+        child = ChildProcess(process, dump)
+        try:
+            transport, _ = await asyncio.get_running_loop().create_connection(lambda: child, sock=connection)
+            ours.callback(transport.abort)
+            child.send(setup)
+            yield child
+        finally:
+            if process.poll() is None:
+                await child.kill()
+
+
+def _spawn(ours: ExitStack, dump: IO[bytes]) -> "tuple[socket.socket, subprocess.Popen[bytes]]":
+    with ExitStack() as theirs:
+        connection, other_end = socket.socketpair()
+        ours.enter_context(connection)
+        theirs.enter_context(other_end)
+        lifeline, held = os.pipe()
+        ours.callback(os.close, held)
+        theirs.callback(os.close, lifeline)
+        passed = (other_end.fileno(), lifeline, dump.fileno())
+        command = [sys.executable, "-c", _PROGRAM.format(passed), *sys.path]
+        return connection, subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=passed, start_new_session=True)

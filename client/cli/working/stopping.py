@@ -1,0 +1,87 @@
+"""When a worker command ends."""
+
+import argparse
+import math
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from quorumlog import aio
+from quorumlog.cli.errors import INTERRUPTED
+from quorumlog.cli.job_command import JobCommand
+from quorumlog.core.queues.job import Job
+from quorumlog.util.clock import monotonic
+from quorumlog.util.process import PROCESS
+from quorumlog.util.signals import REPEAT_SECONDS
+
+POLL_SECONDS = 0.1
+
+
+class Stopper:
+    """Stops a worker at --count, --until-idle or a signal."""
+
+    def __init__(self, worker: aio.Worker, handler: Callable[[Job], object], arguments: argparse.Namespace) -> None:
+        self._worker = worker
+        self._handler = handler
+        self._left = arguments.count or math.inf
+        self._idle_seconds = arguments.until_idle
+        self._lock = threading.Lock()
+        self._busy_at = monotonic()
+        self._first_signal: tuple[int, float] | None = None
+        self._process = PROCESS.generation
+        self.exit_code = 0
+
+    def _call_handler(self, job: Job) -> object:
+        return self._handler(job) if self.admit(job) else None
+
+    def admit(self, job: Job) -> bool:
+        """Count a job that is about to run. One beyond --count is released instead."""
+        with self._lock:
+            left = self._left = self._left - 1
+        self._busy_at = monotonic()
+        if left <= 0:
+            self._worker.stop()
+        if left < 0:
+            job.release()
+        return left >= 0
+
+    @contextmanager
+    def watching(self, busy: Callable[[], bool] = lambda: False) -> Iterator[None]:
+        """Watch for signals and idleness. `busy` tells of work that the worker's leases do not show."""
+        ended = threading.Event()
+        previous = {number: signal.signal(number, self._on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+        if isinstance(self._handler, JobCommand):
+            for number in self._handler.fatal_signals():
+                previous[number] = signal.signal(number, self._handler.on_fatal_signal)
+        try:
+            if self._idle_seconds:
+                threading.Thread(target=self._stop_when_idle, args=(ended, busy), daemon=True).start()
+            yield
+        finally:
+            ended.set()
+            for number, handler in previous.items():
+                signal.signal(number, handler)
+
+    def _stop_when_idle(self, ended: threading.Event, busy: Callable[[], bool]) -> None:
+        while not ended.wait(POLL_SECONDS):
+            if self._worker._running() or busy():
+                self._busy_at = monotonic() + POLL_SECONDS  # it may run until the next look
+            elif monotonic() - self._busy_at > self._idle_seconds:
+                self._worker.stop()
+                return
+
+    def _on_signal(self, number: int, _: object) -> None:
+        if self._process != PROCESS.generation:  # a process that the handler has forked
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        if (first := self._first_signal) is None:
+            self._first_signal = number, monotonic()
+        elif number == first[0] == signal.SIGTERM and monotonic() - first[1] <= REPEAT_SECONDS:
+            return
+        self.exit_code = INTERRUPTED if number == signal.SIGINT else 0
+        self._worker.stop()
+        if isinstance(self._handler, JobCommand):
+            self._handler.on_signal(number)
+        elif first is not None:
+            raise KeyboardInterrupt
