@@ -43,6 +43,7 @@ nav:
           - Examples: examples.md
       - Queues and topics:
           - Work queues: queues.md
+          - Rate limits and keys: queue-limits.md
           - Workers: workers.md
           - Delays, schedules and requests: scheduling.md
           - Transactions: transactions.md
@@ -88,6 +89,7 @@ nav:
       - Commands: reference/cli.md
       - Settings: reference/configuration.md
       - Errors: reference/errors.md
+      - Queue reference: queue-reference.md
       - Limits: limits.md
       - Performance: performance.md
       - Changelog: repository/CHANGELOG.md

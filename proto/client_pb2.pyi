@@ -4135,6 +4135,9 @@ class QueuePolicy(_message.Message):
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     DROP_HEAD_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    RATE_FIELD_NUMBER: _builtins.int
+    MAX_RUNNING_FIELD_NUMBER: _builtins.int
+    COALESCE_FIELD_NUMBER: _builtins.int
     MAX_PRIORITY_FIELD_NUMBER: _builtins.int
     ORDERED_BY_KEY_FIELD_NUMBER: _builtins.int
     QUORUM_PRIORITIES_FIELD_NUMBER: _builtins.int
@@ -4156,6 +4159,14 @@ class QueuePolicy(_message.Message):
     """of their values"""
     drop_head: _builtins.bool
     """when full, dead-letter the oldest instead of answering QUEUE_FULL"""
+    rate: _builtins.str
+    """These three need level 10. The first two hold for all workers together, and need one partition, except to pause.
+    deliveries, as "10/s", "10/m" or "10/h"; empty: unlimited
+    """
+    max_running: _builtins.int
+    """leases at one time; 0 pauses the queue"""
+    coalesce: _builtins.bool
+    """with ordered_by_key: an ack covers what its key had before that delivery"""
     max_priority: _builtins.int
     """These cannot be altered:
     0: no priorities
@@ -4183,14 +4194,17 @@ class QueuePolicy(_message.Message):
         max_bytes: _builtins.int | None = ...,
         drop_head: _builtins.bool = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
+        rate: _builtins.str = ...,
+        max_running: _builtins.int | None = ...,
+        coalesce: _builtins.bool = ...,
         max_priority: _builtins.int = ...,
         ordered_by_key: _builtins.bool = ...,
         quorum_priorities: _builtins.bool = ...,
         follows_retention: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "dead_letters", b"dead_letters", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_max_running", b"_max_running", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "dead_letters", b"dead_letters", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "max_running", b"max_running", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "dead_letters", b"dead_letters", "drop_head", b"drop_head", "follows_retention", b"follows_retention", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "max_priority", b"max_priority", "ordered_by_key", b"ordered_by_key", "quorum_priorities", b"quorum_priorities", "tags", b"tags", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms", "_backoff_min_ms", b"_backoff_min_ms", "_dead_letters", b"_dead_letters", "_lease_ms", b"_lease_ms", "_max_attempts", b"_max_attempts", "_max_bytes", b"_max_bytes", "_max_length", b"_max_length", "_max_running", b"_max_running", "_ttl_ms", b"_ttl_ms", "backoff_max_ms", b"backoff_max_ms", "backoff_min_ms", b"backoff_min_ms", "coalesce", b"coalesce", "dead_letters", b"dead_letters", "drop_head", b"drop_head", "follows_retention", b"follows_retention", "lease_ms", b"lease_ms", "max_attempts", b"max_attempts", "max_bytes", b"max_bytes", "max_length", b"max_length", "max_priority", b"max_priority", "max_running", b"max_running", "ordered_by_key", b"ordered_by_key", "quorum_priorities", b"quorum_priorities", "rate", b"rate", "tags", b"tags", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backoff_max_ms: _TypeAlias = _typing.Literal["backoff_max_ms"]  # noqa: Y015
     _WhichOneofArgType__backoff_max_ms: _TypeAlias = _typing.Literal["_backoff_max_ms", b"_backoff_max_ms"]  # noqa: Y015
@@ -4206,6 +4220,8 @@ class QueuePolicy(_message.Message):
     _WhichOneofArgType__max_bytes: _TypeAlias = _typing.Literal["_max_bytes", b"_max_bytes"]  # noqa: Y015
     _WhichOneofReturnType__max_length: _TypeAlias = _typing.Literal["max_length"]  # noqa: Y015
     _WhichOneofArgType__max_length: _TypeAlias = _typing.Literal["_max_length", b"_max_length"]  # noqa: Y015
+    _WhichOneofReturnType__max_running: _TypeAlias = _typing.Literal["max_running"]  # noqa: Y015
+    _WhichOneofArgType__max_running: _TypeAlias = _typing.Literal["_max_running", b"_max_running"]  # noqa: Y015
     _WhichOneofReturnType__ttl_ms: _TypeAlias = _typing.Literal["ttl_ms"]  # noqa: Y015
     _WhichOneofArgType__ttl_ms: _TypeAlias = _typing.Literal["_ttl_ms", b"_ttl_ms"]  # noqa: Y015
     @_typing.overload
@@ -4222,6 +4238,8 @@ class QueuePolicy(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_bytes) -> _WhichOneofReturnType__max_bytes | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_length) -> _WhichOneofReturnType__max_length | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_running) -> _WhichOneofReturnType__max_running | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_ms) -> _WhichOneofReturnType__ttl_ms | None: ...
 
@@ -4602,6 +4620,8 @@ class Settlement(_message.Message):
         RENEW: Settlement._Action.ValueType  # 4
         REOPEN: Settlement._Action.ValueType  # 5
         """deliver a settled offset again, if the log still has it"""
+        POSTPONE: Settlement._Action.ValueType  # 6
+        """RELEASE, but deliver it only after `delay_ms`. Level 10"""
 
     class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
     ACK: Settlement.Action.ValueType  # 0
@@ -4615,6 +4635,8 @@ class Settlement(_message.Message):
     RENEW: Settlement.Action.ValueType  # 4
     REOPEN: Settlement.Action.ValueType  # 5
     """deliver a settled offset again, if the log still has it"""
+    POSTPONE: Settlement.Action.ValueType  # 6
+    """RELEASE, but deliver it only after `delay_ms`. Level 10"""
 
     LEASE_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
@@ -4626,7 +4648,7 @@ class Settlement(_message.Message):
     STRICT_FIELD_NUMBER: _builtins.int
     action: Global___Settlement.Action.ValueType
     delay_ms: _builtins.int
-    """NACK: instead of the backoff"""
+    """NACK: instead of the backoff. POSTPONE: the wait"""
     reason: _builtins.str
     """NACK, REJECT: recorded in a dead letter"""
     interrupted: _builtins.bool
@@ -5235,6 +5257,7 @@ class QueueStats(_message.Message):
     FLOOR_OFFSET_FIELD_NUMBER: _builtins.int
     TOTALS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    LIMITED_BY_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     DEAD_LETTERS_FIELD_NUMBER: _builtins.int
     STATE_LOST_FIELD_NUMBER: _builtins.int
@@ -5252,6 +5275,8 @@ class QueueStats(_message.Message):
     """the log is kept from here on"""
     problem: _builtins.str
     """why messages do not move, if something blocks them"""
+    limited_by: _builtins.str
+    """"paused"; or "rate" or "max_running" while that holds ready messages back"""
     leader_epoch: _builtins.int
     """Only in StatusResponse:"""
     dead_letters: _builtins.str
@@ -5282,6 +5307,7 @@ class QueueStats(_message.Message):
         floor_offset: _builtins.int = ...,
         totals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         problem: _builtins.str = ...,
+        limited_by: _builtins.str = ...,
         leader_epoch: _builtins.int = ...,
         dead_letters: _builtins.str = ...,
         state_lost: _builtins.bool = ...,
@@ -5289,7 +5315,7 @@ class QueueStats(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "leader_epoch", b"leader_epoch", "leased", b"leased", "oldest_age_ms", b"oldest_age_ms", "own_name", b"own_name", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "leader_epoch", b"leader_epoch", "leased", b"leased", "limited_by", b"limited_by", "oldest_age_ms", b"oldest_age_ms", "own_name", b"own_name", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

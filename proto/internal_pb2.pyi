@@ -3011,6 +3011,7 @@ class QueueUpdate(_message.Message):
     NEW_TAGS_FIELD_NUMBER: _builtins.int
     FOLLOWS_RETENTION_FIELD_NUMBER: _builtins.int
     COUNTED_PASSES_FIELD_NUMBER: _builtins.int
+    DELIVERED_MS_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.int
     scanned: _builtins.int
     """records below are counted in the backlogs"""
@@ -3022,6 +3023,8 @@ class QueueUpdate(_message.Message):
     """only in snapshots"""
     counted_passes: _builtins.int
     """the compaction passes that the counts of such a queue reflect"""
+    delivered_ms: _builtins.int
+    """the time of the last delivery under a rate; level 10"""
     @_builtins.property
     def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueBacklog]: ...
     @_builtins.property
@@ -3067,16 +3070,55 @@ class QueueUpdate(_message.Message):
         new_tags: Global___QueueTags | None = ...,
         follows_retention: _builtins.bool = ...,
         counted_passes: _builtins.int = ...,
+        delivered_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "new_tags", b"new_tags", "reached", b"reached"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "attached", b"attached", "backlogs", b"backlogs", "counted_passes", b"counted_passes", "detached", b"detached", "follows_retention", b"follows_retention", "new_tags", b"new_tags", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "queue_id", b"queue_id", "reached", b"reached", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_reached", b"_reached", "attached", b"attached", "backlogs", b"backlogs", "counted_passes", b"counted_passes", "delivered_ms", b"delivered_ms", "detached", b"detached", "follows_retention", b"follows_retention", "new_tags", b"new_tags", "open_offsets", b"open_offsets", "open_rows", b"open_rows", "queue_id", b"queue_id", "reached", b"reached", "scanned", b"scanned", "settled", b"settled", "totals", b"totals", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__reached: _TypeAlias = _typing.Literal["reached"]  # noqa: Y015
     _WhichOneofArgType__reached: _TypeAlias = _typing.Literal["_reached", b"_reached"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__reached) -> _WhichOneofReturnType__reached | None: ...
 
 Global___QueueUpdate: _TypeAlias = QueueUpdate  # noqa: Y015
+
+@_typing.final
+class PackedMessages(_message.Message):
+    """In the row of a message that waits for its key: the next messages of that key, as columns. Level 10."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_DELTAS_FIELD_NUMBER: _builtins.int
+    TIME_DELTAS_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    TTLS_MS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def offset_deltas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """each from the message before"""
+
+    @_builtins.property
+    def time_deltas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """likewise, of the append time in milliseconds"""
+
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def ttls_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        offset_deltas: _abc.Iterable[_builtins.int] | None = ...,
+        time_deltas: _abc.Iterable[_builtins.int] | None = ...,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
+        ttls_ms: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset_deltas", b"offset_deltas", "sizes", b"sizes", "time_deltas", b"time_deltas", "ttls_ms", b"ttls_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PackedMessages: _TypeAlias = PackedMessages  # noqa: Y015
 
 @_typing.final
 class QueueBacklog(_message.Message):

@@ -55,6 +55,9 @@ class Queues:
         overflow: Overflow = "reject",
         priorities: int = 0,
         ordered_by: Literal["key"] | None = None,
+        rate: str | None = None,
+        max_running: int | None = None,
+        coalesce: bool = False,
         topic: str | None = None,
         tags: Sequence[str] | None = None,
         start: Where = "earliest",
@@ -79,6 +82,9 @@ class Queues:
             overflow: at a limit, "reject" fails the send, and "drop-head" dead-letters the oldest message.
             priorities: the highest priority, up to 255. Higher ones are delivered first.
             ordered_by: "key": a message waits until the previous one with its key is settled.
+            rate: the most deliveries to all workers together, such as "10/s", "10/m" or "10/h". Needs one partition.
+            max_running: the most jobs that all workers together hold. 0 pauses; other numbers need one partition.
+            coalesce: with `ordered_by`: an ack also settles the key's messages that arrived before that delivery.
             topic: attach the queue to this existing topic.
             tags: with `topic`: take only records that were sent with one of these tags.
             start: with `topic`: "earliest", "latest", or a time.
@@ -107,6 +113,9 @@ class Queues:
                 max_bytes=max_bytes,
                 overflow=overflow,
                 tags=tags,
+                rate=rate,
+                max_running=max_running,
+                coalesce=coalesce,
             )
         )
         policy.max_priority = whole_number("priorities", priorities, PRIORITY_MAX)
@@ -141,6 +150,8 @@ class Queues:
         self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT, **changes: Unpack[QueueChanges]
     ) -> QueueInfo:
         """Change `lease`, `max_attempts`, `backoff`, `dead_letters`, `ttl`, `max_length`, `max_bytes` or `overflow`.
+
+        It also changes `rate`, `max_running` and `coalesce`. `max_running=0` pauses the queue; None removes a limit.
 
         An attached queue also takes `tags`. They apply to the records that its workers have not reached yet, so
         waiting messages with a removed tag are skipped. They leave no dead letter, and count in the total `skipped`.

@@ -9,6 +9,7 @@ from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import (
     ALTERNATE,
+    LIMIT_KEYS,
     QUEUE_ARGUMENTS,
     STRATEGY,
     check_exchange_arguments,
@@ -23,10 +24,10 @@ STORED_BYTES_MAX: Final = 2048
 _DEFAULTS: Final = (("x-queue-type", "classic"), (STRATEGY, "at-most-once"))
 
 
-def in_effect(arguments: Table) -> bytes:
-    """The form of `AmqpQueue.arguments`."""
+def in_effect(arguments: Table, policy: Table) -> bytes:
+    """The form of `AmqpQueue.arguments`, with the limits that only the definition of a policy can set."""
     known = (item for item in arguments.items() if item[0] in QUEUE_ARGUMENTS and item not in _DEFAULTS)
-    return encode_table(dict(sorted(known)))
+    return encode_table(dict(sorted(known)) | {f"x-{key}": policy[key] for key in LIMIT_KEYS if key in policy})
 
 
 def set_queue_arguments(queue: pb.AmqpQueue, table: bytes, *, store_all: bool) -> None:
@@ -38,7 +39,7 @@ def set_queue_arguments(queue: pb.AmqpQueue, table: bytes, *, store_all: bool) -
         queue.declared_arguments = encode_table(stored)
     elif known.pop(STRATEGY, None) == "at-least-once":
         log_ignored("queue argument", STRATEGY, "it needs feature level 9; run quorumlog cluster upgrade")
-    queue.arguments = in_effect(known)
+    queue.arguments = in_effect(known, {})
 
 
 def set_exchange_arguments(exchange: pb.AmqpExchange, table: bytes, *, store_all: bool) -> None:
@@ -82,4 +83,6 @@ def policy_of(queue: pb.AmqpQueue) -> pb.QueuePolicy:
         max_bytes=arguments.get("x-max-length-bytes"),
         drop_head=arguments.get("x-overflow", "drop-head") == "drop-head",
         max_priority=arguments.get("x-max-priority", 0),
+        rate=arguments.get("x-rate", ""),
+        max_running=arguments.get("x-max-running"),
     )

@@ -9,8 +9,9 @@ from functools import lru_cache
 from typing import Any, Final
 
 from quorumlog.node.amqp.arguments import STORED_BYTES_MAX, in_effect, policy_of
-from quorumlog.node.amqp.errors import refused, refusing_invalid
+from quorumlog.node.amqp.errors import Code, from_error, refused, refusing_invalid
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
+from quorumlog.node.metadata.queues import refuse_partitions
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.util.patterns import compile_pattern
@@ -31,7 +32,7 @@ from quorumlog.proto.internal_pb2 import ChangeAmqp
 POLICIES_MAX: Final = 256
 """In one virtual host. A declaration may be matched against them all."""
 CHANGE_BYTES_MAX: Final = 12 << 20
-_ALTERED: Final = ("max_attempts", "ttl_ms", "max_length", "max_bytes", "drop_head")
+_ALTERED: Final = ("max_attempts", "ttl_ms", "max_length", "max_bytes", "drop_head", "rate", "max_running")
 _FOREIGN_KEYS: Final = {
     "classic_queues": (
         "delivery-limit",
@@ -105,7 +106,7 @@ def queue_under(policies: Iterable[pb.AmqpPolicy], queue: pb.AmqpQueue) -> pb.Am
     if not (policy.name or queue.policy) or queue.ignores_policies or queue.name.startswith(DELAYED_PREFIX):
         return queue
     arguments: dict[str, Any] = queue_arguments(queue)
-    for key, value in decode_table(policy.definition).items():
+    for key, value in (definition := decode_table(policy.definition)).items():
         if key in QUEUE_KEYS and (key != "delivery-limit" or kind == "quorum"):
             declared = arguments.setdefault(f"x-{key}", value)
             if isinstance(value, int):  # a negative delivery limit means none
@@ -115,7 +116,7 @@ def queue_under(policies: Iterable[pb.AmqpPolicy], queue: pb.AmqpQueue) -> pb.Am
     changed = copy(queue)
     if not queue.HasField("declared_arguments"):
         changed.declared_arguments, changed.partly_stored = queue.arguments, True
-    changed.policy, changed.arguments = policy.name, in_effect(arguments)
+    changed.policy, changed.arguments = policy.name, in_effect(arguments, definition)
     return changed
 
 
@@ -180,6 +181,8 @@ def put_queue(catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, c
         change.queues.catalogue_version = catalogue.catalogue_version
         change.queues.put.append(catalogue.queues[old.stored_as])
         _alter(change.queues.put[-1].policy, policy_of(old), policy_of(new))
+        if error := refuse_partitions(change.queues.put[-1], len(catalogue.topics[old.stored_as].partitions)):
+            raise from_error(error, Code.PRECONDITION_FAILED)
 
 
 def _alter(stored: pb.QueuePolicy, before: pb.QueuePolicy, after: pb.QueuePolicy) -> None:

@@ -16,7 +16,7 @@ from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.queues.admin import QueueChange
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.metadata.permissions import dead_letter_refusal
-from quorumlog.node.metadata.queues import with_defaults
+from quorumlog.node.metadata.queues import delivery_limits_of, require_delivery_limits, with_defaults
 from quorumlog.node.queues import calls
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.leases import check_length
@@ -154,8 +154,11 @@ class QueuesApi:
 
     def change_queue(self, context: RequestContext, request: QueueChange, reply: Reply[pb.QueueResponse]) -> None:
         """Create, alter or delete a queue."""
+        limits = [] if isinstance(request, pb.DeleteQueueRequest) else delivery_limits_of(request.policy)
 
         def change(broker: Broker) -> None:
+            if error := require_delivery_limits(broker.catalogue, limits):  # an older leader would not refuse them
+                raise RequestRejected(error)
             self._check_change(context, request, broker)
             # For new tags the client waits at each partition.
             waits = isinstance(request, pb.AlterQueueRequest) and request.fields != ["tags"]
@@ -166,11 +169,13 @@ class QueuesApi:
                 _hide_users(response.queue)
             reply(response)
 
-        self._with_queues(context, change, lambda error: reply(pb.QueueResponse(error=error)))
+        self._with_queues(context, change, lambda error: reply(pb.QueueResponse(error=error)), current=bool(limits))
 
-    def _with_queues(self, context: RequestContext, action: Reply[Broker], fail: Reply[pb.Error]) -> None:
-        """For permissions that depend on a queue's topic or dead letters, which this node may not know yet."""
-        if self._api.access.enabled:
+    def _with_queues(
+        self, context: RequestContext, action: Reply[Broker], fail: Reply[pb.Error], *, current: bool = False
+    ) -> None:
+        """Catch up first if asked to, or for permissions, which depend on a queue's topic and dead letters."""
+        if current or self._api.access.enabled:
             self._api.when_current(context, "list_queues", action, fail)
         else:
             with self._api.serving(context, "list_queues") as broker:

@@ -16,6 +16,7 @@ from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
 from quorumlog.node.metadata.configs import altered, check_for_cluster, is_compacted, validate_configs
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
 from quorumlog.node.metadata.placement import PlacementNode, place
+from quorumlog.node.metadata.queues import refuse_partitions
 from quorumlog.node.metadata.teams import Use, declared_as, refuse_team_growth
 from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC, ID_BYTES, TRANSACTIONS_TOPIC, Node, Topic
 from quorumlog.node.metadata.voters import voter_count
@@ -118,6 +119,8 @@ def add_partitions(
     )
     if added:
         refusal = _refuse_assignments(catalogue, request.assignments, added, replicas)
+        for queue in catalogue.queues_of(topic.topic_id):
+            refusal = refusal or refuse_partitions(queue, request.total)
         refusal = refusal or _refuse_replicas(catalogue, topic.name, replicas)
         refusal = refusal or refuse_team_growth(catalogue, Use(PARTITIONS, added, *declared_as(catalogue, topic.name)))
         if refusal := refusal or catalogue.refuse_growth(partitions=added):

@@ -19,6 +19,7 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeQueues, CreateTopic
 from quorumlog.proto.names import DEAD_SUFFIX, NAME_CHARACTERS_MAX, NameInvalid, check_queue_name, group_queue_name
 from quorumlog.proto.queue_headers import PRIORITY_MAX, TAGS_MAX
+from quorumlog.proto.queues.rates import RATE_FORM, per_second
 from quorumlog.proto.quotas import PARTITIONS, QUEUES
 
 LEASE_MS_MIN: Final = 100
@@ -73,8 +74,8 @@ def create_queue(
     if request.name in catalogue.queues:
         return make_error(pb.QUEUE_EXISTS, f"queue {request.name!r} already exists")
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version)
-    error = _add(catalogue, change, request, place) or _add_dead_letters(catalogue, change, place)
-    return error or _within_limits(catalogue, change, declared)
+    error = _add(catalogue, change, request, place) or _check_delivery_limits(catalogue, change)
+    return error or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change, declared)
 
 
 def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place: PlaceTopic) -> Decision:
@@ -102,7 +103,38 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
             change.put[0].first_tags.extend(current.policy.tags)
         if (error := _check_new_tags(catalogue, current)) is not None:
             return error
-    return _check_policy(policy) or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change)
+    error = _check_policy(policy) or _check_delivery_limits(catalogue, change)
+    return error or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change)
+
+
+def delivery_limits_of(policy: pb.QueuePolicy) -> list[str]:
+    """The names of its settings that a node of an earlier release would not enforce."""
+    return [field.name for field, _ in policy.ListFields() if field.name in ("rate", "max_running", "coalesce")]
+
+
+def require_delivery_limits(catalogue: CatalogueState, names: list[str]) -> pb.Error | None:
+    return catalogue.require(FeatureLevel.RELEASE_0_4, f"the queue setting {names[0]}") if names else None
+
+
+def refuse_partitions(queue: pb.Queue, partitions: int) -> pb.Error | None:
+    """Each partition has its own dispatcher, so a limit for the whole queue needs a single one."""
+    if partitions > 1 and (queue.policy.rate or queue.policy.max_running):
+        setting = "rate" if queue.policy.rate else "max_running"
+        message = f"queue {queue.name!r} cannot have both {setting} and {partitions} partitions"
+        return _invalid(message, f"use one partition, which serves any number of workers, or do without {setting}")
+    return None
+
+
+def _check_delivery_limits(catalogue: CatalogueState, change: ChangeQueues) -> pb.Error | None:
+    queue, policy = change.put[0], change.put[0].policy
+    if policy.rate and not per_second(policy.rate):
+        return _invalid(f"rate={policy.rate[:40]!r} is not possible", f"use {RATE_FORM}")
+    if policy.coalesce and not policy.ordered_by_key:
+        return _invalid(
+            "coalesce needs a queue that is ordered by key", 'create it with ordered_by="key" or --ordered-by key'
+        )
+    partitions = change.topics[0].placements if change.topics else catalogue.topics[queue.topic].partitions
+    return require_delivery_limits(catalogue, delivery_limits_of(policy)) or refuse_partitions(queue, len(partitions))
 
 
 def _check_new_tags(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -109,7 +108,8 @@ def _reopen(dispatcher: Dispatcher, lease: pb.Lease) -> bool:
     if (message := dispatcher.backlogs.message_at(offset, any_tag=any_tag)) is None:
         return False
     current = dispatcher.table.open.get(offset)
-    if not dispatcher.backlogs.holds(message) and (current is None or current.status is Status.DYING):
+    waits = dispatcher.backlogs.holds(message) or dispatcher.table.is_packed(message)
+    if not waits and (current is None or current.status is Status.DYING):
         message.appended_ms = dispatcher.clock.wall_ms()  # its time to live starts again
         dispatcher.table.reopen(message)
     return True
@@ -147,18 +147,22 @@ def peek(dispatcher: Dispatcher, request: pb.PeekQueueRequest, reply: Send) -> N
         if dispatcher.log.problem:
             call.fail(make_error(pb.STORAGE_CORRUPT, dispatcher.log.problem))
             return
-        floor = backlogs.floor()
-        candidates = sorted((*table.open, floor))
+        floor, offset = backlogs.floor(), max(offset, dispatcher.log.start)
+        opened = deque(table.offsets_from(offset, count + 1))
+        has_more = len(opened) > count
         for _ in range(STEP_MAX):
-            offset = max(offset, dispatcher.log.start)
+            if has_more and not opened:
+                break
             if offset < floor:
-                offset = candidates[bisect_left(candidates, offset)]
+                offset = min(opened[0], floor) if opened else floor
             if offset >= end or len(found.records) == count or size_bytes >= UNWRITTEN_BYTES_MAX:
                 call.answer()
                 return
-            message = table.open.get(offset) or backlogs.message_at(offset)
+            if is_open := bool(opened) and opened[0] == offset:
+                opened.popleft()
+            message = table.open.get(offset) or backlogs.message_at(offset, any_tag=is_open)
             record, appended_ms = dispatcher.log.read(offset)
-            if message is not None and record is not NO_RECORD and (offset in table.open or backlogs.holds(message)):
+            if message is not None and record is not NO_RECORD and (is_open or backlogs.holds(message)):
                 found.appended_ms.append(appended_ms)
                 found.records.append(record)
                 found.attempts.append(message.failures + 1)

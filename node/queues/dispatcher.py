@@ -20,6 +20,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.queues.backlog import Backlog, Backlogs
 from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
+from quorumlog.node.queues.eviction import Eviction
 from quorumlog.node.queues.leases import Leases
 from quorumlog.node.queues.limits import LengthLimits, is_bounded, rejects_when_full
 from quorumlog.node.queues.log import NO_RECORD, NotLoaded, QueueLog
@@ -29,6 +30,7 @@ from quorumlog.node.queues.removals import Removals
 from quorumlog.node.queues.scanner import NodeScans, Scanner
 from quorumlog.node.queues.state import QueueState
 from quorumlog.node.queues.table import MessageTable
+from quorumlog.node.queues.throttle import UNLIMITED, Throttle
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.queues.workers import Worker, Workers
 from quorumlog.node.timers import Timer, Timers
@@ -44,8 +46,7 @@ OPEN_RESERVED: Final = 1000
 """A queue may always open this many, so that failing queues do not stop healthy ones."""
 FULL_RETRY_SECONDS: Final = 1.0
 BLOCKED_MAX: Final = 10_000
-"""Of those, messages that wait for their key."""
-DYING_MAX: Final = 10_000
+"""Messages that wait for their key, below the feature level that packs them."""
 STEP_MAX: Final = 2048
 """Messages that one step handles before the event loop gets its turn."""
 WINDOW_MIN: Final = 32
@@ -126,6 +127,8 @@ class Dispatcher:
         self._drained = False
         self._committed_actions: deque[Callable[[], None]] = deque()
         self._limits = LengthLimits(self.table, self.backlogs)
+        self._eviction = Eviction(self.table, self.backlogs, log, self._limits, self.wake)
+        self._throttle = Throttle(clock, state.delivered_ms)
         self._removals = Removals(self.table, self.backlogs, state, log)
         self._scanner = Scanner(
             queue, self.backlogs, log, self.workers, self._usage.scans, clock, self.wake, partitions
@@ -138,13 +141,13 @@ class Dispatcher:
         policy, lease_ms = queue.policy, self.leases.policy.lease_ms
         self.queue, self.leases.policy, self._scanner.policy = queue, policy, policy
         self.mover.route, self.table.keeps_dead_letters = route, route is not None
-        self._ttl_ms = policy.ttl_ms if policy.HasField("ttl_ms") else inf
-        self._expiry_ms = -inf
-        """No front expires earlier, except those in `new_fronts`."""
+        self._eviction.configure(queue)
+        self._throttle.configure(policy)
         self._limits.configure(queue)
         sorts = policy.tags or queue.tags_version or policy.max_priority or policy.ordered_by_key
         # Other queues give their workers one message each in turn.
-        self.backlogs.in_runs = queue.group_type == SHARE and not (sorts or is_bounded(policy) or self._ttl_ms != inf)
+        drops = is_bounded(policy) or policy.HasField("ttl_ms")
+        self.backlogs.in_runs = queue.group_type == SHARE and not (sorts or drops)
         if lease_ms != policy.lease_ms:
             self.workers.on_lease_changed()
         self.wake()
@@ -157,9 +160,10 @@ class Dispatcher:
     def close(self, error: pb.Error, *, deleted: bool = False) -> None:
         """Stop, and give the error to everybody who waits."""
         if deleted:
-            waiting = self.backlogs.count + max(0, self.log.end - self.backlogs.scanned)
+            waiting = self.table.length + max(0, self.log.end - self.backlogs.scanned)
+            taken = self.table.counts[Status.LEASED] + self.table.counts[Status.DYING]
             delayed = self.log.delayed if self.queue.owns_topic else 0
-            self.table.drops[Drop.QUEUE_DELETED] += len(self.table.open) + waiting + delayed
+            self.table.drops[Drop.QUEUE_DELETED] += taken + waiting + delayed
         self.closed = True
         self._scanner.pause()
         self._report_open()
@@ -274,7 +278,7 @@ class Dispatcher:
             return
         with suppress(NotLoaded):
             self._removals.run(STEP_MAX)
-            if self._removals.pending:
+            if self._removals.pending and not self.table.update_full:
                 self.wake()
 
     def _run_steps(self) -> None:
@@ -294,6 +298,9 @@ class Dispatcher:
             unopened = 0
             self.wake(FULL_RETRY_SECONDS)
         available = 0 if self.closed else unopened + self.table.counts[Status.READY]
+        if available and self._throttle.active:
+            available = min(available, self._allowance)
+            self.wake(self._throttle.wait_seconds)
         if available != self._reported_available:
             self._reported_available = available
             self._watch.report(self._partition, available)
@@ -339,6 +346,9 @@ class Dispatcher:
             self.workers.unpark()
         if not self.workers.waiting:
             return True
+        if not (allowed := self._allowance):
+            self.wake(self._throttle.wait_seconds)
+            return True
         if self.table.counts[Status.RETURNING]:
             return False  # a returned message keeps its place
         unsorted = self.queue.policy.max_priority and self.backlogs.scanned < self._scanner.backlog_end
@@ -347,9 +357,12 @@ class Dispatcher:
         chosen: _Chosen = defaultdict(lambda: ([], []))
         taken = self.backlogs.taken
         try:
-            return self._choose(chosen, now_ms) and not (self.workers.waiting and self._scanner.is_behind)
+            return self._choose(chosen, now_ms, allowed) and not (self.workers.waiting and self._scanner.is_behind)
         finally:
             if chosen:
+                if self._throttle.active:
+                    self._throttle.spend(sum(len(messages) for messages, _ in chosen.values()))
+                    self.wake(self._throttle.wait_seconds)
                 if self.queue.group_type == SHARE:
                     self._mark_inherited(chosen)
                 self.workers.deliver(chosen)
@@ -362,23 +375,29 @@ class Dispatcher:
             for message in messages if worker.reclaims else ():
                 message.redelivered |= message.offset < self._inherited_end
 
-    def _choose(self, chosen: _Chosen, now_ms: int) -> bool:
+    def _choose(self, chosen: _Chosen, now_ms: int, allowed: int) -> bool:
         table, waiting, steps = self.table, self.workers.waiting, 0
         # This loop runs for every message, so what cannot change in it is looked up once.
-        open_max, taken_max = self._open_max, self._committed_taken + self._window
-        leased, blocked, has_ttl = Status.LEASED, Status.BLOCKED, self._ttl_ms != inf
+        open_max, taken_max = self._open_max if self._blocked_room > 0 else 0, self._committed_taken + self._window
+        leased, has_ttl = Status.LEASED, self._eviction.ttl_ms != inf
         takes_turns, in_runs = self.queue.policy.quorum_priorities, self.backlogs.in_runs
         for backlog in self.backlogs.in_turn() if takes_turns else self.backlogs.occupied():
-            while waiting and (message := table.front(backlog)) is not None:
-                if message is backlog.head and (len(table.open) >= open_max or table.counts[blocked] >= BLOCKED_MAX):
+            while waiting and allowed and (message := table.front(backlog)) is not None:
+                if message is backlog.head and len(table.open) >= open_max:
                     self.wake(FULL_RETRY_SECONDS)  # another queue may make room
                     break
                 if (steps := steps + 1) > STEP_MAX:
                     self.wake()
                     return False
+                if message.key_hash and message is backlog.head and table.must_pass(message):
+                    if table.update_full:
+                        return False
+                    steps += table.pass_heads(backlog, min(STEP_MAX, open_max - len(table.open), self._blocked_room))
+                    open_max = open_max if self._blocked_room > 0 else 0
+                    continue
                 # A message that has just arrived has not waited, so even a TTL of 0 lets it reach an idle worker.
                 may_expire = has_ttl or message.ttl_ms != NO_TTL
-                if may_expire and self._expires_ms(message) <= now_ms and message.offset < self._seen_end:
+                if may_expire and self._eviction.expires_ms(message) <= now_ms and message.offset < self._seen_end:
                     table.take(message)
                     table.kill(message, "expired")
                     continue
@@ -388,8 +407,7 @@ class Dispatcher:
                     self._commit_at = -inf
                     return False
                 record, _ = self.log.read(message.offset)
-                if not table.take(message):
-                    continue
+                table.take(message)
                 if record is NO_RECORD:
                     table.miss(message)
                     continue
@@ -398,10 +416,12 @@ class Dispatcher:
                 messages.append(message)
                 records.append(record)
                 self.workers.on_chosen(worker, message, record.ByteSize())
+                allowed -= 1
                 if in_runs:
                     window = taken_max - self.backlogs.taken if worker.needs_window else STEP_MAX
-                    room = min(STEP_MAX - steps, open_max - len(table.open), window)
-                    steps += self._add_run(worker, backlog, room, messages, records)
+                    room = min(STEP_MAX - steps, open_max - len(table.open), window, allowed)
+                    added = self._add_run(worker, backlog, room, messages, records)
+                    steps, allowed = steps + added, allowed - added
                 elif takes_turns and self.backlogs.ends_turn(backlog):
                     break
             if not waiting:
@@ -430,7 +450,16 @@ class Dispatcher:
     @property
     def table_full(self) -> bool:
         """Whether no further message may be opened."""
-        return len(self.table.open) >= self._open_max or self.table.counts[Status.BLOCKED] >= BLOCKED_MAX
+        return len(self.table.open) >= self._open_max or self._blocked_room <= 0
+
+    @property
+    def _blocked_room(self) -> int:
+        blocked = self.table.counts[Status.BLOCKED]
+        return UNLIMITED if blocked and self.log.feature_level >= FeatureLevel.RELEASE_0_4 else BLOCKED_MAX - blocked
+
+    @property
+    def _allowance(self) -> int:
+        return self._throttle.allowance(self.table.counts[Status.LEASED]) if self._throttle.active else UNLIMITED
 
     @property
     def _open_max(self) -> int:
@@ -440,54 +469,29 @@ class Dispatcher:
         """A restored copy of an AMQP queue has no dead-letter route, so it would drop its pending dead letters."""
         return self.log.restored_end if self.queue.keeps_restored and not self.queue.policy.dead_letters else 0
 
-    def _expires_ms(self, message: Message) -> float:
-        if self.queue.keeps_restored and message.offset < self.log.restored_end:
-            return inf
-        return message.appended_ms + (self._ttl_ms if message.ttl_ms == NO_TTL else min(message.ttl_ms, self._ttl_ms))
-
     def _drop(self, now_ms: int) -> None:
-        if self._drop_expired(now_ms) and self.queue.policy.drop_head and not self._removals.pending:
-            self._drop_overflow(now_ms)
+        if self.table.covered.ends and not self._drop_covered():
+            self.wake()
+        elif (
+            self._eviction.drop_expired(now_ms, STEP_MAX) and self.queue.policy.drop_head and not self._removals.pending
+        ):
+            self._eviction.drop_overflow(now_ms, self._usable_credit, STEP_MAX)
 
-    def _drop_expired(self, now_ms: int) -> bool:
-        """Remove expired messages from the front of each priority. False if there are more."""
-        table, new_fronts, steps = self.table, self.backlogs.new_fronts, 0
-        if self._expiry_ms <= now_ms:
-            self._expiry_ms = inf
-            new_fronts.update(self.backlogs.by_priority)
-        for priority in sorted(new_fronts):
-            while (message := table.front(self.backlogs.of(priority))) is not None:
-                if (expires_ms := self._expires_ms(message)) > now_ms:
-                    self._expiry_ms = min(self._expiry_ms, expires_ms)
-                    break
-                if table.counts[Status.DYING] >= DYING_MAX:
-                    return False
-                if (steps := steps + 1) > STEP_MAX:
-                    self.wake()
-                    return False
-                table.take(message)
-                table.kill(message, "expired")
-            new_fronts.discard(priority)
-        self.wake((self._expiry_ms - now_ms) / 1000)
-        return True
-
-    def _drop_overflow(self, now_ms: int) -> None:
-        """Remove the oldest messages of the lowest priority, whatever they wait for."""
-        table, credit = self.table, self._usable_credit
+    def _drop_covered(self) -> bool:
+        """Coalesced messages leave even if no worker asks for more. False if there may be others."""
         for _ in range(STEP_MAX):
-            if not self._limits.exceeded(credit) or table.counts[Status.DYING] >= DYING_MAX:
-                return
-            ready = next(filter(None, map(table.front, self.backlogs.occupied(lowest_first=True))), None)
-            message = min(filter(None, (ready, table.first_held_back())), key=lambda one: (one.priority, one.offset))
-            if message is ready:
-                table.take(message)
-            table.kill(message, "overflow" if self._expires_ms(message) > now_ms else "expired")
-            self.wake()  # the next one may expire sooner
+            head = self.backlogs.head(self.backlogs.of(0))
+            if head is None or not self.table.skip_if_covered(head):
+                self.table.covered.prune(self.backlogs.floor())
+                return True
+        return False
 
     @property
     def _usable_credit(self) -> int:
         """How many ready messages workers are about to take. With keys, any of them may have to wait."""
-        return 0 if self.queue.policy.ordered_by_key or self.table_full else self.workers.usable_credit
+        if self.queue.policy.ordered_by_key or self.table_full:
+            return 0
+        return min(self.workers.usable_credit, self._allowance)
 
     def _commit(self) -> None:
         if self._committing or self.closed:
@@ -500,7 +504,8 @@ class Dispatcher:
             self.table.totals["skipped"] += self.backlogs.skipped
             self.backlogs.skipped = 0
         counted = self._removals.counted_passes != self._state.counted_passes
-        if counted or self.backlogs.scanned != self._state.scanned or self.backlogs.taken != self._committed_taken:
+        moved = self.backlogs.scanned != self._state.scanned or self.backlogs.taken != self._committed_taken
+        if counted or moved or self._throttle.delivered_ms != self._state.delivered_ms:
             self._commit_at = min(self._commit_at, now + LAZY_COMMIT_SECONDS)
         urgent, uncommitted = self.table.needs_commit, self.backlogs.taken - self._committed_taken
         if 0 < self.table.lingering == len(self.table.after_commit) and uncommitted < self._window // 2:
@@ -511,6 +516,7 @@ class Dispatcher:
         self._proposed_at, demand = now, self.workers.demand()
         window = min(WINDOW_MIN + 4 * demand, WINDOW_MAX) if demand else 0
         update = internal_pb2.QueueUpdate(queue_id=self.queue.queue_id, window=window)
+        update.delivered_ms = self._throttle.delivered_ms
         if not self.queue.owns_topic and self.log.feature_level >= FeatureLevel.RELEASE_0_3:
             update.reached, update.counted_passes = self.backlogs.reached, self._removals.counted_passes
         self.workers.write_changes(update)
@@ -554,10 +560,11 @@ class Dispatcher:
         problem = self.log.problem or self.mover.problem
         if not problem and self.table_full and self.backlogs.count:
             problem = (
-                f"new messages wait, because {len(table.open)} are leased, delayed or behind their key "
-                f"({self._usage.open} in all queues on this node); fix the failing jobs, raise memory_bytes, "
-                "or add partitions and nodes"
+                f"new messages wait, because {sum(counts[: Status.SETTLED])} are leased, delayed or behind their key "
+                f"(memory is taken for {self._usage.open} in all queues on this node); "
+                "fix the failing jobs, raise memory_bytes, or add partitions and nodes"
             )
+        has_ready = bool(self.backlogs.count or counts[Status.READY])
         return pb.QueueStats(
             source=pb.QueuePartition(queue=self.queue.name, queue_id=self.queue.queue_id),
             ready=table.length - counts[Status.DELAYED] + self.log.end - self.backlogs.scanned,
@@ -569,4 +576,5 @@ class Dispatcher:
             floor_offset=max(self._state.floor(), self.log.start),
             totals=self._state.totals,
             problem=problem,
+            limited_by=self._throttle.limited_by(counts[Status.LEASED], has_ready=has_ready),
         )

@@ -20,6 +20,7 @@ from typing import Final
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.metadata.queues import LEASE_MS_MIN
+from quorumlog.node.queues.lazy_heap import STALE_MIN
 from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.message import Message, Start, Status, StoredLease
 from quorumlog.node.queues.table import MessageTable
@@ -48,6 +49,8 @@ class Holder:
         self.by_age: dict[int, Message] = {}
         """Those with the queue's length, oldest lease first."""
         self.renewed_at = float("-inf")
+        self.log_ends: dict[int, int] = {}
+        """With `coalesce`, by offset: where the log ended when the message was delivered."""
 
 
 def check_length(lease_ms: int, feature_level: int, *, on_stream: bool) -> pb.Error | None:
@@ -63,8 +66,10 @@ def check_length(lease_ms: int, feature_level: int, *, on_stream: bool) -> pb.Er
 def check_settlements(settlements: Iterable[pb.Settlement], feature_level: int, *, on_stream: bool) -> pb.Error | None:
     """Why a request must be refused as a whole."""
     for one in settlements:
-        if not pb.Settlement.ACK <= one.action <= pb.Settlement.REOPEN:
+        if not pb.Settlement.ACK <= one.action <= pb.Settlement.POSTPONE:
             return make_error(pb.UNSUPPORTED_VERSION, f"settlement action {one.action} is not known")
+        if one.action == pb.Settlement.POSTPONE and feature_level < FeatureLevel.RELEASE_0_4:
+            return require_level(feature_level, FeatureLevel.RELEASE_0_4, "releasing a job with a delay")
         if one.lease.leader_epoch <= 0:
             return make_error(pb.INVALID_REQUEST, "a settlement has no lease", hint="copy the lease from the delivery")
         if one.delay_ms > DELAY_MS_MAX:
@@ -121,6 +126,16 @@ class Leases:
         self._next_serial += len(messages)
         if holder.cooperative:
             self._ask_for_starts(messages, deliveries, only=len(holder.held) == 1)
+        if self.policy.coalesce:
+            self._note_log_end(holder, messages)
+
+    def _note_log_end(self, holder: Holder, messages: list[Message]) -> None:
+        if len(holder.log_ends) > 2 * len(self._table.open) + STALE_MIN:
+            holder.log_ends = {offset: end for offset, end in holder.log_ends.items() if offset in self._table.open}
+        for message in messages:
+            # A stream acks by offset, so its ack may be for an earlier delivery whose lease has expired.
+            if message.key_hash and not (holder.worker_id and message.offset in holder.log_ends):
+                holder.log_ends[message.offset] = self._log.end
 
     def _store(self, holder: Holder, message: Message, lease_ms: int) -> None:
         message.lease = StoredLease(lease_ms, self._clock.earlier_wall_ms() + lease_ms, holder.worker_id)
@@ -213,6 +228,8 @@ class Leases:
             message = table.open.get(offset)
             if message is None or message.holder is not holder:
                 refused.append(offset)
+            elif holder.log_ends and (end := holder.log_ends.pop(offset, 0)) and self.policy.coalesce:
+                table.coalesce(message.key_hash, end)
             if message is not None and message.redelivered:
                 table.settle(message)
                 acked += 1
@@ -235,9 +252,13 @@ class Leases:
         lease, action = settlement.lease, settlement.action
         if action == pb.Settlement.RELEASE and (unclaimed := self._valid(lease)) and unclaimed.token is None:
             return True  # the previous leader may have passed it on to a worker that has yet to claim it
+        if action == pb.Settlement.POSTPONE:
+            return self._postpone(holder, lease, settlement.delay_ms)
         message = self.claim(holder, lease, settlement.lease_ms)
         if message is None and settlement.strict:
             return False
+        if holder.log_ends and action != pb.Settlement.RENEW and (message is None or action != pb.Settlement.ACK):
+            holder.log_ends.pop(lease.offset, None)
         if action == pb.Settlement.ACK and self._log.continues(lease.leader_epoch):
             if lease.offset not in self._table.open:
                 return 0 <= lease.offset < self._log.end
@@ -253,6 +274,18 @@ class Leases:
         elif action == pb.Settlement.RELEASE:
             self._release(holder, message, settlement)
         return message is not None
+
+    def _postpone(self, holder: Holder, lease: pb.Lease, delay_ms: int) -> bool:
+        """Like a release, it claims nothing. So after a reconnect it finds its message ready, or already delayed."""
+        holder.log_ends.pop(lease.offset, None)
+        if (message := self._table.open.get(lease.offset)) is None:
+            return False
+        requeued = message.status in (Status.READY, Status.RETURNING)
+        if not (self._valid(lease) or (requeued and message.token == (lease.leader_epoch, lease.serial))):
+            return False
+        if message.status is not Status.DELAYED:
+            self._table.retry(message, self._clock.earlier_wall_ms() + delay_ms)
+        return True
 
     def _release(self, holder: Holder, message: Message, settlement: pb.Settlement) -> None:
         if settlement.interrupted:
@@ -276,6 +309,7 @@ class Leases:
         if 0 < self.policy.max_attempts <= message.failures:
             self._table.kill(message, "max_attempts", error)
         else:
+            self._table.totals["retried"] += 1
             # By the clock that releases it: the later one may be far ahead.
             self._table.retry(message, self._clock.earlier_wall_ms() + delay_ms if delay_ms else 0)
 

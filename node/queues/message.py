@@ -23,6 +23,8 @@ _LEASED: Final = 0x20
 _SUSPECT: Final = 0x40
 _INTERRUPTED: Final = 0x80
 """Marks in the byte of the reason, from feature level 9."""
+_PACKED: Final = 0x10
+"""From feature level 10: the row ends with `packed` instead of `error`."""
 
 
 class Status(IntEnum):
@@ -61,7 +63,7 @@ class StoredLease:
 
 @dataclass(slots=True, eq=False)
 class Message:
-    """The fields up to `error` are replicated, and so are `suspect`, `interrupted`, and `lease` with its token."""
+    """Replicated are the fields up to `error`, `suspect`, `interrupted`, `packed`, and `lease` with its token."""
 
     offset: int
     priority: int
@@ -88,6 +90,8 @@ class Message:
     """A worker has ended while it had this message."""
     interrupted: bool = False
     """It has had its free interruption."""
+    packed: bytes = b""
+    """Only while it is BLOCKED: the next messages of its key; see `packing`."""
 
     def row(self, marks: bool) -> bytes:
         """The stored form."""
@@ -101,6 +105,8 @@ class Message:
             self.not_before_ms,
             REASONS.index(self.reason) | (self.suspect * _SUSPECT | self.interrupted * _INTERRUPTED if marks else 0),
         )
+        if self.packed:
+            return fixed[:-1] + bytes([fixed[-1] | _PACKED]) + self.packed
         if (lease := self.lease) is not None:
             assert self.token is not None
             fixed = fixed[:-1] + bytes([fixed[-1] | _LEASED])
@@ -112,12 +118,18 @@ class Message:
         """Without decoding the rest."""
         return row[0]
 
+    @staticmethod
+    def packed_of(row: bytes) -> bytes:
+        return row[_ROW.size :] if row[_ROW.size - 1] & _PACKED else b""
+
     @classmethod
     def from_row(cls, offset: int, row: bytes) -> Message:
         """A message that an earlier leader has stored."""
         *fields, reason = _ROW.unpack_from(row)
         message = cls(offset, *fields)
         rest = row[_ROW.size :]
+        if reason & _PACKED:
+            message.packed, rest, reason = rest, b"", reason ^ _PACKED
         if reason & _LEASED:
             term, serial, *lease = _LEASE.unpack_from(rest)
             message.token, message.lease, rest = (term, serial), StoredLease(*lease), rest[_LEASE.size :]

@@ -11,6 +11,7 @@ from itertools import takewhile
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.message import Message, Status
+from quorumlog.node.queues.packing import offsets_of, unpack
 from quorumlog.node.queues.state import BLOCK_OFFSETS, QueueState
 from quorumlog.node.queues.table import MessageTable
 
@@ -30,6 +31,15 @@ class Removals:
         self._found: list[Message] = []
         """The messages of the first block that lie below `_offset`."""
         self._offset = 0
+        self._end = 0
+        """No record from this offset on is gone."""
+        self._is_gone: dict[int, bool] = {}
+        """By offset, what was read for the first message of `_open` and those that are packed in its row."""
+        table.on_blocked.append(self._on_blocked)
+
+    def _on_blocked(self, message: Message) -> None:
+        if self._open and message.offset < self._end:  # it may come from a row that was not checked yet
+            self._open.append(message)
 
     @property
     def pending(self) -> bool:
@@ -43,18 +53,33 @@ class Removals:
     def run(self, steps: int) -> None:
         """Look at so many records. Raises NotLoaded."""
         self._notice()
-        for _ in range(steps):
+        while steps > 0 and not self._table.update_full:
             if self._open:
-                message = self._open[0]  # a worker that has it may still finish it
-                if message.status < Status.LEASED and self._log.read(message.offset)[0] is NO_RECORD:
-                    self._table.miss(message)
-                self._open.popleft()
+                steps -= self._check_open()
             elif self._blocks:
                 self._read_next()
+                steps -= 1
             else:
                 break
         if not self.pending:
             self.counted_passes = self._passes
+
+    def _check_open(self) -> int:
+        """Check one row, and return how many messages it had."""
+        message, is_gone = self._open[0], self._is_gone
+        offsets = offsets_of(message.offset, message.packed)
+        if message.status < Status.LEASED:  # a worker that has it may still finish it
+            for offset in offsets:
+                if offset not in is_gone:
+                    is_gone[offset] = offset < self._end and self._log.read(offset)[0] is NO_RECORD
+            if any(is_gone[offset] for offset in offsets[1:]):
+                kept = [one for one in unpack(message) if not is_gone[one.offset]]
+                self._backlogs.missed += self._table.drop_packed(message, kept)
+            if is_gone[message.offset]:
+                self._table.miss(message)
+        self._open.popleft()
+        is_gone.clear()
+        return len(offsets)
 
     def _notice(self) -> None:
         log, backlogs = self._log, self._backlogs
@@ -64,6 +89,7 @@ class Removals:
         # The previous leader may have moved a cursor to the log start, and not yet have counted that block.
         overtaken = backlogs.floor() < end + BLOCK_OFFSETS
         self._start, self._passes = log.start, log.passes
+        self._end, self._is_gone = max(self._end, end), {}
         self._open = deque(
             dict.fromkeys((*self._open, *(one for one in self._table.open.values() if one.offset < end)))
         )

@@ -11,6 +11,8 @@ from collections import Counter
 from typing import Final
 
 from quorumlog.node.queues.lazy_heap import LazyHeap
+from quorumlog.node.queues.message import Message
+from quorumlog.node.queues.packing import offsets_of
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import internal_pb2
 
@@ -25,7 +27,7 @@ class QueueState:
         self.queue_id = queue_id
         self.follows_retention = follows_retention
         self.reached: int | None = None
-        self.tags_version = self.counted_passes = 0
+        self.tags_version = self.counted_passes = self.delivered_ms = 0
         self.tags: list[str] = []
         self.earlier_tags: list[internal_pb2.EarlierTags] = []
         self.scanned = start_offset
@@ -41,6 +43,11 @@ class QueueState:
         cursors = (backlog.cursor for backlog in self.backlogs.values() if backlog.count)
         first_open = self._by_offset.first(self.open, self.open.__contains__)
         return min((self.scanned, *cursors, self.scanned if first_open is None else first_open))
+
+    def is_packed(self, offset: int) -> bool:
+        """Whether a message waits for its key in the row of another. This searches all rows, the latest first."""
+        rows = reversed(self.open.items())
+        return any(first < offset and offset in offsets_of(first, Message.packed_of(row)) for first, row in rows)
 
     def cursors(self) -> dict[int, int]:
         """Where each backlog begins that is not empty, by priority."""
@@ -61,7 +68,7 @@ class QueueState:
         """Take over the leader's changes."""
         self.scanned, self.window = update.scanned, update.window
         self.reached = update.reached if update.HasField("reached") else None
-        self.counted_passes = update.counted_passes
+        self.counted_passes, self.delivered_ms = update.counted_passes, update.delivered_ms
         if update.HasField("new_tags"):
             self.tags_version, self.tags, self.backlogs = update.new_tags.tags_version, update.new_tags.tags[:], {}
             self.earlier_tags = update.new_tags.earlier[:]
@@ -103,6 +110,7 @@ class QueueState:
             new_tags=tags if self.tags_version else None,
             follows_retention=self.follows_retention,
             counted_passes=self.counted_passes,
+            delivered_ms=self.delivered_ms,
         )
 
 

@@ -6,14 +6,16 @@ and the release of a key take effect only after that update is committed.
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Callable
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Sequence
 from functools import partial
-from heapq import heappop, heappush
+from heapq import heappop, heappush, nsmallest
 from typing import Final
 
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.queues import packing
 from quorumlog.node.queues.backlog import Backlog, Backlogs
+from quorumlog.node.queues.keys import CoveredKeys, KeyOrder
 from quorumlog.node.queues.lazy_heap import STALE_MIN, LazyHeap
 from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.message import Message, Status
@@ -24,6 +26,8 @@ from quorumlog.proto.queue_headers import cut_error
 
 REWRITTEN_MAX: Final = 16_384
 """Changed rows in one update. A consumer that leaves may return more than a log entry can hold."""
+REPACKED_MAX: Final = 4096
+"""With so many changed rows of messages that wait for their key, further changes wait for the next update."""
 LONG_ERRORS_MAX: Final = 1024
 """Further dying messages get short errors, which bounds memory, updates and snapshots while their target is away."""
 SHORT_ERROR_CHARACTERS: Final = 500
@@ -39,6 +43,7 @@ class MessageTable:
         self._log = log
         self.open: dict[int, Message] = {}
         self.counts = [0] * len(Status)
+        """BLOCKED includes the packed messages, which are not in `open`."""
         self.sizes = [0] * len(Status)
         self.keeps_dead_letters = False
         self.dying: deque[Message] = deque()
@@ -51,13 +56,18 @@ class MessageTable:
         """How many of those are in no hurry."""
         self.has_new_leases = False
         """Stored ones, since the last update."""
+        self.covered = CoveredKeys()
+        self.on_blocked: list[Callable[[Message], None]] = []
+        """Called when a message that waits for its key gets a row of its own."""
         self._changed: dict[int, Message] = {}
+        self._repacked: dict[int, Message] = {}
+        """Rows that must be in the next update, or packed messages would be lost or doubled."""
         self._settled: list[int] = []
         self._delayed: list[tuple[int, int]] = []
         self._postponed: deque[Message] = deque()
         self._held_back = LazyHeap[tuple[int, int]]()
         self._by_age = LazyHeap[tuple[int, int]]()
-        self._by_key: dict[int, list[Message]] = {}
+        self._keys = KeyOrder()
         self._stored = state.open
         self._unloaded = sorted(state.open, reverse=True)
 
@@ -68,10 +78,12 @@ class MessageTable:
         """
         for _ in range(min(count_max, len(self._unloaded))):
             offset = self._unloaded.pop()
-            if offset < self._log.start and not self._backlogs.follows_retention:  # a trim overtook its reopening
+            message = Message.from_row(offset, self._stored[offset])
+            if message.packed:
+                self._count_packed(packing.sizes_of(message.packed), 1)
+            elif offset < self._log.start and not self._backlogs.follows_retention:  # a trim overtook its reopening
                 self._settled.append(offset)
                 continue
-            message = Message.from_row(offset, self._stored[offset])
             if message.reason and offset < revive_below:
                 message.reason = ""
                 self.rewrite(message)
@@ -130,6 +142,100 @@ class MessageTable:
         self._changed[message.offset] = message
         return self._insert(message)
 
+    def must_pass(self, head: Message) -> bool:
+        """Whether the head of a backlog cannot be delivered, because its key is busy or an ack has covered it."""
+        return head.key_hash in self._keys.first or (head.key_hash in self.covered.ends and self.covered.covers(head))
+
+    def pass_heads(self, backlog: Backlog, count_max: int) -> int:
+        """Take the heads for which `must_pass` holds, and return their number. Raises NotLoaded."""
+        backlogs, before = self._backlogs, self._backlogs.taken
+        by_key: defaultdict[int, list[Message]] = defaultdict(list)
+        backlogs.new_fronts.add(backlog.priority)
+        try:
+            while backlogs.taken - before < count_max and (head := backlogs.head(backlog)) is not None:
+                if self.covered.ends and self.skip_if_covered(head):
+                    continue
+                if head.key_hash not in self._keys.first:
+                    break
+                backlogs.take(head)
+                by_key[head.key_hash].append(head)
+        finally:
+            for messages in by_key.values():
+                self._block(messages)
+        return backlogs.taken - before
+
+    def _block(self, messages: list[Message]) -> None:
+        """Put messages of one busy key behind its others."""
+        packs, done = self._log.feature_level >= FeatureLevel.RELEASE_0_4, 0
+        while done < len(messages):
+            last = self._keys.last(messages[0].key_hash)
+            # A redriven message carries none: a new leader sorts rows by offset, which would move them ahead.
+            if packs and last.status is Status.BLOCKED and not last.redelivered:
+                done += self._pack(last, messages[done : done + packing.PACKED_MAX])
+            if done < len(messages):
+                self._repacked[messages[done].offset] = messages[done]
+                self._insert(messages[done])
+                done += 1
+
+    def _pack(self, carrier: Message, messages: Sequence[Message]) -> int:
+        count = packing.pack(carrier, messages)
+        self._count_packed([one.size_bytes for one in messages[:count]], 1)
+        self._repacked[carrier.offset] = carrier
+        return count
+
+    def _count_packed(self, sizes: Sequence[int], sign: int) -> None:
+        self.counts[Status.BLOCKED] += sign * len(sizes)
+        self.sizes[Status.BLOCKED] += sign * sum(sizes)
+
+    def _unpack_first(self, carrier: Message) -> None:
+        first = packing.take_first(carrier)
+        self._count_packed([first.size_bytes], -1)
+        self._repacked[carrier.offset], self._repacked[first.offset] = carrier, first
+        self._insert(first, after=carrier)
+
+    def drop_packed(self, carrier: Message, kept: Sequence[Message] = ()) -> int:
+        """Settle the messages that are packed in a row, except `kept`, and return their number."""
+        sizes, carrier.packed = packing.sizes_of(carrier.packed), b""
+        self._count_packed(sizes, -1)
+        self._repacked[carrier.offset] = carrier
+        return len(sizes) - (self._pack(carrier, kept) if kept else 0)
+
+    def is_packed(self, message: Message) -> bool:
+        for carrier in self._keys.messages(message.key_hash):
+            if carrier.packed and (offsets := packing.offsets_of(carrier.offset, carrier.packed))[-1] >= message.offset:
+                return message.offset in offsets[1:]
+        return False
+
+    def offsets_from(self, start: int, count: int) -> list[int]:
+        """The lowest offsets of open and packed messages from `start` on."""
+        rows = nsmallest(count, [offset for offset in self.open if offset >= start])
+        if self.counts[Status.BLOCKED]:
+            earlier = sorted(offset for offset, one in self.open.items() if one.packed and offset < start)
+            rows += {self.open[offset].key_hash: offset for offset in earlier}.values()  # each key's last one
+        offsets = (offset for row in rows for offset in packing.offsets_of(row, self.open[row].packed))
+        return nsmallest(count, (offset for offset in offsets if offset >= start))
+
+    def coalesce(self, key_hash: int, end: int) -> None:
+        """Settle a key's waiting messages below an offset: open ones now, and the others at the head of the backlog."""
+        self.covered.add(key_hash, end)
+        for message in self._keys.messages(key_hash):
+            if message.status is not Status.BLOCKED:
+                continue
+            if message.offset >= end:
+                break
+            if message.packed and packing.offsets_of(message.offset, message.packed)[-1] < end:
+                self.totals["coalesced"] += self.drop_packed(message)
+            self.totals["coalesced"] += 1
+            self.settle(message)
+
+    def skip_if_covered(self, head: Message) -> bool:
+        """Settle the head of a backlog if an ack has covered it."""
+        if covered := self.covered.covers(head):
+            self._backlogs.take(head)
+            self._backlogs.new_fronts.add(head.priority)
+            self.totals["coalesced"] += 1
+        return covered
+
     def lease_run(self, messages: list[Message]) -> None:
         """Open what `Backlogs.take_run` gave, as LEASED."""
         opened, changed, leased, size_bytes = self.open, self._changed, Status.LEASED, 0
@@ -156,18 +262,17 @@ class MessageTable:
             self.counts[status] += sign * len(messages)
             self.sizes[status] += sign * size_bytes
 
-    def _insert(self, message: Message) -> bool:
+    def _insert(self, message: Message, after: Message | None = None) -> bool:
         self.open[message.offset] = message
         if self._by_age.built:
             self._by_age.push((message.appended_ms, message.offset))
         self.counts[message.status] += 1
         self.sizes[message.status] += message.size_bytes
-        if message.key_hash:
-            same_key = self._by_key.setdefault(message.key_hash, [])
-            same_key.append(message)
-            if len(same_key) > 1 and not message.reason:
-                self.move(message, Status.BLOCKED)
-                return False
+        if message.key_hash and not self._keys.add(message, after) and not message.reason:
+            self.move(message, Status.BLOCKED)
+            for notify in self.on_blocked:
+                notify(message)
+            return False
         return True
 
     def move(self, message: Message, status: Status) -> None:
@@ -188,6 +293,8 @@ class MessageTable:
         message.status = status
         if self._held_back.built and status in _HELD_BACK:
             self._held_back.push((message.priority, message.offset))
+        if message.packed and status is not Status.BLOCKED:
+            self._unpack_first(message)
 
     def enqueue(self, message: Message) -> None:
         """Let a message wait for what its fields say: the dead-letter queue, its retry time, or a worker."""
@@ -226,7 +333,6 @@ class MessageTable:
     def retry(self, message: Message, not_before_ms: int) -> None:
         """Deliver it again from that time on; 0: at once."""
         message.not_before_ms = not_before_ms
-        self.totals["retried"] += 1
         self._enqueue_after_commit(message, Status.DELAYED if not_before_ms else Status.RETURNING)
 
     def kill(self, message: Message, reason: str, error: str = "") -> None:
@@ -257,12 +363,17 @@ class MessageTable:
         self.settle(message)
 
     def _release_key(self, message: Message) -> None:
-        same_key = self._by_key[message.key_hash]
-        same_key.remove(message)
-        if not same_key:
-            del self._by_key[message.key_hash]
-        elif same_key[0].status is Status.BLOCKED:
-            self.enqueue(same_key[0])
+        self._keys.remove(message)
+        if message.key_hash in self._keys.first:
+            self._unblock(message.key_hash)
+
+    def _unblock(self, key_hash: int) -> None:
+        if (first := self._keys.first.get(key_hash)) is None or first.status is not Status.BLOCKED:
+            return
+        if first.packed and self.update_full:
+            self.after_commit.append(partial(self._unblock, key_hash))
+        else:
+            self.enqueue(first)
 
     def reopen(self, message: Message) -> None:
         """Deliver a settled or dying message again, with all its attempts."""
@@ -298,10 +409,11 @@ class MessageTable:
     def purge(self) -> int:
         """Drop all messages that wait, and return their number."""
         waiting = [message for message in self.open.values() if message.status < Status.LEASED]
+        packed = sum([self.drop_packed(message) for message in waiting if message.packed])
         for message in waiting:
             self.settle(message)
         self._delayed.clear()
-        purged = len(waiting) + self._backlogs.purge()
+        purged = len(waiting) + packed + self._backlogs.purge()
         self.totals["purged"] += purged
         self.drops[Drop.PURGED] += purged
         return purged
@@ -309,7 +421,13 @@ class MessageTable:
     @property
     def needs_commit(self) -> bool:
         """Whether anything but deliveries has happened. Those are covered by the window."""
-        return bool(self.after_commit or self._settled or self.totals or self._postponed or self.has_new_leases)
+        changes = self.after_commit or self._settled or self.totals or self._postponed or self.has_new_leases
+        return bool(changes or (self._repacked and self.update_full))
+
+    @property
+    def update_full(self) -> bool:
+        """Whether further changes to packed messages should wait for the next update."""
+        return len(self._repacked) >= REPACKED_MAX
 
     def _limit_changes(self) -> None:
         """A new row must be stored with the cursor that passes it. A changed one can follow later."""
@@ -324,6 +442,9 @@ class MessageTable:
         """Move what has changed into an update. Returns what to run after its commit."""
         self._backlogs.write_changes(update)
         self._limit_changes()
+        if self._repacked:
+            self._changed |= {offset: one for offset, one in self._repacked.items() if one.status is not Status.SETTLED}
+            self._repacked = {}
         self.has_new_leases = False
         update.open_offsets.extend(self._changed)
         marks = self._log.feature_level >= FeatureLevel.RELEASE_0_3

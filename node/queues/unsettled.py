@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import accumulate, islice, pairwise
+from heapq import merge
+from itertools import accumulate, chain, islice, pairwise
 from typing import Final
 
 from quorumlog.node.queues.backlog import OptionReader
 from quorumlog.node.queues.message import Message
+from quorumlog.node.queues.packing import offsets_of, sizes_of
 from quorumlog.node.queues.state import PartitionQueues, QueueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -23,12 +26,15 @@ class Unsettled:
 
     def __init__(self, state: QueueState, policy: pb.QueuePolicy) -> None:
         self._queue_id, self._scanned = state.queue_id, state.scanned
-        self._cursors, self._waiting, self._open = state.cursors(), state.waiting_ranges(), list(state.open)
+        self._cursors, self._waiting, self._open = state.cursors(), state.waiting_ranges(), state.open.copy()
         self._options, self._tags_version = OptionReader(policy), state.tags_version
 
     @cached_property
-    def _sorted_open(self) -> list[int]:
-        return sorted(self._open)
+    def _sorted_open(self) -> Sequence[int]:
+        """With the packed messages, which may be too many for a list."""
+        rows = ((offset, Message.packed_of(row)) for offset, row in self._open.items())
+        packed = [array("q", offsets_of(offset, data)[1:]) for offset, data in rows if data]
+        return array("q", merge(sorted(self._open), *packed))
 
     def _next_open(self, offset: int) -> int:
         """Records that were never scanned count as open."""
@@ -51,7 +57,7 @@ class Unsettled:
     def stored(self, end: int) -> internal_pb2.KeptMessages:
         """For the entry that ends a pass over the records below `end`."""
         offsets = self._sorted_open[: bisect_left(self._sorted_open, end)]
-        deltas = [offset - previous for previous, offset in pairwise((0, *offsets))]
+        deltas = [offset - previous for previous, offset in pairwise(chain([0], offsets))]
         return internal_pb2.KeptMessages(
             queue_id=self._queue_id,
             scanned=self._scanned,
@@ -65,7 +71,11 @@ def is_pending(record: pb.Record, offset: int, queues: Iterable[pb.Queue], state
     """Whether some queue takes a record like this one, and none of those has settled the one at `offset`."""
     pending = [
         (state := states.by_id.get(queue.queue_id)) is not None
-        and (offset in state.open or offset >= state.cursors().get(options[0], state.scanned))
+        and (
+            offset in state.open
+            or offset >= state.cursors().get(options[0], state.scanned)
+            or (queue.policy.ordered_by_key and state.is_packed(offset))
+        )
         for queue in queues
         if (options := OptionReader(queue.policy).read(record)) is not None
     ]
@@ -93,14 +103,23 @@ def _covers(kept: internal_pb2.KeptMessages, state: QueueState, end: int) -> boo
     )
 
 
-def estimate_open_bytes(states: Iterable[QueueState]) -> int:
-    """The size of the open messages, from a sample. The state knows only the sizes of values."""
-    size_bytes = 0
+def _sample(states: Iterable[QueueState]) -> Iterator[tuple[int, list[int]]]:
+    """For some rows: how many rows each stands for, and the value sizes of its messages."""
     for state in states:
         stride = len(state.open) // SAMPLE_ROWS + 1
-        rows = islice(state.open.values(), 0, None, stride)
-        size_bytes += stride * sum(Message.from_row(0, row).size_bytes + RECORD_OVERHEAD_BYTES for row in rows)
-    return size_bytes
+        for row in islice(state.open.values(), 0, None, stride):
+            message = Message.from_row(0, row)
+            yield stride, [message.size_bytes, *sizes_of(message.packed)]
+
+
+def estimate_open_count(states: Iterable[QueueState]) -> int:
+    """The number of open and packed messages."""
+    return sum(rows * len(sizes) for rows, sizes in _sample(states))
+
+
+def estimate_open_bytes(states: Iterable[QueueState]) -> int:
+    """The size of the open and packed messages. The state knows only the sizes of values."""
+    return sum(rows * (sum(sizes) + len(sizes) * RECORD_OVERHEAD_BYTES) for rows, sizes in _sample(states))
 
 
 def estimate_waiting_bytes(states: Iterable[QueueState], end: int) -> int:

@@ -33,6 +33,7 @@ HANDOVER_STEP_MAX: Final = 8192
 """Leases that change hands before the event loop gets its turn."""
 WANTED_MAX: Final = 1 << 16
 _PRIORITY: Final = attrgetter("priority")
+_RELEASES: Final = (pb.Settlement.RELEASE, pb.Settlement.POSTPONE)
 _RENEWAL: Final = pb.WorkRequest(renew=True)
 
 Send = Callable[[pb.WorkResponse], None]
@@ -312,7 +313,7 @@ class Workers:
         refused = self._leases.ack(holder, request.acks)
         refused += [one.lease.offset for one in request.settlements if not self._leases.settle(holder, one)]
         if worker.released is not None:
-            worker.released |= {one.lease.offset for one in request.settlements if one.action == pb.Settlement.RELEASE}
+            worker.released |= {one.lease.offset for one in request.settlements if one.action in _RELEASES}
         worker.credit, worker.silent = max(0, worker.credit + request.credit), False
         if request.starting:
             worker.send(self._leases.start(holder, request.starting))

@@ -65,7 +65,10 @@ API: Final = (
     Endpoint("DELETE", "/api/groups/{name:text}", groups.delete),
     Endpoint("GET", "/api/queues", queues.list_all, f"vhost {_LIST}"),
     Endpoint(
-        "POST", "/api/queues", queues.create, f"name topic partitions priorities follow_retention {queues.SETTINGS}"
+        "POST",
+        "/api/queues",
+        queues.create,
+        f"name topic partitions priorities ordered_by follow_retention {queues.SETTINGS}",
     ),
     Endpoint("GET", f"{_QUEUE}/records", queue_messages.peek, f"vhost {_SEARCH}"),
     Endpoint("GET", _QUEUE, queues.describe, "vhost"),

@@ -7,6 +7,7 @@ from typing import Final
 
 from quorumlog.proto.amqp_fields import Table, to_bytes
 from quorumlog.proto.queue_headers import PRIORITY_MAX
+from quorumlog.proto.queues.rates import RATE_FORM, per_second
 
 TTL_MS_MAX: Final = 315_360_000_000
 """Ten years, as in RabbitMQ."""
@@ -31,12 +32,14 @@ QUEUE_KEYS: Final = (
     *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
 )
 """Policy keys that stand for the queue argument with `x-` in front."""
+LIMIT_KEYS: Final = ("rate", "max-running")
+"""Policy keys that RabbitMQ lacks. They show as arguments with `x-` in front, but a declaration cannot set them."""
 IGNORED_KEYS: Final = (
     *("queue-mode", "queue-version", "queue-leader-locator", "queue-master-locator", "target-group-size"),
     *("max-in-memory-length", "max-in-memory-bytes"),
 )
 """They tune RabbitMQ's storage and placement, and change nothing that a client sees."""
-POLICY_KEYS: Final = (*QUEUE_KEYS, ALTERNATE, *IGNORED_KEYS)
+POLICY_KEYS: Final = (*QUEUE_KEYS, *LIMIT_KEYS, ALTERNATE, *IGNORED_KEYS)
 
 _NUMBERS: Final = {
     "x-message-ttl": (0, TTL_MS_MAX),
@@ -105,7 +108,7 @@ def check_binding(kind: str, key: bytes, arguments: Mapping[str, object]) -> Non
 
 def check_policy_definition(definition: Mapping[str, object]) -> None:
     """Raise ValueError unless a policy can have these keys and values."""
-    keys = ", ".join((*QUEUE_KEYS, ALTERNATE))
+    keys = ", ".join((*QUEUE_KEYS, *LIMIT_KEYS, ALTERNATE))
     if not definition:
         raise ValueError(f"the policy's definition is empty: give some of {keys}")
     for key, value in definition.items():
@@ -117,8 +120,10 @@ def check_policy_definition(definition: Mapping[str, object]) -> None:
 
 
 def _check_value(name: str, value: object, what: str) -> None:
-    if name in _NUMBERS:
-        low, high = _NUMBERS[name]
+    if name == "x-rate":
+        valid, wanted = per_second(value) > 0, RATE_FORM
+    elif name in _NUMBERS or name == "x-max-running":
+        low, high = _NUMBERS.get(name, (0, 2**31 - 1))
         valid, wanted = type(value) is int and low <= value <= high, f"an integer from {low} to {high}"
     elif name in _CHOICES:
         valid = isinstance(value, str | bool) and value in _CHOICES[name]

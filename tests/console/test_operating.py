@@ -151,8 +151,10 @@ def test_a_page_of_long_names_stays_small(channel, http):
 
 def test_edit_a_queue_and_take_single_dead_letters(browser, visit, client, http, cli):
     visit("/queues")
-    browser.submit("Create queue", name="mail", max_length="9")
-    browser.submit("Edit", lease="2m", max_length="none")
+    browser.submit("Create queue", name="mail", max_length="9", max_running="0")
+    browser.find(".notice", "paused")
+    browser.submit("Edit", lease="2m", max_length="none", max_running="none", rate="90/s")
+    browser.find("td", "90/s")
     browser.find("td", "2 min")
     assert client.queues.describe("mail").max_length is None
     with client.worker("mail") as worker:

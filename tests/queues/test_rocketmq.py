@@ -124,6 +124,16 @@ def test_the_real_client(bridge, tmp_path):
     subprocess.run([sys.executable, program, bridge.address, "admin", PASSWORD], env=env, check=True, timeout=3 * WAIT)
 
 
+def test_max_running_holds_for_a_group(bridge, client):
+    for body in (b"a", b"b", b"c"):
+        client.send(body)
+    (first,) = client.take(count=1)
+    bridge.site.native.queues.alter(client.queue, max_running=1)
+    assert client.poll()[1] == []
+    client.ack(first)
+    assert [one.body for one in client.take()] == [b"b"]
+
+
 def test_messages_cross_protocols(bridge, client):
     site, topic = bridge.site, client.name
     site.native.queues.create(attached := fresh(), topic=topic)

@@ -160,7 +160,7 @@ def test_due_messages_overflow_into_the_dead_letter_exchange():
 
 
 def test_a_blocked_delayed_exchange_is_not_reported_as_dead_letters_or_an_unused_queue(monkeypatch):
-    monkeypatch.setattr("quorumlog.node.queues.dispatcher.DYING_MAX", 1)
+    monkeypatch.setattr("quorumlog.node.queues.eviction.DYING_MAX", 1)
     monkeypatch.setattr("quorumlog.node.broker.queues.findings.OLD_MS", 0)
     world, writer, _ = with_queue(arguments={"x-max-length": 0, "x-overflow": "reject-publish"})
     declare_delayed(writer)

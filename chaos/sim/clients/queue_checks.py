@@ -199,7 +199,7 @@ class QueueChecks:
         self._world.count("tags_altered")
         for offset, record in self.log.items():
             if (message := _message_of(queue, record)) is None:
-                if offset not in state.open:
+                if offset not in state.open and not state.is_packed(offset):
                     unsettled.pop(offset, None)
             elif offset >= min(state.reached or 0, _position(state, message.priority)):
                 unsettled[offset] = self._messages[queue.name].setdefault(offset, message)
@@ -219,7 +219,7 @@ class QueueChecks:
         for offset, message in list(self._unsettled[name].items()):
             if offset in state.open:
                 message.dying = bool(Message.from_row(offset, state.open[offset]).reason)
-            elif offset < _position(state, message.priority):
+            elif offset < _position(state, message.priority) and not state.is_packed(offset):
                 done = message.acked or message.dead
                 missed = not done and self._may_miss(name, offset)
                 self._world.count("jobs_missed", missed)

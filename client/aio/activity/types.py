@@ -37,6 +37,7 @@ class QueueActivity:
     problem: str | None
     policy_definition: dict[str, object]
     topic: str | None
+    limited_by: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

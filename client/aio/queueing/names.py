@@ -116,5 +116,6 @@ def description_fields(queue: QueueActivity, by_name: Mapping[str, QueueActivity
         "partitions": queue.partitions,
         "missed": queue.totals.get("missed", 0),
         "totals": dict(sorted((name, count) for name, count in queue.totals.items() if count)),
+        "limited_by": queue.limited_by,
         "problems": [queue.problem] if queue.problem else [],
     }

@@ -113,12 +113,19 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         ("--ttl", _or_none(duration), "DURATION|none", "dead-letter messages that have waited this long"),
         ("--max-length", _or_none(positive), "N|none", "how many messages may wait in each partition"),
         ("--max-bytes", _or_none(byte_size), "SIZE|none", "how large their values may be together"),
+        ("--rate", _or_none(str), "N/s|N/m|N/h|none", "the most deliveries to all workers together"),
+        ("--max-running", _or_none(whole), "N|none", "the most jobs that all workers together hold; 0 pauses"),
     ):
         group.add_argument(flag, type=kind, metavar=metavar, help=what)
     group.add_argument(
         "--overflow",
         choices=("reject", "drop-head"),
         help="at a limit: fail the send (default), or dead-letter the oldest",
+    )
+    group.add_argument(
+        "--coalesce",
+        action=argparse.BooleanOptionalAction,
+        help="if ordered by key: an ack also settles the key's messages that arrived before that delivery",
     )
 
 
@@ -182,6 +189,7 @@ def _alter(client: Client, arguments: argparse.Namespace) -> None:
 def _print_counts(queues: list[dict[str, Any]]) -> None:
     columns = ["ready", "leased", "delayed", "dead", "workers"]
     columns += ["missed"] if any(one["follow_retention"] for one in queues) else []
+    columns += ["limited_by"] if any(one["limited_by"] for one in queues) else []
     hosts = ["vhost"] if any(one["vhost"] != "/" for one in queues) else []
     rows = [
         (
@@ -193,7 +201,7 @@ def _print_counts(queues: list[dict[str, Any]]) -> None:
         )
         for one in queues
     ]
-    print_table(("queue", "topic", *columns, "oldest (s)", *hosts), rows)
+    print_table(("queue", "topic", *(name.replace("_", " ") for name in columns), "oldest (s)", *hosts), rows)
     for one in queues:
         for problem in one["problems"]:
             print(printable(f"problem: {one['amqp_name']} {problem}"))
@@ -254,6 +262,8 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _setting(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
     if isinstance(value, tuple):
         return ",".join(map(_setting, value))
     return f"{value:.12g}s" if isinstance(value, float) else "none" if value is None else str(value)

@@ -222,10 +222,7 @@ class Job(Typed[AnyV, AnyK]):
 
     def nack(self, *, delay: Duration | None = None, reason: str = "") -> SettleFuture:
         """The attempt failed: retry after `delay` or the queue's backoff, or dead-letter it after the last attempt."""
-        wait = None if delay is None else seconds("delay", delay)
-        if wait is not None and wait > DELAY_SECONDS_MAX:
-            raise InvalidRequest(f"delay={delay!r} is too long", hint="use at most 365 days")
-        delay_ms = None if wait is None else math.ceil(wait * 1000)
+        delay_ms = None if delay is None else _delay_ms(delay)
         return self._settle(pb.Settlement(action=pb.Settlement.NACK, delay_ms=delay_ms, reason=_text(reason)))
 
     def reject(self, reason: str = "") -> SettleFuture:
@@ -244,8 +241,13 @@ class Job(Typed[AnyV, AnyK]):
             future.on_done(tell_caller)
         return future
 
-    def release(self) -> SettleFuture:
-        """Give it back unprocessed. It keeps its place, and no attempt is counted."""
+    def release(self, *, delay: Duration | None = None) -> SettleFuture:
+        """Give it back unprocessed. It keeps its place, and no attempt is counted.
+
+        With `delay` it is delivered again only after that time. With `ordered_by`, its key waits for it.
+        """
+        if delay is not None and (delay_ms := _delay_ms(delay)):
+            return self._settle(pb.Settlement(action=pb.Settlement.POSTPONE, delay_ms=delay_ms))
         return self._settle(pb.Settlement(action=pb.Settlement.RELEASE))
 
     def renew(self, lease: Duration) -> SettleFuture:
@@ -389,6 +391,12 @@ class Job(Typed[AnyV, AnyK]):
 
     def __repr__(self) -> str:
         return f"Job({self.queue}[{self.partition}]@{self.offset}, attempt {self.attempt})"
+
+
+def _delay_ms(delay: Duration) -> int:
+    if (wait := seconds("delay", delay)) > DELAY_SECONDS_MAX:
+        raise InvalidRequest(f"delay={delay!r} is too long", hint="use at most 365 days")
+    return math.ceil(wait * 1000)
 
 
 def lease_length_ms(lease: Duration) -> int:

@@ -177,9 +177,13 @@ class WorkSession:
         # A released message may be with another worker by now, under the same attempt.
         resent = (job for job in self._outbox.copy() if job._resent and not job.lost and not _is_release(job))
         held = [job._lease() for job in (*self.held.values(), *resent)]
-        return pb.WorkRequest(
+        request = pb.WorkRequest(
             open=pb.WorkOpen(source=self.source, worker_id=self._worker_id, held=held, lease_ms=self.lease_ms)
         )
+        for job in self._outbox.copy():  # these are not claimed, so they would be delivered before the next request
+            if job._resent and job._settlement is not None and job._settlement.action == pb.Settlement.POSTPONE:
+                request.settlements.add(lease=job._lease()).MergeFrom(job._settlement)
+        return request
 
     def on_stream_ended(self) -> None:
         """Give up the jobs that cannot start without the node. They must not hold up those of other partitions."""
@@ -319,7 +323,7 @@ def _on_renewed(renewal: _Renewal, *, refused: bool) -> None:
 
 
 def _is_release(job: Job) -> bool:
-    return job._settlement is not None and job._settlement.action == pb.Settlement.RELEASE
+    return job._settlement is not None and job._settlement.action in (pb.Settlement.RELEASE, pb.Settlement.POSTPONE)
 
 
 def _finish(future: SettleFuture | None, error: QuorumlogError | None) -> None:

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Literal, TypedDict
 
-from quorumlog.core.consumer.positions import one_of, text
+from quorumlog.core.consumer.positions import one_of, text, whole_number
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
+from quorumlog.proto.queues.rates import RATE_FORM, per_second
 from quorumlog.util.durations import Duration, Size, seconds, size_bytes
 
 Overflow = Literal["reject", "drop-head"]
@@ -30,6 +31,9 @@ class QueueChanges(TypedDict, total=False):
     max_bytes: Size | None
     overflow: Overflow
     tags: Sequence[str] | None
+    rate: str | None
+    max_running: int | None
+    coalesce: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +57,9 @@ class QueueInfo:
     follow_retention: bool = field(default=False, kw_only=True)
     group: str | None = field(default=None, kw_only=True)
     """The share group or RocketMQ group that it belongs to."""
+    rate: str | None = field(default=None, kw_only=True)
+    max_running: int | None = field(default=None, kw_only=True)
+    coalesce: bool = field(default=False, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +68,9 @@ class QueueDescription(QueueInfo):
 
     `delayed` messages are not due yet. `dead` ones are in the dead-letter queue or on their way. `oldest_age` is that
     of the oldest unsettled message. `totals` counts since creation: acked, retried, rejected, max_attempts, expired,
-    overflow, purged, redriven, skipped and missed. `problems` says what keeps messages from moving. `missed` messages
-    were removed from the topic before a queue with `follow_retention` had settled them.
+    overflow, purged, redriven, coalesced, skipped and missed. `problems` says what keeps messages from moving. `missed`
+    messages were removed from the topic before a queue with `follow_retention` had settled them. `limited_by` is
+    "paused", or "rate" or "max_running" while that limit holds ready messages back.
     """
 
     partitions: int
@@ -75,6 +83,7 @@ class QueueDescription(QueueInfo):
     totals: Mapping[str, int]
     problems: tuple[str, ...]
     missed: int = 0
+    limited_by: str | None = None
 
 
 def queue_name(name: str) -> str:
@@ -99,13 +108,26 @@ def _ms(name: str, given: Duration | None) -> int:
     return math.ceil(round(value * 1000, 6))
 
 
+def _delivery_limits(changes: QueueChanges) -> dict[str, int | str | None]:
+    rate, running, coalesce = changes.get("rate"), changes.get("max_running"), changes.get("coalesce")
+    if rate is not None and not per_second(rate):
+        raise InvalidRequest(f"rate={rate!r} is not possible", hint=f"use {RATE_FORM}; to pause, set max_running to 0")
+    if isinstance(running, bool):
+        raise InvalidRequest(f"max_running={running} is not possible", hint="use a number: 0 pauses, None is unlimited")
+    if coalesce not in (True, False, None):
+        raise InvalidRequest(f"coalesce={coalesce!r} is not possible", hint="use True or False")
+    running = None if running is None else whole_number("max_running", running, COUNT_MAX)
+    fields = {"rate": rate, "max_running": running, "coalesce": bool(coalesce)}
+    return {name: value for name, value in fields.items() if name in changes}
+
+
 def to_policy(changes: QueueChanges) -> tuple[pb.QueuePolicy, list[str]]:
     """Return a policy with these settings, and the names of the fields that they stand for. Raises InvalidRequest."""
     if unknown := sorted(changes.keys() - QueueChanges.__annotations__.keys()):
         raise InvalidRequest(
             f"{unknown[0]} cannot be altered", hint=f"these can: {', '.join(QueueChanges.__annotations__)}"
         )
-    fields: dict[str, int | str | list[str] | None] = {}
+    fields: dict[str, int | str | list[str] | None] = {**_delivery_limits(changes)}
     if "lease" in changes:
         fields["lease_ms"] = _ms("lease", changes["lease"])
     if "max_attempts" in changes:
@@ -157,6 +179,9 @@ def info_of(queue: pb.Queue) -> QueueInfo:
         ordered_by="key" if policy.ordered_by_key else None,
         follow_retention=policy.follows_retention,
         group=queue.group or None,
+        rate=policy.rate or None,
+        max_running=policy.max_running if policy.HasField("max_running") else None,
+        coalesce=policy.coalesce,
     )
 
 
@@ -174,4 +199,5 @@ def description_of(queue: pb.Queue, stats: Sequence[pb.QueueStats], dead: Sequen
         totals=dict(sorted(sum((Counter(one.totals) for one in stats), Counter[str]()).items())),
         problems=tuple(f"partition {one.source.partition}: {one.problem}" for one in stats if one.problem),
         missed=sum(one.totals.get("missed", 0) for one in stats),
+        limited_by=next((one.limited_by for one in stats if one.limited_by), None),
     )

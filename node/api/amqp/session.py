@@ -24,7 +24,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.amqp.arguments import DELAYED, HASH
+from quorumlog.proto.amqp.arguments import DELAYED, HASH, LIMIT_KEYS
 from quorumlog.proto.amqp_fields import decode_table, encode_table, split_table, to_text
 from quorumlog.proto.errors import with_name
 from quorumlog.proto.internal_pb2 import AmqpRequest
@@ -137,14 +137,16 @@ class AmqpSession:
     def _is_upgraded(self) -> bool:
         return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_3
 
-    def _check_upgraded(self, feature: str) -> None:
-        if (error := self._catalogue.require(FeatureLevel.RELEASE_0_3, feature)) is not None:
+    def _check_upgraded(self, feature: str, level: FeatureLevel = FeatureLevel.RELEASE_0_3) -> None:
+        if (error := self._catalogue.require(level, feature)) is not None:
             raise from_error(error, Code.PRECONDITION_FAILED)
 
     async def set_policy(self, policy: pb.AmqpPolicy) -> None:
         """Add or replace a policy."""
         self._check_upgraded("a policy")
         check_policy(policy)
+        for key in sorted(decode_table(policy.definition).keys() & LIMIT_KEYS):
+            self._check_upgraded(f"the policy key {key!r}", FeatureLevel.RELEASE_0_4)
         self._access.check_all(self._access.policy_steps(decode_table(policy.definition)))
         self._access.set_maker(policy)
         policy.vhost = self.vhost

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.queue_cleaner import QueuePassPlan
-from quorumlog.node.queues.unsettled import Unsettled, estimate_open_bytes, estimate_waiting_bytes
+from quorumlog.node.queues.unsettled import Unsettled, estimate_open_bytes, estimate_open_count, estimate_waiting_bytes
 from quorumlog.node.replica.records import Extent, extent_of
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.log.view import LogView
@@ -94,7 +94,7 @@ class HeldMessages:
         cursors = {backlog.cursor for state in states.values() for backlog in state.backlogs.values()}
         limit = min(self._reached, partition.last_stable_offset, *(state.scanned for state in states.values()))
         self._reached, self._reached_at = max(cursors, default=0), now
-        if self._unchanged == (replica.applied, limit) or sum(len(state.open) for state in states.values()) > OPEN_MAX:
+        if self._unchanged == (replica.applied, limit) or estimate_open_count(states.values()) > OPEN_MAX:
             return None
         if (start := _first_needed(replica)) < replica.log_start_offset:
             return None  # the dispatcher has yet to notice records that are gone

@@ -22,7 +22,9 @@ from quorumlog.node.web.handlers import amqp, connections
 from quorumlog.node.web.queue_rates import Rates
 from quorumlog.util.clock import monotonic, wall_ms
 
-SETTINGS: Final = "lease max_attempts backoff dead_letters ttl max_length max_bytes overflow tags"
+SETTINGS: Final = (
+    "lease max_attempts backoff dead_letters ttl max_length max_bytes overflow tags rate max_running coalesce"
+)
 COUNT_SECONDS: Final = 1.0
 
 
@@ -66,6 +68,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
             "features": _features(one),
             "policy": one.amqp and one.amqp.policy,
             "problem": one.problem,
+            "limited_by": one.limited_by,
         }
         for name, one in queues.items()
         if arguments.vhost() in (None, one.vhost)
@@ -135,10 +138,14 @@ def _settings(arguments: Arguments) -> dict[str, Any]:
         text = ",".join(map(str, value)) if isinstance(value, list) else str(value).strip()
         if name == "tags" and isinstance(value, list):
             settings[name] = value
-        elif text.lower() == "none" or value is False:
+        elif text.lower() == "none" or (value is False and name != "max_running"):
             settings[name] = None
         elif text and name in ("max_attempts", "max_length"):
             settings[name] = whole_number(name, text, 1)
+        elif text and name == "max_running":
+            settings[name] = whole_number(name, text, 0)
+        elif text and name == "coalesce":
+            settings[name] = value is True or arguments.choice(name, ("true", "false")) == "true"
         elif text and name == "tags":
             settings[name] = [tag.strip() for tag in arguments.text(name).split(",")]
         elif name == "dead_letters" and value is True:
@@ -155,6 +162,7 @@ async def create(account: Account, arguments: Arguments) -> Json:
         topic=arguments.text("topic", "").strip() or None,
         partitions=arguments.number("partitions", 1),
         priorities=arguments.number("priorities") or 0,
+        ordered_by=arguments.given.get("ordered_by") or None,
         follow_retention=arguments.flag("follow_retention"),
         timeout=TIMEOUT,
         **_settings(arguments),

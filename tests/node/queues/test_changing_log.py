@@ -5,6 +5,7 @@ import random
 import pytest
 
 from quorumlog.node.clock import ClusterClock
+from quorumlog.node.metadata.features import NEWEST
 from quorumlog.node.queues import backlog, calls, dispatcher, removals, scanner, state
 from quorumlog.node.queues.log import MemoryLog, NotLoaded
 from quorumlog.node.queues.watch import QueueWatch
@@ -18,7 +19,7 @@ class Log(MemoryLog):
 
     def __init__(self):
         super().__init__()
-        self.feature_level, self.reads, self.reads_max, self.held = 9, 0, float("inf"), None
+        self.feature_level, self.reads, self.reads_max, self.held = NEWEST, 0, float("inf"), None
 
     def read(self, offset):
         if self.reads >= self.reads_max:
@@ -74,6 +75,13 @@ class Attached(Queue):
         self.definition.policy.tags[:] = tags
         self.definition.tags_version += 1
         self.dispatcher.configure(self.definition, self.route)
+
+    def alter(self, **fields):
+        for name in fields:
+            self.definition.policy.ClearField(name)
+        self.definition.policy.MergeFrom(pb.QueuePolicy(**fields))
+        self.dispatcher.configure(self.definition, self.route)
+        self.run()
 
     def trim(self, offset):
         self.log.remove(range(self.log.start, offset))

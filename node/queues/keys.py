@@ -1,0 +1,73 @@
+"""What a queue that is ordered by key knows about each key. It is in the leader's memory only."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from typing import Final
+
+from quorumlog.node.queues.message import Message
+
+COVERED_KEYS_MAX: Final = 1 << 16
+"""In one partition. A key that is not remembered runs once more."""
+
+
+class KeyOrder:
+    """The open messages of each key in the order of their delivery, as a circular linked list."""
+
+    def __init__(self) -> None:
+        self.first: dict[int, Message] = {}
+        """By key hash."""
+        self._next: dict[Message, Message] = {}
+        """A message that has been alone with its key has no links."""
+        self._previous: dict[Message, Message] = {}
+
+    def last(self, key_hash: int) -> Message:
+        first = self.first[key_hash]
+        return self._previous.get(first, first)
+
+    def add(self, message: Message, after: Message | None = None) -> bool:
+        """Insert it, by default at the end. Returns whether it is the first of its key."""
+        if self.first.setdefault(message.key_hash, message) is message:
+            return True
+        after = after or self.last(message.key_hash)
+        self._link(message, self._next.get(after, after))
+        self._link(after, message)
+        return False
+
+    def remove(self, message: Message) -> None:
+        previous, following = self._previous.pop(message, message), self._next.pop(message, message)
+        if following is message:
+            del self.first[message.key_hash]
+            return
+        self._link(previous, following)
+        if self.first[message.key_hash] is message:
+            self.first[message.key_hash] = following
+
+    def _link(self, earlier: Message, later: Message) -> None:
+        self._next[earlier], self._previous[later] = later, earlier
+
+    def messages(self, key_hash: int) -> Iterator[Message]:
+        """Messages may be added during the iteration, but not removed."""
+        message = first = self.first.get(key_hash)
+        while message is not None:
+            yield message
+            message = None if self._next.get(message, first) is first else self._next[message]
+
+
+class CoveredKeys:
+    """With `coalesce`: for each key, the offset below which an ack has covered its messages in the backlog."""
+
+    def __init__(self) -> None:
+        self.ends: OrderedDict[int, int] = OrderedDict()
+
+    def add(self, key_hash: int, end: int) -> None:
+        if self.ends.pop(key_hash, 0) or len(self.ends) < COVERED_KEYS_MAX:
+            self.ends[key_hash] = end
+
+    def covers(self, message: Message) -> bool:
+        return message.offset < self.ends.get(message.key_hash, 0)
+
+    def prune(self, backlog_start: int) -> None:
+        while self.ends and next(iter(self.ends.values())) <= backlog_start:
+            self.ends.popitem(last=False)

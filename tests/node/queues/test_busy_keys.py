@@ -1,0 +1,198 @@
+"""Long backlogs behind a key, and `coalesce`."""
+
+import random
+
+import pytest
+
+from quorumlog.node.queues import calls, dispatcher, packing, table
+from quorumlog.node.queues.state import PartitionQueues
+from quorumlog.node.queues.unsettled import Unsettled, is_pending
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import internal_pb2
+from tests.node.queues.test_changing_log import Attached
+
+KINDS = ({}, {"coalesce": True}, {"ttl_ms": 6000}, {"max_length": 15, "drop_head": True}, {"follows_retention": True})
+
+
+def peek(queue, page=7):
+    offsets = []
+    while True:
+        request = pb.PeekQueueRequest(max_messages=page, offset=offsets[-1] + 1 if offsets else 0)
+        if not (records := queue.call(calls.peek, request).deliveries.records):
+            return offsets
+        offsets += [record.offset for record in records]
+
+
+class History:
+    """A queue beside a plain model of it: the keys of its unsettled messages by offset."""
+
+    def __init__(self, rng, kind):
+        self.rng, self.queue = rng, Attached(ordered_by_key=True, max_attempts=0, **kind)
+        self.log, self.policy = self.queue.log, self.queue.definition.policy
+        self.unsettled, self.running, self.covered = {}, {}, set()
+
+    def forget(self, offsets):
+        for offset in set(offsets) - self.running.keys():
+            self.unsettled.pop(offset, None)
+
+    def send(self):
+        for key in self.rng.choices((b"a", b"b", b"c", None), (8, 4, 1, 1), k=self.rng.randrange(12)):
+            self.unsettled[self.log.end] = key
+            self.queue.send(b"%d" % self.log.end, key=key)
+
+    def receive(self):
+        count, before = self.rng.choice((1, 50)), self.unsettled.items()
+        for offset in (got := list(map(int, self.queue.receive(count, lease_ms=10**8)))):
+            key, self.running[offset] = self.unsettled[offset], self.log.end
+            assert not key or {one for one, other in before if other == key and one < offset} <= self.covered
+        if not got:
+            busy = {self.unsettled[offset] for offset in self.running}
+            assert {key for offset, key in before if offset not in self.covered} <= busy, "a free key is held up"
+
+    def settle(self, actions=("ACK", "ACK", "NACK", "REJECT")):
+        if not self.running:
+            return
+        offset, action = self.rng.choice(list(self.running)), self.rng.choice(actions)
+        end, key = self.running.pop(offset), self.unsettled[offset]
+        action = action if offset in self.log._records else "ACK"
+        assert not self.queue.settle(b"%d" % offset, action, delay_ms=0).refused
+        if action == "ACK":
+            del self.unsettled[offset]
+        if action == "ACK" and key and self.policy.coalesce:
+            self.covered |= {one for one, other in self.unsettled.items() if other == key and one < end}
+
+    def lose_updates(self):
+        """The leader packs messages, and fails after committing only some of that."""
+        self.log.held = []
+        self.send()
+        poll = calls.receive(self.queue.dispatcher, pb.ReceiveRequest(max_messages=50), lambda _: None)
+        for _ in range(self.rng.randrange(4)):
+            self.queue.run(0.4)
+            if self.log.held:
+                update, done = self.log.held.pop()
+                self.log.state.apply(update)
+                done()
+        self.queue.dispatcher.workers.detach(poll)
+        self.queue.fail_over()
+
+    def purge(self):
+        self.queue.call(calls.purge)
+        self.forget(self.unsettled)
+
+    def compact(self):
+        log = self.log
+        if self.policy.follows_retention:
+            log.start = min(log.start + self.rng.randrange(6), log.end)
+            self.forget(gone := [one for one in log._records if one < log.start or self.rng.random() < 0.2])
+        else:
+            kept = Unsettled(log.state, self.policy)
+            gone = [
+                one for one, (row, _) in log._records.items() if not kept.holds(row) or kept.next_candidate(one) > one
+            ]
+        log.remove(gone)
+        log.passes, log.compacted_end = log.passes + 1, log.end
+
+    def check(self):
+        self.queue.send()
+        self.queue.run(1.01)
+        self.forget(int(value) for value, _ in self.queue.dead)
+        found, stats = peek(self.queue), self.queue.dispatcher.stats()
+        self.forget(self.covered.difference(found))
+        assert found == [offset for offset in self.unsettled if offset in self.log._records]
+        waiting = self.unsettled.keys() - self.running.keys()
+        assert (stats.ready, stats.leased) == (len(waiting), len(self.running))
+        assert self.queue.dispatcher.table.size_bytes == sum(len(str(offset)) for offset in waiting)
+        if table.REWRITTEN_MAX > 1:  # a new leader counts a dead letter again if its row was postponed
+            assert sum(stats.totals.values()) - stats.totals["retried"] == self.log.end - len(self.unsettled)
+        assert len(waiting) <= (self.policy.max_length or self.log.end)
+        for offset in waiting if self.policy.ttl_ms else ():
+            assert self.queue.clock.wall_ms() <= self.log.read(offset)[1] + self.policy.ttl_ms
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_key_holds_up_only_itself_and_every_message_is_accounted_for(seed, monkeypatch):
+    rng = random.Random(seed)
+    monkeypatch.setattr(packing, "PACKED_MAX", rng.choice((1, 3, 64)))
+    monkeypatch.setattr(table, "REPACKED_MAX", rng.choice((2, 100)))
+    monkeypatch.setattr(table, "REWRITTEN_MAX", rng.choice((1, 100)))
+    monkeypatch.setattr(dispatcher, "WINDOW_MAX", rng.choice((2, 100)))
+    run = History(rng, KINDS[seed % len(KINDS)] | rng.choice(KINDS[:4]))
+    steps = {run.send: 8, run.receive: 10, run.settle: 10, run.lose_updates: 2, run.compact: 2, run.purge: 0.5}
+    for step in rng.choices(list(steps), steps.values(), k=40):
+        step()
+        run.check()
+
+
+def behind_a_key(count, **policy):
+    queue = Attached(ordered_by_key=True, **policy)
+    queue.send(*(b"%d" % number for number in range(count)), key=b"busy")
+    queue.send(b"other", key=b"other")
+    return queue
+
+
+def test_a_long_backlog_takes_few_bytes_rows_and_commits(monkeypatch):
+    monkeypatch.setattr(dispatcher, "OPEN_MAX", 300)
+    queue, updates = behind_a_key(12_000, ttl_ms=10_000), []
+    commit, queue.log.commit = queue.log.commit, lambda *update: (updates.append(update), commit(*update))
+    assert queue.receive() + queue.receive() == [b"0", b"other"]
+    assert (stored := queue.log.state.stored()).ByteSize() < 6 * 12_000
+    assert is_pending(
+        pb.Record(), 11_999, [queue.definition], PartitionQueues(internal_pb2.QueuesSnapshot(queues=[stored]))
+    )
+    queue.run(11)
+    assert (len(queue.dead), len(updates) < 50) == (11_999, True)
+
+
+def test_nothing_is_packed_or_postponed_while_older_nodes_may_lead(monkeypatch):
+    monkeypatch.setattr(dispatcher, "BLOCKED_MAX", 10)
+    (queue := behind_a_key(20)).log.feature_level = 9
+    assert queue.receive() == [b"0"]
+    queue.run(2)
+    assert list(queue.log.state.open) == list(range(11))
+    assert queue.settle(b"0", "POSTPONE", delay_ms=1).error.code == pb.UNSUPPORTED_VERSION
+    queue.log.feature_level = 10
+    assert queue.receive() == [b"other"]
+
+
+def test_a_redriven_message_changes_neither_the_order_nor_the_number_of_the_others():
+    queue, got = behind_a_key(5), []
+    queue.receive()
+    for value in (b"0", b"other"):
+        queue.settle(value, "REJECT")
+    queue.log.restored_end = 5  # so that any leader epoch is accepted
+    queue.call(
+        calls.settle, [pb.Settlement(action="REOPEN", lease={"offset": one, "leader_epoch": 1}) for one in (0, 4)]
+    )
+    queue.send(b"6", b"7", key=b"busy")
+    queue.receive()
+    queue.run(2)
+    queue.fail_over()
+    while values := queue.receive():
+        got += values
+        queue.settle(*values, "ACK")
+    assert got == b"0 1 2 3 4 6 7".split()
+
+
+@pytest.mark.parametrize("prefetch", [1, 2])
+def test_an_ack_covers_what_its_key_had_before_that_delivery(prefetch):
+    queue = behind_a_key(200, coalesce=True)
+    got = queue.receive(prefetch)
+    queue.send(b"later", b"covered", key=b"busy")
+    queue.send(b"no key", b"none either")
+    queue.settle(b"0", "ACK")
+    assert queue.log.state.totals == {"acked": 1, "coalesced": 199}
+    assert got + queue.receive() == [b"0", b"other", b"later", b"no key", b"none either"]
+    queue.settle(b"later", "ACK")
+    assert (queue.receive(), queue.log.state.totals["coalesced"]) == ([], 200)
+
+
+def test_a_late_ack_does_not_cover_what_only_the_next_delivery_would():
+    queue = Attached(ordered_by_key=True, coalesce=True)
+    worker, got = queue.stream(1, 5)
+    queue.send(b"first", key=b"k")
+    queue.send(b"second", key=b"k")
+    queue.run(31)
+    for request in (pb.WorkRequest(renew=True), pb.WorkRequest(acks=[0])):
+        queue.dispatcher.workers.on_request(worker, request)
+        queue.run()
+    assert [record.value for record in got] == [b"first", b"first", b"second"]
