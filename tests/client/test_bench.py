@@ -76,6 +76,7 @@ def test_payloads_are_random_of_the_right_size_and_the_same_for_a_seed() -> None
     assert lists == payload_lists(SETTINGS)
 
 
+@pytest.mark.slow
 def test_lists_fit_into_the_buffer_several_times() -> None:
     small = replace(SETTINGS, size_bytes=100_000, buffer_memory_bytes=1 << 20)
     lists = payload_lists(small)

@@ -46,6 +46,7 @@ def test_room_that_was_made_before_the_wait_for_it_began_is_seen(held: FakeClust
         held.loop.call_soon_threadsafe(held.hold_acks.set)  # type: ignore[union-attr] # set by the fixture
 
 
+@pytest.mark.slow
 def test_many_records_pass_a_small_buffer(cluster: FakeCluster) -> None:
     cluster.create("orders", 1)
     with quorumlog.connect(cluster.bootstrap) as client:

@@ -10,6 +10,7 @@ from quorumlog.cli.main import main
 from quorumlog.cli.program import full_parser
 
 
+@pytest.mark.slow
 def test_every_example_parses_and_is_in_the_help_of_its_command(capsys):
     parser = full_parser()
     for example in EXAMPLES:

@@ -103,6 +103,7 @@ def test_a_record_that_the_codec_rejects_ends_a_list_unless_it_is_skipped(way, c
     assert (chunk.cursor.next_offset(), len(caplog.records)) == (5, 2)
 
 
+@pytest.mark.slow
 @codecs
 @ways
 def test_a_signal_at_any_moment_loses_and_repeats_nothing(codec, way):

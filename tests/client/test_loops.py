@@ -199,6 +199,7 @@ WRAPPERS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [

@@ -194,6 +194,7 @@ def check(harness: Harness) -> None:
                 assert value not in log, f"{value!r} was reported as not appended and is there"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_limits_alone_cost_no_record(seed: int) -> None:
     print(f"seed {seed}")
@@ -205,6 +206,7 @@ def test_limits_alone_cost_no_record(seed: int) -> None:
     assert all(future.exception() is None for _, _, future in harness.sent)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("block", range(6))
 def test_nothing_acknowledged_is_lost_or_doubled(block: int) -> None:
@@ -222,6 +224,7 @@ def test_nothing_acknowledged_is_lost_or_doubled(block: int) -> None:
     assert acknowledged > 500 < failed, "the faults were too mild or too harsh to show anything"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_narrow_window_holds_no_record_back_for_good(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     print(f"seed {seed}")

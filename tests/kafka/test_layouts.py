@@ -63,6 +63,7 @@ def assert_contains(decoded, expected):
         assert decoded == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
 def test_every_version_is_read_and_written_as_kio_does(api):
     lowest = 3 if api.name == "Produce" else api.versions[0]  # older ones are advertised, but refused

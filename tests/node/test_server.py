@@ -193,6 +193,7 @@ async def stopped_member(folder: Path) -> NodeConfig:
     return node.config
 
 
+@pytest.mark.slow
 def test_a_salvage_that_is_broken_off_again_and_again_loses_nothing(tmp_path: Path) -> None:
     async def start_and_interrupt(config: NodeConfig) -> None:
         node = NodeServer(config)

@@ -117,6 +117,7 @@ def test_well_formed_nonsense_is_survived_within_bounds(seed: int, huge: bool) -
     network.run_until(lambda: all(network.everyone_sees(node_id) for node_id in network.member_ids), seconds=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_bytes_that_mean_nothing_are_counted_and_dropped(seed: int) -> None:
     print(f"seed {seed}")

@@ -58,6 +58,7 @@ def test_the_loss_of_any_one_node_costs_only_what_it_said(victim: int) -> None:
     assert all(network.everyone_sees(survivor) for survivor in network.planes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 2, 3])
 @pytest.mark.parametrize("away_seconds", [0.0, 600.0])  # within the log, and behind a snapshot
 def test_a_restarted_node_catches_up(victim: int, away_seconds: float) -> None:
@@ -191,6 +192,7 @@ def test_a_cut_off_node_keeps_its_last_view_until_it_expires_and_returns_without
     assert all(plane.failures == 0 for plane in network.planes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_with_a_fifth_of_all_messages_lost_everyone_hears_everyone(seed: int) -> None:
     print(f"seed {seed}")

@@ -59,6 +59,7 @@ def test_every_partition_goes_to_exactly_one_subscriber(
     assert sorted(itertools.chain.from_iterable(after.values())) == sorted(wanted)
 
 
+@pytest.mark.slow
 @given(situations(equal=True))
 def test_equal_subscriptions_are_within_one_of_each_other_and_nothing_moves_without_need(
     situation: tuple[dict[str, list[bytes]], dict[bytes, int], Assignment],
@@ -96,6 +97,7 @@ def test_no_assignment_of_a_small_group_is_more_even(
     assert sum(load * load for load in loads(after)) == best
 
 
+@pytest.mark.slow
 @given(situations(members_max=8))
 def test_no_member_reaches_one_with_two_fewer_by_any_chain_of_moves(
     situation: tuple[dict[str, list[bytes]], dict[bytes, int], Assignment],
@@ -110,6 +112,7 @@ def test_no_member_reaches_one_with_two_fewer_by_any_chain_of_moves(
         assert min(len(after[member]) for member in reached) >= len(after[source]) - 1
 
 
+@pytest.mark.slow
 @given(situations())
 def test_assigning_again_moves_nothing(situation: tuple[dict[str, list[bytes]], dict[bytes, int], Assignment]) -> None:
     subscriptions, counts, current = situation
@@ -117,6 +120,7 @@ def test_assigning_again_moves_nothing(situation: tuple[dict[str, list[bytes]], 
     assert assign(subscriptions, counts, after) == after
 
 
+@pytest.mark.slow
 @given(situations())
 def test_the_order_in_which_things_are_told_does_not_matter(
     situation: tuple[dict[str, list[bytes]], dict[bytes, int], Assignment],

@@ -123,6 +123,7 @@ def test_one_step_at_a_time_copies_no_more_than_all_at_once(drawn: tuple[list[Pl
     assert copies == moves(before, evened(nodes, before))
 
 
+@pytest.mark.slow
 @given(layouts(hosts=False), TOPICS)
 def test_preferred_leaders_end_as_even_as_the_replicas_allow(
     drawn: tuple[list[PlacementNode], Sets], topics: int

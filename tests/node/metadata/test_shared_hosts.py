@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ def assert_spread(catalogue):
         assert catalogue.draining.isdisjoint(group)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.text("abcd", max_size=6).flatmap(lambda more: st.permutations("abc" + more)), st.integers(3, 9))
 @example("abcaa", 3)

@@ -173,6 +173,7 @@ def test_the_client_gives_up_a_connection_that_has_gone_silent(monkeypatch):
         run(scene())
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 40) | st.integers(0, 40_000), max_size=8), st.integers())
 def test_messages_survive_any_framing_and_packet_boundaries(sizes, seed):
     rng = random.Random(seed)

@@ -74,6 +74,7 @@ def test_a_packet_arrives_as_it_left(packet: Packet) -> None:
     assert packet_of(frame, 2, 1) == packet
 
 
+@pytest.mark.slow
 @given(first=packets, second=packets)
 def test_packets_of_one_frame_keep_their_order(first: Packet, second: Packet) -> None:
     together = packet_of(frame_of([first, second], INCARNATION), 2, 1)
@@ -81,6 +82,7 @@ def test_packets_of_one_frame_keep_their_order(first: Packet, second: Packet) ->
     assert together.coordination == first.coordination + second.coordination
 
 
+@pytest.mark.slow
 @given(first=packets, second=packets)
 def test_large_entries_are_encoded_alike_but_not_copied(first: Packet, second: Packet) -> None:
     first.entries, first.size_bytes = 1, LARGE_ENTRY_BYTES
@@ -138,6 +140,7 @@ def test_garbage_is_refused_in_the_ways_that_the_stream_expects(garbage: bytes) 
         assert isinstance(packet_of(peer_pb2.Frame.FromString(garbage), 2, 1), Packet)
 
 
+@pytest.mark.slow
 @given(packet=packets, position=st.integers(0, 10_000), bit=st.integers(0, 7))
 def test_a_damaged_frame_is_refused_in_the_ways_that_the_stream_expects(
     packet: Packet, position: int, bit: int

@@ -179,6 +179,7 @@ def test_a_peer_stream_verifies_the_certificate_of_a_grpcio_server(pki: Pki, tmp
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_node_that_calls_itself_another_is_not_taken_for_it(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -187,6 +187,7 @@ def test_groups_that_wait_for_room_on_a_disk_do_not_hold_up_the_others() -> None
     assert (on(lonely.groups, 2), on(lonely.groups, 3)) == (GROUPS_MAX, GROUPS_MAX)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", [False, True])
 def test_groups_move_a_few_at_a_time_also_while_a_node_that_they_stay_on_is_down_or_full(down: bool) -> None:
     lonely = Lonely()

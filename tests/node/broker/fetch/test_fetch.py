@@ -40,6 +40,7 @@ def test_one_answer_stays_below_the_limit_of_a_message_whatever_is_asked_for(nod
     assert 7 << 20 < answer.ByteSize() < 8 << 20
 
 
+@pytest.mark.slow
 def test_rows_of_batches_that_compress_well_come_a_few_at_a_time(node: LoneBroker) -> None:
     node.create("t")
     for _ in range(8):
@@ -48,6 +49,7 @@ def test_rows_of_batches_that_compress_well_come_a_few_at_a_time(node: LoneBroke
     assert len(answer.partitions[0].rows.records) == 1
 
 
+@pytest.mark.slow
 def test_a_batch_whose_rows_do_not_fit_into_an_answer_is_to_be_fetched_as_a_batch(node: LoneBroker) -> None:
     node.create("t")
     node.produce("t", batch([compressible(30 << 20)], compression=pb.GZIP))

@@ -87,6 +87,7 @@ def test_a_produce_stream_goes_on_after_more_failures_at_once_than_may_wait_to_b
     assert not results[-1].HasField("error")
 
 
+@pytest.mark.slow
 def test_a_member_that_does_not_read_is_not_read_either() -> None:
     host = Host()
     host.lone.create("t")
@@ -108,6 +109,7 @@ def test_a_member_that_does_not_read_is_not_read_either() -> None:
     assert call.read_count == 2 * STREAM_QUEUE_MAX + 2
 
 
+@pytest.mark.slow
 def test_a_subscriber_that_does_not_read_is_not_read_either() -> None:
     host = Host()
     host.lone.create("t")

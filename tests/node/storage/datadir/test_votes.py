@@ -174,6 +174,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(
     lives=st.lists(st.tuples(STEPS, st.integers(0, 30)), min_size=1, max_size=4),
     random=st.randoms(use_true_random=False),

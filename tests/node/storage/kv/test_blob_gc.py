@@ -140,6 +140,7 @@ def test_a_batch_lost_just_before_a_rewrite_is_still_a_gap(storage, tmp_path):
     assert wal_gap(image) is not None
 
 
+@pytest.mark.slow
 @linux
 def test_mixed_retention_stays_within_the_write_budget_and_frees_space(storage):
     node, before = Logs(storage, 4, 32 << 10), written_bytes()

@@ -7,6 +7,7 @@ from random import Random
 from shutil import rmtree
 from tempfile import mkdtemp
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -23,6 +24,8 @@ from quorumlog.proto import internal_pb2
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind, LogIndex, Term
 from tests.node.storage.time_search import search_start
+
+pytestmark = pytest.mark.slow
 
 GROUP = 7
 

@@ -386,6 +386,7 @@ FORGETTING: list[Callable[[Machine], None]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forget", FORGETTING)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_crash_at_any_step_of_entering_repair_still_ends_in_repair(
