@@ -180,7 +180,7 @@ hostile: setup ## a node with 512 MiB, alone and as one of three, under each att
 # A run that is invalid (exit code 4) proves nothing, as when the machine was busy: another one is made, with the next seed.
 # `mixed` runs apart: the topics that `metadata` deletes would slow its backups down.
 chaos: setup ## two runs of real processes under a mix of all faults; SEED=k repeats their schedules
-	for run in "140 --workloads log,groups,metadata" "100 --workloads mixed"; do \
+	for run in "135 --workloads log,groups,metadata,pipeline" "100 --workloads mixed"; do \
 		for try in 0 1 2; do \
 			$(BIN)/quorumlog chaos run --faults all --seconds $$run $(if $(SEED),--seed $$(($(SEED) + try))); \
 			code=$$?; test $$code = 4 || break; \

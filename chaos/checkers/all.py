@@ -13,6 +13,7 @@ from quorumlog.chaos.checkers import (
     losses,
     metadata,
     order,
+    pipeline,
     queues,
     reads,
     register,
@@ -66,5 +67,7 @@ CHECKERS: Final[Mapping[str, Checker]] = {
     "M6": accounting.excess_copies,
     "M7": accounting.reordered_reads,
     "M8": accounting.skipped_records,
+    "P1": pipeline.lost_outputs,
+    "P2": pipeline.unwanted_outputs,
 }
 """There is no K24: records of concurrent transactions may interleave."""

@@ -69,6 +69,7 @@ def gates(evidence: Evidence) -> list[Gate]:
         *_transactions(evidence.history),
         *_amqp(evidence.history),
         *_mixed(evidence),
+        *_pipeline(evidence.history),
         _final_reads(evidence),
         *_drained(evidence),
         _own_values(evidence),
@@ -129,6 +130,18 @@ def _mixed(evidence: Evidence) -> Iterator[Gate]:
     for where, counts in fates.items():
         listed = ", ".join(f"{count} {fate}" for fate, count in counts.most_common()) or "none"
         yield Gate(f"mixed {where}", counts.total(), 1, f"messages in the queues of the {where}: {listed}")
+
+
+def _pipeline(history: History) -> Iterator[Gate]:
+    if "pipeline" not in (history.run.get("workloads") or ()):
+        return
+    events = [one.details for one in history.pipeline_events]
+    for role in "consumer", "worker":
+        signals = Counter(one["signal"] for one in events if one.get("role") == role)
+        listed = ", ".join(f"{count} {name}" for name, count in signals.items()) or "no signal"
+        yield Gate(f"pipeline {role}", signals["SIGKILL"], 1, f"the {role} got {listed} while it worked")
+    inputs, outputs = (sum(len(one.get(side, ())) for one in events) for side in ("inputs", "outputs"))
+    yield Gate("pipeline", inputs, 1, f"{inputs} inputs were compared with {outputs} outputs")
 
 
 def _reads(history: History) -> Gate:

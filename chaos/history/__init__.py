@@ -36,6 +36,7 @@ with any other `e` are for people. By function:
                   targets), share (queue, topic), ttl (id),
                   read (by, queue or topic, rows), ack (before it is sent: queue, id, result_in), inventory
                   (backup, stuck, logs {topic: {rows, starts, compacted}}, queues {queue: rows}, dropped {queue: count})
+    pipeline      a line with "ok" alone: action. By action: signal (role, signal), end (inputs[], outputs[])
     final_read    a line with "ok" alone: node, tp, recs[[off, term, pid, epoch, seq, val, digest]], start, hw, commit;
                   with "fail" alone (node, tp) where it could not be read
     catalogue     a line with "ok" alone, in the end: node, version, told (the nodes and topics that it knows)

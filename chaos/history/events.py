@@ -218,6 +218,14 @@ class MixedEvent(Operation):
 
 
 @dataclass(slots=True)
+class PipelineEvent(Operation):
+    """A signal to the `pipeline` application, or its result; `quorumlog.chaos.history` lists actions and details."""
+
+    action: str
+    details: dict[str, Any]
+
+
+@dataclass(slots=True)
 class FinalRead(Operation):
     """All that one replica has of a partition after everything was healed; failed where it could not be read.
 
@@ -275,6 +283,7 @@ class History:
     keyed_events: list[KeyedEvent] = field(default_factory=list)
     transaction_events: list[TransactionEvent] = field(default_factory=list)
     mixed_events: list[MixedEvent] = field(default_factory=list)
+    pipeline_events: list[PipelineEvent] = field(default_factory=list)
     final_reads: list[FinalRead] = field(default_factory=list)
     catalogues: list[Catalogue] = field(default_factory=list)
     faults: list[Nemesis] = field(default_factory=list)

@@ -26,6 +26,7 @@ from quorumlog.chaos.history.events import (
     Operation,
     Outcome,
     Ownership,
+    PipelineEvent,
     Poll,
     Position,
     Produce,
@@ -154,6 +155,7 @@ class _Collector:
             "keyed": self._keyed_event,
             "txn": self._transaction_event,
             "mixed": self._mixed_event,
+            "pipeline": self._pipeline_event,
             "final_read": self._final_read,
             "catalogue": self._catalogue,
             "nemesis": self._nemesis,
@@ -210,6 +212,7 @@ class _Collector:
         _sort(history.keyed_events)
         _sort(history.transaction_events)
         _sort(history.mixed_events)
+        _sort(history.pipeline_events)
         _sort(history.final_reads)
         _sort(history.catalogues)
         _sort(history.faults)
@@ -237,6 +240,10 @@ class _Collector:
     def _mixed_event(self, head: Head, began: Line, ended: Line) -> None:
         details = _details(began, ended)
         self._history.mixed_events.append(MixedEvent(*head, details.pop("action"), details))
+
+    def _pipeline_event(self, head: Head, began: Line, ended: Line) -> None:
+        details = _details(began, ended)
+        self._history.pipeline_events.append(PipelineEvent(*head, details.pop("action"), details))
 
     def _produce(self, head: Head, began: Line, ended: Line) -> None:
         told = began | ended

@@ -46,7 +46,7 @@ def _words(operation: events.Operation) -> tuple[str, str]:
             return f"{action} in {topic}", f"{details!s:.300}"
         case events.TransactionEvent(action=action, name=name, details=details):
             return f"{action} {name}", f"{details!s:.300}"
-        case events.MixedEvent(action=action, details=details):
+        case events.MixedEvent(action=action, details=details) | events.PipelineEvent(action=action, details=details):
             return action, f"{details!s:.300}"
         case events.FinalRead(tp=tp, node=node, records=records, committed=end):
             return f"{tp}, as node {node} has it", f"{_range(records)}, committed up to {end}"

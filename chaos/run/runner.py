@@ -30,6 +30,7 @@ from quorumlog.chaos.run.setup import serving_cluster, until_whole
 from quorumlog.chaos.workloads import compaction, transactions
 from quorumlog.chaos.workloads.catalogue import WORKLOADS, Workload
 from quorumlog.chaos.workloads.groups import finish
+from quorumlog.chaos.workloads.pipeline import program as pipeline
 from quorumlog.chaos.workloads.producing import send_record
 from quorumlog.chaos.workloads.program import Orders as ClientOrders
 from quorumlog.chaos.workloads.program import Place, Stage, living
@@ -48,6 +49,7 @@ CATCH_UP_SECONDS = 60.0
 LAST_READS: dict[str, Callable[[Stage, float], Awaitable[None]]] = {
     "amqp": lambda stage, seconds: drain_queues(stage, seconds, queues=_imported("amqp").QUEUES),
     "mixed": lambda stage, seconds: _imported("mixed.inventory").take_inventories(stage, seconds),
+    "pipeline": pipeline.drain,
     "queues": partial(drain_queues, queues=QUEUES),
     "transactions": transactions.read_output,
 }
@@ -152,6 +154,8 @@ class Run:
                 await client.topics.create(transactions.OUTPUT, partitions=partitions, replicas=self._replicas)
             if "queues" in self._orders.workloads:
                 await create_queues(client, self._replicas)
+            if "pipeline" in self._orders.workloads:
+                await pipeline.create(client, self._replicas)
             if "amqp" in self._orders.workloads:
                 await asyncio.to_thread(_imported("amqp").declare, scene.amqp_addresses[0])
             if "mixed" in self._orders.workloads:

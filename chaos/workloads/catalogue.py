@@ -52,6 +52,7 @@ WORKLOADS: dict[str, Workload] = {
         Workload("transactions", "quorumlog.chaos.workloads.transactions", "originals", 3, 60.0),
         Workload("queues", "quorumlog.chaos.workloads.queues", "jobs", 2, 100.0),
         Workload("mixed", "quorumlog.chaos.workloads.mixed.program", "mixed", 1, 50.0),
+        Workload("pipeline", "quorumlog.chaos.workloads.pipeline.program", "purchases", 2, 20.0),
     )
 }
 

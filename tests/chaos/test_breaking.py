@@ -15,6 +15,7 @@ from tests.chaos.model_groups import lawful
 from tests.chaos.tape import Tape
 from tests.chaos.test_accounting import CASES as MIXED_CASES
 from tests.chaos.test_compaction_checkers import CASES as COMPACTION_CASES
+from tests.chaos.test_pipeline_checkers import CASES as PIPELINE_CASES
 from tests.chaos.test_queue_checkers import CASES
 from tests.chaos.test_transaction_checkers import CASES as TRANSACTION_CASES
 
@@ -43,7 +44,7 @@ def code_of(breaker: Breaker) -> str:
 
 
 def test_every_code_is_broken() -> None:
-    cases = CASES + COMPACTION_CASES + TRANSACTION_CASES + MIXED_CASES
+    cases = CASES + COMPACTION_CASES + TRANSACTION_CASES + MIXED_CASES + PIPELINE_CASES
     assert {code_of(breaker) for breaker in BREAKERS} | {code for code, _ in cases if code} == set(CHECKERS)
 
 
