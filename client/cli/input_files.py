@@ -2,11 +2,14 @@
 
 import argparse
 import codecs
+import io
+import os
 import sys
 from collections.abc import Generator, Iterator
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain, dropwhile, islice
 from pathlib import Path
+from typing import BinaryIO
 
 from quorumlog.cli.arguments import whole_32
 from quorumlog.cli.errors import CommandFailed, UsageError
@@ -22,6 +25,7 @@ from quorumlog.cli.input_formats import (
     parse_lines,
 )
 from quorumlog.cli.input_lines import Line, raw_lines, text_lines
+from quorumlog.cli.input_stop import InputStop, InputStopped, StoppableInput
 from quorumlog.cli.parser import utf8
 from quorumlog.cli.streams import reason
 
@@ -104,12 +108,21 @@ def format_of(path: Path, options: argparse.Namespace) -> str:
     return chosen
 
 
-def read_records(path: Path, options: argparse.Namespace, warn: Warn) -> Generator[InputRecord, None, None]:
-    """Yield the records of a file, or of STDIN. Raises CommandFailed if it is unreadable or malformed."""
+def read_records(
+    path: Path, options: argparse.Namespace, warn: Warn, stop: InputStop
+) -> Generator[InputRecord, None, None]:
+    """Yield the records of a file or STDIN, until `stop`. Raises CommandFailed if it is unreadable or malformed."""
+    last: Line = (0, b"")
     try:
-        with nullcontext(sys.stdin.buffer) if path == STDIN else path.open("rb") as source:
+        with _open(path, stop) as source:
             lines = raw_lines(source) if options.raw else text_lines(source, options.encoding or "utf-8")
-            yield from _parse(path, islice(lines, options.skip_lines, None), options, warn)
+            tracked = (last := line for line in lines)
+            for record in _parse(path, islice(tracked, options.skip_lines, None), options, warn):
+                stop.records += 1
+                yield record
+    except InputStopped as stopped:
+        if stopped.in_line:
+            warn(last[0] + 1, "was still incomplete after SIGTERM, and is not sent")
     except CommandFailed as error:
         raise CommandFailed(located(path, error.message), error.hint) from None
     except OSError as error:
@@ -118,6 +131,21 @@ def read_records(path: Path, options: argparse.Namespace, warn: Warn) -> Generat
             raise CommandFailed(message, "give it lines, for example with < FILE") from error
         hint = "name a readable file, or pipe text in: echo hello | quorumlog produce TOPIC"
         raise CommandFailed(f"cannot read {path}: {reason(error)}", hint) from error
+
+
+@contextmanager
+def _open(path: Path, stop: InputStop) -> Iterator[BinaryIO]:
+    with nullcontext(sys.stdin.buffer) if path == STDIN else open(path, "rb", opener=_without_waiting) as file:
+        source = file
+        if os.name == "posix":
+            with suppress(io.UnsupportedOperation):  # a caller of `main` has replaced sys.stdin
+                source = io.BufferedReader(StoppableInput(file.fileno(), stop))
+        yield source
+
+
+def _without_waiting(path: str, flags: int) -> int:
+    """Opening a named pipe waits for a writer, even after a stop. On Linux, `select` can wait for it instead."""
+    return os.open(path, flags | (os.O_NONBLOCK if sys.platform == "linux" else 0))
 
 
 def located(path: Path, message: str) -> str:

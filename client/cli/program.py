@@ -122,7 +122,7 @@ def _parser(found: dict[str, EntryPoint], *, load_extras: bool = False) -> Parse
         prog="quorumlog",
         description="A replicated log and message queue: topics, queues, consumer groups, clusters.",
         epilog="`-b` or the environment variable QUORUMLOG_BOOTSTRAP names the cluster; the default is localhost:7070. "
-        "Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted, 141 broken pipe.",
+        "Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted, 141 broken pipe, 143 terminated.",
     )
     parser.add_argument("--version", action="version", version=f"quorumlog {_version()}")
     verbs = parser.add_subparsers(title="commands", metavar="COMMAND")

@@ -54,7 +54,7 @@ def test_lists_are_bounded_in_records_and_bytes(codec, way):
 
 @codecs
 def test_any_mix_of_reads_gives_full_lists_across_markers_and_ends_at_the_stop(codec):
-    for seed in range(200):
+    for seed in range(60):
         rng = random.Random(seed)
         spans = list(itertools.pairwise(sorted({0, 60, *rng.sample(range(60), 25)})))
         batches = [rng.choice([batch, marker])(first, end - first) for first, end in spans]

@@ -6,18 +6,15 @@ import inspect
 import pytest
 
 import quorumlog
+from tests.harness.waiting import until
+
+pytest.importorskip("pyarrow")
 
 
 async def call(method, **arguments):
     if inspect.iscoroutinefunction(method):
         return await method(**arguments)
     return await asyncio.to_thread(method, **arguments)
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("blocking", [True, False])
@@ -40,7 +37,7 @@ def test_collected_rows_are_not_committed_and_leave_with_their_partition(cluster
             await call(first.to_arrow, max_records=4)
             await asyncio.gather(send(0, 3), send(1, 3))
             reading = asyncio.create_task(call(first.to_arrow, max_records=7))
-            await until(lambda: set(first.positions().values()) == {5})
+            await asyncio.to_thread(until, lambda: set(first.positions().values()) == {5})
             await call(first.commit)
             assert committed() == {0: 2, 1: 2}
 

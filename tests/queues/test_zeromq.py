@@ -1,13 +1,15 @@
 """`quorumlog bridge zmq` between pyzmq sockets and real nodes."""
 
+import asyncio
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import islice
 
 import pytest
 import zmq
 
+from quorumlog.bridges.zeromq import sockets
 from quorumlog.cli.main import main
 
 pytestmark = pytest.mark.slow
@@ -132,3 +134,23 @@ def test_router_replies_in_order_and_only_after_the_commit(cluster, client, name
     assert not dealer.poll(500)
     code, errors = stop(process)
     assert (code, "may not be stored" in errors, "Traceback" in errors) == (1, True, False), errors
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(60, 500), (0, 10)])
+def test_a_stopped_socket_is_drained_until_it_is_empty_or_time_is_up(monkeypatch, caplog, seconds, expected):
+    for constant, value in {"DRAIN_MESSAGES": 10, "DRAIN_SECONDS": seconds, "POLL_MS": 2000}.items():
+        monkeypatch.setattr(sockets, constant, value)
+
+    async def drain(push):
+        with closing(sockets.BridgeSocket("pull", ["tcp://127.0.0.1:*"], [], lambda at: push.connect(*at))) as socket:
+            socket.open()
+            for _ in range(501):
+                push.send(b"")
+            await anext(socket.messages())
+            socket.stopping = True
+            return [frames async for frames in socket.messages()]
+
+    with zmq.Context() as context, context.socket(zmq.PUSH) as push:
+        push.linger = 0
+        assert len(asyncio.run(drain(push))) == expected
+    assert bool(caplog.records) == (expected < 500)

@@ -1,6 +1,8 @@
 """The bridge's socket."""
 
 import asyncio
+import logging
+import math
 import re
 from collections.abc import AsyncIterator, Callable
 
@@ -8,12 +10,15 @@ import zmq
 import zmq.asyncio
 
 from quorumlog.bridges.zeromq.frames import Frames
+from quorumlog.util.clock import monotonic
 from quorumlog.errors import Fatal
 
 TYPES = {"pull": zmq.PULL, "sub": zmq.SUB, "pub": zmq.PUB, "router": zmq.ROUTER, "jobs": zmq.ROUTER}
 FRAME_BYTES_MAX = 32 << 20
 SEND_QUEUE_MESSAGES = 10_000
-DRAIN_MESSAGES_MAX = 10_000
+# After a stop, a busy socket is read until both limits are reached. TCP buffers hold many small messages.
+DRAIN_MESSAGES = 10_000
+DRAIN_SECONDS = 5.0
 POLL_MS = 100
 LINGER_MS = 1000
 
@@ -63,18 +68,26 @@ class BridgeSocket:
     async def messages(self) -> AsyncIterator[Frames]:
         """Yield messages until `stopping`, and then those that have already arrived."""
         received = drained = 0
-        while drained < DRAIN_MESSAGES_MAX:
+        deadline, patience = math.inf, POLL_MS / 1000
+        while drained < DRAIN_MESSAGES or monotonic() < deadline:
             try:
                 frames = await self._socket.recv_multipart(zmq.DONTWAIT)
             except zmq.Again:
-                if self.stopping:
+                # libzmq's thread may still be moving messages out of the kernel's buffers.
+                if patience <= 0:
                     return
+                began, stopping = monotonic(), self.stopping
                 await self._socket.poll(POLL_MS)
+                if stopping:
+                    patience -= monotonic() - began
                 continue
             yield frames
+            if self.stopping and not drained:
+                deadline = monotonic() + DRAIN_SECONDS
             received, drained = received + 1, drained + self.stopping
             if received % 100 == 0:  # a busy socket never suspends this task
                 await asyncio.sleep(0)
+        logging.getLogger("quorumlog").warning("stopped reading while messages still arrive: stop the senders first")
 
     async def send(self, frames: Frames) -> bool:
         """Send without waiting. False if a ROUTER's peer is gone or does not read."""

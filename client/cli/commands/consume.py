@@ -28,6 +28,7 @@ from quorumlog.proto.paths import path_argument
 from quorumlog.records import Record
 from quorumlog.sync import Client, Consumer
 from quorumlog.util.arrow import parquet_writer
+from quorumlog.util.signals import exiting_on_sigterm
 
 RECORDS_AT_ONCE = 1000
 
@@ -85,22 +86,33 @@ def _start(text: str) -> Position:
 
 
 def run_consume(arguments: argparse.Namespace) -> int:
-    """Consume until --count, --until or Ctrl-C."""
+    """Consume until --count, --until, SIGTERM or Ctrl-C."""
     _check(arguments)
     output = _parquet(arguments.parquet) if arguments.parquet else nullcontext(_printer(arguments))
-    with open_client(arguments) as client, _consumer(client, arguments) as consumer:
-        batches = _batches(consumer, arguments.count)
-        with output as write:
-            written = _copy(
-                [_newest(batches, arguments.last)] if arguments.last else batches,
-                write,
-                show_progress=bool(arguments.parquet) or not sys.stdout.isatty(),
-            )
-        if arguments.group is not None and written:
-            consumer.commit()
-    if arguments.parquet:
-        note(f"{counted(written, 'record')} written to {arguments.parquet}")
+    with open_client(arguments) as client, _consumer(client, arguments) as consumer, exiting_on_sigterm(consumer.stop):
+        batches: Iterable[list[Record]] = _batches(consumer, arguments.count)
+        try:
+            with output as write:
+                if arguments.last:
+                    batches = [_newest(batches, arguments.last)]
+                    if consumer.stopped:
+                        raise _Incomplete("the newest records were not read yet")
+                written = _copy(batches, write, show_progress=bool(arguments.parquet) or not sys.stdout.isatty())
+                if consumer.stopped and arguments.group is None and arguments.parquet and arguments.parquet.exists():
+                    raise _Incomplete(f"the export is incomplete, so {arguments.parquet} was not replaced")
+        except _Incomplete as cause:
+            note(f"stopped by SIGTERM: {cause}")
+        else:
+            if arguments.group is not None and written:
+                consumer.commit()
+            if arguments.parquet:
+                stopped = "stopped by SIGTERM: " if consumer.stopped else ""
+                note(f"{stopped}{counted(written, 'record')} written to {arguments.parquet}")
     return 0
+
+
+class _Incomplete(Exception):
+    """Discards an output that would mislead. Nothing was committed, so its records can be read again."""
 
 
 def _check(arguments: argparse.Namespace) -> None:

@@ -13,6 +13,7 @@ from quorumlog.cli.arguments import add_bootstrap, duration, moment, open_client
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.input_files import STDIN, add_input_options, format_of, located, read_records
 from quorumlog.cli.input_formats import InputRecord, is_value
+from quorumlog.cli.input_stop import InputStop
 from quorumlog.cli.output import Progress, counted, note, note_ignored
 from quorumlog.cli.queue_names import add_vhost, resolve
 from quorumlog.core.producer.options import option_headers
@@ -22,6 +23,7 @@ from quorumlog.futures import SendFuture
 from quorumlog.proto.paths import path_argument
 from quorumlog.sync import Producer
 from quorumlog.util.clock import wall_seconds
+from quorumlog.util.signals import exiting_on_sigterm
 
 _REPARTITION_HINT = "use --repartition to choose partitions by key, or a topic with more partitions"
 
@@ -78,6 +80,18 @@ def run_produce(arguments: argparse.Namespace) -> int:
         note_ignored("--repartition", "with --partition")
     paths = arguments.files or [STDIN]
     highest_partition = max(_validate(path, arguments) for path in paths)
+    stop = InputStop()
+    with exiting_on_sigterm(stop.request):
+        sent = f"{counted(_send_all(paths, arguments, highest_partition, stop), 'record')} sent to {arguments.topic}"
+        if stop.requested:
+            note(f"stopped by SIGTERM: {sent}")
+        elif arguments.files or sys.stderr.isatty():
+            note(sent)
+    return 0
+
+
+def _send_all(paths: list[Path], arguments: argparse.Namespace, highest_partition: int, stop: InputStop) -> int:
+    """Return the number of records, once they are all stored."""
     with (
         open_client(arguments) as client,
         client.producer(compression=arguments.compression, delivery_timeout=arguments.delivery_timeout) as producer,
@@ -91,7 +105,9 @@ def run_produce(arguments: argparse.Namespace) -> int:
         sender = _Sender(producer, topic, arguments)
         try:
             for path in paths:
-                sender.send_file(path)
+                sender.send_file(path, stop)
+                if stop.requested:
+                    break
             producer.flush()
         except CommandFailed as error:
             if sender.count:
@@ -100,9 +116,7 @@ def run_produce(arguments: argparse.Namespace) -> int:
             raise
         finally:
             sender.finish()
-    if arguments.files or sys.stderr.isatty():
-        note(f"{counted(sender.count, 'record')} sent to {arguments.topic}")
-    return 0
+    return sender.count
 
 
 def _validate(path: Path, arguments: argparse.Namespace) -> int:
@@ -116,7 +130,7 @@ def _validate(path: Path, arguments: argparse.Namespace) -> int:
     highest, progress = 0, Progress()
     progress.show(f"checking {path}")
     try:
-        for record in read_records(path, arguments, lambda *_: None):
+        for record in read_records(path, arguments, lambda *_: None, InputStop()):
             highest = max(highest, record.partition or 0)
     finally:
         progress.clear()
@@ -140,9 +154,9 @@ class _Sender:
         self._progress = Progress()
         self._warnings: Counter[str] = Counter()
 
-    def send_file(self, path: Path) -> None:
+    def send_file(self, path: Path, stop: InputStop) -> None:
         oldest: SendFuture | None = None
-        with closing(read_records(path, self._arguments, partial(self._warn, path))) as records:
+        with closing(read_records(path, self._arguments, partial(self._warn, path), stop)) as records:
             for record in records:
                 if oldest is None:
                     self._show_columns(path, record)

@@ -1,0 +1,103 @@
+"""`produce` and `consume` deliver what they hold before SIGTERM ends them."""
+
+import argparse
+import asyncio
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from quorumlog.cli.input_files import add_input_options, read_records
+from quorumlog.cli.input_stop import InputStop
+from tests.client.test_cli_ends import PROGRAM, SECONDS
+from tests.client.test_consuming import fill
+from tests.harness.waiting import until
+
+
+@contextmanager
+def piped(data, *options):
+    """Yields the records of a pipe that is stopped while it holds `data`, its two ends, and the warnings."""
+    add_input_options(parser := argparse.ArgumentParser())
+    (reading, writing), warnings = os.pipe(), []
+    with open(reading, "rb", buffering=0) as reader, open(writing, "wb", buffering=0) as writer:
+        writer.write(data)
+        path, stop = Path(f"/dev/fd/{reading}"), InputStop(requested=True)
+        records = read_records(path, parser.parse_args(options), lambda line, _: warnings.append(line), stop)
+        yield records, reader, writer, warnings
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])
+@pytest.mark.parametrize(
+    ("kind", "held", "rest", "value"),
+    [
+        ("lines", "one\ntw", "o\n", b"two"),
+        ("jsonl", "1\n[2", "]\r\n", b"[2]"),
+        ("csv", 'name\none\n"t', 'w\no"\n', b'{"name":"tw\\no"}'),
+        ("records", '{"value":"one"}\n{"value"', ':"two"}\n', b"two"),
+    ],
+)
+def test_a_stop_finishes_the_current_record_or_reports_it(monkeypatch, encoding, kind, held, rest, value):
+    arguments = held.encode(encoding), "--format", kind, "--encoding", encoding
+    monkeypatch.setattr("quorumlog.cli.input_stop.FINISH_SECONDS", SECONDS)
+    with piped(*arguments) as (records, reader, writer, warnings):
+        next(records)
+        writer.write(f"{rest}later\n".encode(encoding))
+        assert ([record.value for record in records], warnings) == ([value], [])
+        assert reader.read(99).decode(encoding) == "later\n"
+
+    monkeypatch.setattr("quorumlog.cli.input_stop.FINISH_SECONDS", 0.01)
+    with piped(*arguments) as (records, _, _, warnings):
+        assert (len(list(records)), warnings) == (1, [held.count("\n") + 1])
+
+
+def test_produce_delivers_its_buffer_and_its_pipe(cluster):
+    cluster.create("t", 1)
+    lines = [b"%d" % number for number in range(5000)]
+    cluster.hold_acks = held = asyncio.Event()
+    with subprocess.Popen([*PROGRAM, "produce", "t", "-b", cluster.bootstrap], stdin=subprocess.PIPE) as program:
+        os.write(program.stdin.fileno(), b"first\n")
+        until(lambda: cluster.values("t"))
+        os.write(program.stdin.fileno(), b"\n".join(lines) + b"\n")
+        program.terminate()
+        cluster.loop.call_soon_threadsafe(held.set)
+        assert program.wait(SECONDS) == 143
+    assert cluster.values("t") == [b"first", *lines]
+
+
+SIGTERM_AFTER_A_POLL = """
+import signal, sys
+from quorumlog import Consumer
+from quorumlog.cli.main import main
+
+def poll(consumer, poll=Consumer.poll, **options):
+    Consumer.poll = poll
+    records = poll(consumer, **options | {"max_records": 3})
+    signal.raise_signal(signal.SIGTERM)
+    return records
+
+Consumer.poll = poll
+sys.exit(main())
+"""
+
+
+def consume(cluster, *options):
+    command = [sys.executable, "-c", SIGTERM_AFTER_A_POLL, "consume", "t", "-b", cluster.bootstrap, *options]
+    done = subprocess.run(command, capture_output=True, timeout=SECONDS, check=False)
+    assert done.returncode == 143, done.stderr
+    return done.stdout.split()
+
+
+@pytest.mark.slow
+def test_consume_writes_and_commits_what_it_has_read(cluster, tmp_path):
+    parquet = pytest.importorskip("pyarrow.parquet")
+    fill(cluster, "t", 1, 10)
+    path = tmp_path / "t.parquet"
+    assert consume(cluster, "-g", "g", "--format", "%o") == [b"0", b"1", b"2"]
+    consume(cluster, "-g", "g", "--parquet", path)
+    assert cluster.groups["g"].committed["t", 0][0] == 6
+    consume(cluster, "--parquet", path)  # half an export replaces no file
+    assert parquet.read_table(path)["offset"].to_pylist() == [3, 4, 5]
+    assert list(tmp_path.iterdir()) == [path]
