@@ -51,6 +51,7 @@ OTHERS: Final = (
     "X1",
     "X2",
     "X5",
+    "A1",
 )
 """Classes that any test may kill."""
 
@@ -76,7 +77,7 @@ def read_mutant(path: Path) -> Mutant:
 
 def all_mutants() -> list[Mutant]:
     """All of them, class by class."""
-    order = {name: place for place, name in enumerate(one for letter in "RDLQX" for one in _sorted(letter))}
+    order = {name: place for place, name in enumerate(one for letter in "RDLQXA" for one in _sorted(letter))}
     return sorted(
         (read_mutant(path) for path in PATCHES.glob("*.patch")), key=lambda one: (order[one.bug_class], one.name)
     )

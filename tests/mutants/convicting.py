@@ -102,6 +102,12 @@ def one_pause(rng: random.Random) -> Iterator[Planned]:
     yield _fault(rng.uniform(3.0, 30.0), "pause", 1.0, node=1)
 
 
+def lost_leaders(rng: random.Random) -> Iterator[Planned]:
+    """Sends wait for an election, while another leader takes acks and commits."""
+    for number, node in enumerate(rng.sample((1, 2, 3), 3)):
+        yield _fault(10.0 + 11 * number, "isolate", 4.0, **_alone(node))
+
+
 CHARGES: Final = {
     "R1": Charge("R1_answers_before_sync", ("K1", "K3", "K13", "K16"), forgotten_votes, 40.0),
     "R2": Charge("R2_leader_counts_itself_early", ("K1", "K12"), unsynced_acks, 26.0, nodes=1),
@@ -111,6 +117,7 @@ CHARGES: Final = {
     "L10": Charge("L10_zombie_commits", ("K28", "K29"), members_on_the_move, 30.0, workloads="groups"),
     "D11": Charge("D11_backup_aborts_acked_work", ("M3",), one_pause, 35.0, nodes=1, workloads="mixed"),
     "Q7": Charge("Q7_deletion_drops_dead_letters", ("M1",), one_pause, 35.0, nodes=1, workloads="mixed"),
+    "A1": Charge("A1_done_before_sends_are_stored", ("P1",), lost_leaders, 45.0, workloads="pipeline"),
 }
 
 
