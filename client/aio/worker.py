@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
-from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.cluster import METADATA_SECONDS, Cluster, Deadline
 from quorumlog.aio.queueing.job_tasks import JobTasks
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.work_stream import WorkStream
@@ -30,6 +30,8 @@ from quorumlog.util.process import PROCESS, check_process
 from quorumlog.util.signals import stopping_on_signal
 from quorumlog.util.timeouts import within
 
+CONNECT_SECONDS_MIN = 0.5
+"""Lets a lazy client connect even if it only calls `get(timeout=0)`."""
 NEW_PARTITIONS_SECONDS = 10.0
 
 
@@ -139,9 +141,25 @@ class Worker(Typed[AnyV, AnyK]):
             raise self._error.with_traceback(None)
         return self._jobs.take()
 
+    async def _open_when_reachable(self, deadline: Deadline) -> bool:
+        """Open, but first wait for the cluster of a lazy client. False if that has not answered by `deadline`."""
+        while not (self._cluster.cache.nodes or self._stopped):
+            try:
+                await self._cluster.connect(max(CONNECT_SECONDS_MIN, deadline.remaining(METADATA_SECONDS)))
+                break
+            except QuorumlogError as error:
+                if error.ends_wait or not error.retriable:
+                    raise
+                if deadline.passed:
+                    return False
+                self._cluster.waiting(error, deadline.began)
+        await self.open()
+        return True
+
     async def _wait(self, deadline: Deadline) -> bool:
         """Wait until `_take` is worth calling. False if the worker is stopped or the time is up."""
-        await self.open()
+        if not await self._open_when_reachable(deadline):
+            return False
         self._cluster.pool.check_loop()
         self._waiters += 1
         try:
@@ -203,7 +221,7 @@ class Worker(Typed[AnyV, AnyK]):
             self._prefetch = concurrency
             for stream in self._streams:
                 stream.session.raise_prefetch(concurrency)
-        await self.open()
+        await self._open_when_reachable(Deadline(None))
 
     def __aiter__(self) -> Self:
         return self
@@ -295,7 +313,7 @@ class Worker(Typed[AnyV, AnyK]):
             await asyncio.sleep(SENDS_POLL_SECONDS)  # they end in the threads of any clients
 
     async def __aenter__(self) -> Self:
-        await self.open()
+        await self._open_when_reachable(Deadline(None))
         return self
 
     async def __aexit__(

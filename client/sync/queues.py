@@ -112,7 +112,7 @@ class Worker(Typed[AnyV, AnyK]):
             self._portal.call(self._worker.close(timeout=timeout), timeout)
 
     def __enter__(self) -> Self:
-        self.open()
+        self._portal.call(self._worker.__aenter__())
         return self
 
     def __exit__(

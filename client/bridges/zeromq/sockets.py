@@ -10,8 +10,8 @@ import zmq
 import zmq.asyncio
 
 from quorumlog.bridges.zeromq.frames import Frames
-from quorumlog.util.clock import monotonic
 from quorumlog.errors import Fatal
+from quorumlog.util.clock import monotonic
 
 TYPES = {"pull": zmq.PULL, "sub": zmq.SUB, "pub": zmq.PUB, "router": zmq.ROUTER, "jobs": zmq.ROUTER}
 FRAME_BYTES_MAX = 32 << 20
