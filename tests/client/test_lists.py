@@ -1,6 +1,7 @@
 """Batches are merged into full lists, and nothing is lost on the way."""
 
 import contextlib
+import gzip
 import itertools
 import random
 from unittest.mock import Mock
@@ -27,8 +28,10 @@ def chunk_of(batches, codec=None, on_error="raise", start=0):
     return chunk
 
 
-def single(offset, value):
-    sealed = seal(header_for(1, first_timestamp_ms=5), encode_columns([value], None, None, [5]))
+def single(offset, value, compression=pb.NONE):
+    payload = encode_columns([value], None, None, [5])
+    header = header_for(1, first_timestamp_ms=5, compression=compression)
+    sealed = seal(header, gzip.compress(payload) if compression else payload)
     sealed.base_offset = offset
     return sealed
 
@@ -49,7 +52,8 @@ def test_lists_are_bounded_in_records_and_bytes(codec, way):
 
     assert lengths(batch(n, 7) for n in range(0, 1050, 7)) == [500, 500, 50]
     assert lengths([batch(0, 800), batch(800, 1)]) == [800, 1]
-    assert lengths(single(n, b"1".ljust(LIST_BYTES // 2)) for n in range(5)) == [2, 2, 1]
+    for compression in pb.NONE, pb.GZIP:
+        assert lengths(single(n, b"1".ljust(LIST_BYTES // 2), compression) for n in range(5)) == [2, 2, 1]
 
 
 @codecs

@@ -311,7 +311,11 @@ class Chunk:
             return []
         values: list[Any] = []
         for opened, first, last in self._merge(None):
-            values += opened.columns.values[first:last]
+            part = opened.columns.values[first:last]
+            if values:
+                values += part
+            else:
+                values = part
         # No call after this: a signal handler that raised there would lose the values.
         self._reading.handed = Mark(opened.offsets[last - 1], opened.leader_epoch)
         return values
@@ -409,7 +413,8 @@ class Chunk:
         batch = self.batches[0]
         columns, offsets, first, last = self._open(batch, position)
         if first < last:
-            self._opened.append(OpenedBatch(self.cursor.tp, batch.leader_epoch, columns, offsets[:last]))
+            size = None if batch.compression else len(batch.payload)
+            self._opened.append(OpenedBatch(self.cursor.tp, batch.leader_epoch, columns, offsets[:last], size))
         # Only now: after an exception from a signal handler, the next read would otherwise skip the batch.
         del self.batches[0]
         return first < last

@@ -8,6 +8,9 @@ from typing import NamedTuple
 from quorumlog.proto.batch import RecordColumns
 from quorumlog.records import Record, TopicPartition
 
+# Measuring a part of a batch this small is not worth the time.
+_SMALL_BYTES = 1 << 17
+
 
 class OpenedBatch(NamedTuple):
     """Columns, and the offsets of their records up to the consumer's stop."""
@@ -16,6 +19,8 @@ class OpenedBatch(NamedTuple):
     leader_epoch: int
     columns: RecordColumns
     offsets: Sequence[int]
+    payload_bytes: int | None
+    """None if the payload is compressed."""
 
     def records(self, offset: int, max_records: int | None = None) -> Iterator[Record]:
         """Iterate from `offset` on. Records are created one by one: a list of them would start the cycle collector."""
@@ -41,7 +46,9 @@ class OpenedBatch(NamedTuple):
         return map(tuple.__new__, repeat(Record), rows)
 
     def size_bytes(self, first: int) -> int:
-        """Return the size of the keys, values and headers from index `first` on."""
+        """Return about how large the records are from index `first` on."""
+        if self.payload_bytes is not None and (first == 0 or self.payload_bytes <= _SMALL_BYTES):
+            return self.payload_bytes
         values, keys, _, headers = self.columns
         size = sum(map(len, filter(None, values[first:] + keys[first:])))
         for pairs in filter(None, headers[first:]):
