@@ -9,9 +9,8 @@ import confluent_kafka as ck
 import pytest
 
 from tests.compat.release import Release, in_history
-from tests.harness.ports import free_ports
+from tests.harness.ports import free_dev_port, free_ports
 from tests.harness.waiting import WAIT
-from tests.integration.test_dev import ports_in_a_row
 from tests.kafka.cluster import LOG
 
 PROGRAM = [sys.executable, "-m", "quorumlog"]
@@ -31,7 +30,7 @@ def running(command):
 @pytest.mark.slow
 @pytest.mark.skipif(not in_history(), reason="release 0.1 is not in this clone's history")
 def test_dev_names_the_missing_steps_and_kafka_works_right_after_the_upgrade(tmp_path):
-    port = ports_in_a_row()
+    port = free_dev_port()
     (kafka_port,) = free_ports(1)
     dev = ["dev", "--nodes=1", f"--port={port}", f"--data={tmp_path / 'data'}"]
     upgrade = f"cluster upgrade -b 127.0.0.1:{port}"
