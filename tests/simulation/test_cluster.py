@@ -27,7 +27,6 @@ def outcome_of(seed):
     return perform(Job(seed, seconds=SECONDS))
 
 
-@pytest.mark.main_path
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("first", range(0, SEEDS, 4))
 def test_every_acknowledged_record_is_there_once_and_in_order_on_every_replica(first: int) -> None:
