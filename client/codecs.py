@@ -163,7 +163,7 @@ def _model_codec(annotation: Any, dump: Callable[[Any], bytes], decode: Callable
     check = SampleCheck(annotation if isinstance(annotation, type) else name_of(annotation), decode)
 
     def encode(value: object) -> bytes:
-        check(value, data := dump(value), shape_of(value, len(data)))
+        check(value, data := dump(value), shape_of(value))
         return data
 
     return _ClassCodec(annotation, encode, decode)

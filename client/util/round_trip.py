@@ -18,12 +18,10 @@ from typing import Any
 from quorumlog.util.typed_json import COLLECTIONS, FROM_TEXT, Reader, dumps, field_types, members_of, reader_for, split
 
 _SCALARS: frozenset[type] = frozenset({str, int, float, bool, NoneType})
-_FLAT = _SCALARS.union(FROM_TEXT)
 _FIRST_BYTES = 64 << 10
 _OVERHEAD_BYTES = 256
-_SHARE_OF_BYTES = 64
+_SHARE_OF_BYTES = 128
 _SHAPES_MAX = 1000
-_BYTES_PER_PART = 200
 
 _log = logging.getLogger("quorumlog")
 _warned: set[tuple[object, str]] = set()
@@ -104,20 +102,15 @@ class SampleCheck:
             _reads_back(self._owner, "", value, self._decode, data)
 
 
-def shape_of(model: Any, size_bytes: int) -> object:
-    """The types in the outer parts of a pydantic model. Visiting all of a large one would cost more than its dump."""
-    parts, parts_max = [model], 2 + size_bytes // _BYTES_PER_PART
+def shape_of(model: Any) -> object:
+    """The types of a pydantic model's fields and their items. Going deeper would cost more than its dump."""
     shape: list[object] = [type(model)]
-    for part in parts:
-        if (kind := type(part)) is dict:
+    for part in fields.values() if (fields := getattr(model, "__dict__", None)) else (model,):
+        shape.append(kind := type(part))
+        if kind is list:
             shape.append(frozenset(map(type, part)))
-        items = part if kind is list else (part if kind is dict else getattr(part, "__dict__", {})).values()
-        kinds = frozenset(map(type, items)) if kind is list or kind is dict else tuple(map(type, items))
-        shape.append(kinds)
-        if len(parts) < parts_max and not _FLAT.issuperset(kinds):
-            inner = part[:1] if kind is list else items
-            parts += [item for item in inner if type(item) not in _FLAT and not issubclass(type(item), Enum)]
-            del parts[parts_max:]
+        elif kind is dict:
+            shape += frozenset(map(type, part)), frozenset(map(type, part.values()))
     return tuple(shape)
 
 
