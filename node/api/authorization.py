@@ -20,6 +20,8 @@ from quorumlog.proto.errors import make_error
 UNKNOWN_IDS_MAX: Final = 4096
 _SHOWN_CHARACTERS: Final = 260
 _SHOWN_STEPS: Final = 8
+_WITHOUT_METADATA: Final = ("hello", "who_am_i", "log_in", "metadata", "status", "recover", "init_cluster")
+"""What an operator needs of a node whose peers are gone. The answer to `metadata` is checked when it is sent."""
 
 Step = tuple[str, str]
 """An operation of `rules.py`, and the name of its resource."""
@@ -35,6 +37,10 @@ class NamesTopic(Protocol):
 def owner_name(context: RequestContext) -> str:
     """Whom the caller's timers and routes belong to; empty for a caller to which no ACL applies."""
     return "" if context.login in (GUEST_LOGIN, RECOVERY_LOGIN) else context.principal or ""
+
+
+def _still_loading() -> RequestRejected:
+    return RequestRejected(make_error(pb.NOT_YET_AVAILABLE, "this node is still loading users and ACLs"))
 
 
 class Authorizer:
@@ -56,6 +62,7 @@ class Authorizer:
         """Called after each change. Open streams check themselves again."""
         self._broker: Broker
         self._peers_version = 0
+        self._attached = False
         self._audits_always = False
         self._unknown_ids: dict[bytes, bool] = {}
         """Whether the metadata has caught up since the topic id was first seen."""
@@ -65,6 +72,7 @@ class Authorizer:
         self._broker = self.audit.broker = broker
         self._audits_always = broker.config.audit_log is not None
         self.state = broker.catalogue.security
+        self._attached = True
         self.state.on_change = self._on_change
         self._on_change()
 
@@ -105,12 +113,14 @@ class Authorizer:
         if context.principal is None and not self.allow_anonymous:
             message = f"{operation} on the {context.listener} listener needs an authenticated client"
             raise RequestRejected(make_error(pb.NOT_AUTHORIZED, message))
+        if self._attached and self._lacks_metadata() and operation not in _WITHOUT_METADATA:
+            raise _still_loading()  # a handler would wait for the metadata, and then act unchecked
         if not (self.enabled or context.login or self._audits_always):
             return
         if (rule := RULES.get(operation, ADMINISTRATOR)) is PUBLIC:
             return
         if self.behind and context.login != RECOVERY_LOGIN:
-            raise RequestRejected(make_error(pb.NOT_YET_AVAILABLE, "this node is still loading users and ACLs"))
+            raise _still_loading()
         if (self.enabled and not context.principal) or not self.is_current(context):
             self.audit.refusal(context, "unauthenticated", operation=operation)
             ended = f"the login of {context.principal!r} has ended: the user was deleted or has a new password"
@@ -124,6 +134,10 @@ class Authorizer:
             for name in names:
                 resource = f"{rule.resource_type}:{name[:_SHOWN_CHARACTERS]}"
                 self.audit.record(context, "allowed", operation=operation, resource=resource)
+
+    def _lacks_metadata(self) -> bool:
+        """Whether this node is new or wiped, and so cannot know if permissions are on. False in a new cluster."""
+        return not self._broker.catalogue.cluster_id and not ((own := self._broker.cluster.replica) and own.counting)
 
     def check_all(self, context: RequestContext, steps: Sequence[Step]) -> None:
         """Like `check` for each step, but a refusal names all that is missing."""
