@@ -9,11 +9,7 @@ from typing import Final
 from quorumlog.chaos.sim.checks.final import FinalChecks
 from quorumlog.chaos.sim.checks.invariants import Invariants
 from quorumlog.chaos.sim.checks.queues import occupied
-from quorumlog.chaos.sim.clients.compaction_load import CompactionLoad
-from quorumlog.chaos.sim.clients.copiers import CopierLoad
-from quorumlog.chaos.sim.clients.load import GROUPS, Load
-from quorumlog.chaos.sim.clients.queue_checks import DEAD, TOPIC
-from quorumlog.chaos.sim.clients.queue_load import QueueLoad
+from quorumlog.chaos.sim.clients.load import Load
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.failures import NotConverged, Violation
 from quorumlog.chaos.sim.cluster.logs import committed_offsets
@@ -25,7 +21,6 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.chaos.sim.faults import processes, schedule
 from quorumlog.chaos.sim.faults.context import FaultContext
 from quorumlog.chaos.sim.faults.schedule import Stroke
-from quorumlog.chaos.workloads import compaction, transactions
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.storage.log.reads import find_damage
@@ -108,7 +103,7 @@ class Run:
     def prepare(self) -> None:
         """Found the cluster, and make the topics."""
         world, swarm = self.world, self.swarm
-        world.found()
+        self._bootstrap()
         configs = {"retention.bytes": str(swarm.retention_bytes), "max.message.bytes": "1400"}
         for name, partitions in PARTITIONS.items():
             create_topic(world, name, partitions, configs, replicas=swarm.replicas)
@@ -121,6 +116,9 @@ class Run:
             replicas=swarm.replicas,
             replace_member=self.load.replace_member,
         )
+
+    def _bootstrap(self) -> None:
+        self.world.found()
 
     def strike(self) -> None:
         """The phase of safety: everybody works, and everything fails."""
@@ -198,7 +196,7 @@ class Run:
         self._wait(lambda: mute.dead, "a member that answers no pings is not thrown out")
         self._wait(lambda: not laggard(self.world), "replicas do not become equal")
         self.world.run(QUIET_SECONDS)
-        self._wait_for_queues()
+        self._wait_until_empty(occupied)
         # What a producer has given up may have been committed only now, by a new leader.
         self._wait(
             lambda: is_placed(self.world, self.dead) and not laggard(self.world) and self._consumed(),
@@ -214,14 +212,14 @@ class Run:
                 raise NotConverged(f"seed {self.seed}: {what} within {SETTLING_SECONDS:.0f} s", laggard(self.world))
             self.world.run(0.25)
 
-    def _wait_for_queues(self) -> None:
+    def _wait_until_empty(self, in_use: Callable[[World], set[str]]) -> None:
         """Each has to be seen empty once; not all at the same time, for the groups go on reading."""
-        until, left = self.world.clock.now() + SETTLING_SECONDS, occupied(self.world)
+        until, left = self.world.clock.now() + SETTLING_SECONDS, in_use(self.world)
         while left:
             if self.world.clock.now() >= until:
                 raise Violation(f"seed {self.seed}: never empty within {SETTLING_SECONDS:.0f} s: {sorted(left)}", 0)
             self.world.run(0.05)
-            left &= occupied(self.world)
+            left &= in_use(self.world)
 
     def _scrubbed(self) -> bool:
         """Whether every node has read all its logs through since the faults were over."""
@@ -248,7 +246,7 @@ class Run:
 
     def _consumed(self) -> bool:
         brokers = self.world.brokers()
-        for group, topics in GROUPS.items():
+        for group, topics in self.load.groups.items():
             committed = committed_offsets(self.world, group)
             for name in topics:
                 topics_known = [broker.catalogue.topic(name) for broker in brokers.values()]
@@ -268,72 +266,3 @@ class Run:
 
     def _all_members(self) -> bool:
         return all(node.running for node in self.world.nodes.values() if not node.dead)
-
-
-class RunWithQueues(Run):
-    """A run that also has work queues and timers."""
-
-    def prepare(self) -> None:
-        """See Run."""
-        super().prepare()
-        steady_clocks = all(stroke.kind != "wall_jump" for stroke in self.schedule)
-        self._queues = QueueLoad(self.world, self.swarm.replicas, steady_clocks=steady_clocks)
-        self.invariants.commit_listeners.append(self._queues.checks.on_committed)
-        self.field.topics |= {TOPIC: 1, DEAD: 1}
-
-    def strike(self) -> None:
-        """See Run."""
-        self._queues.begin()
-        super().strike()
-        self._queues.end()
-
-    def converge(self) -> None:
-        """See Run."""
-        self._wait(lambda: self._queues.drained, "the work queues do not drain")
-        super().converge()
-
-
-class RunWithCompaction(RunWithQueues):
-    """A run that also has a compacted topic with conditional appends."""
-
-    def prepare(self) -> None:
-        """See Run."""
-        super().prepare()
-        self._compaction = CompactionLoad(self.world, self.swarm.replicas)
-        self.invariants.commit_listeners.append(self._compaction.on_committed)
-        self.field.topics[compaction.TOPIC] = 1
-
-    def strike(self) -> None:
-        """See Run."""
-        self._compaction.begin()
-        super().strike()
-        self._compaction.sending = False
-
-    def converge(self) -> None:
-        """See Run."""
-        super().converge()
-        self._wait(self._compaction.read_everywhere, "a replica of the compacted topic cannot be read")
-
-
-class RunWithTransactions(RunWithCompaction):
-    """A run that also has an exactly-once copier."""
-
-    def prepare(self) -> None:
-        """See Run."""
-        super().prepare()
-        self._copiers = CopierLoad(self.world, self.swarm.replicas)
-        self.field.topics[transactions.OUTPUT] = transactions.OUTPUT_PARTITIONS
-
-    def strike(self) -> None:
-        """See Run."""
-        self._copiers.begin()
-        super().strike()
-        self._copiers.copying = False
-
-    def converge(self) -> None:
-        """See Run."""
-        self._wait(self._copiers.is_idle, "the copier's calls are not answered")
-        self._copiers.begin_check()
-        self._wait(self._copiers.is_idle, "the copier's output cannot be read")
-        super().converge()
-        self._copiers.check_jobs(self._queues.checks.committed)

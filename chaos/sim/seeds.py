@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import logging
 import multiprocessing
 from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Future, ProcessPoolExecutor, wait
@@ -11,9 +10,11 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim import wall
+from quorumlog.chaos.sim.checks.listeners import failing_on_internal_errors
 from quorumlog.chaos.sim.cluster.failures import Verdict, verdict_of
 from quorumlog.chaos.sim.cluster.swarm import SECONDS, Swarm
-from quorumlog.chaos.sim.run import SETTLING_SECONDS, RunWithTransactions
+from quorumlog.chaos.sim.full_run import full_run
+from quorumlog.chaos.sim.run import SETTLING_SECONDS
 from quorumlog.chaos.sim.story import replay_command, story
 from quorumlog.chaos.sim.tally import Outcome
 
@@ -35,18 +36,19 @@ class Job(NamedTuple):
 def perform(job: Job) -> Outcome:
     """Run a seed to its outcome. Nothing is raised."""
     began = wall.cpu_seconds()
-    run = RunWithTransactions(Swarm(job.seed, job.nodes, job.seconds), job.strokes)
+    run = full_run(Swarm(job.seed, job.nodes, job.seconds), job.strokes)
     failed: BaseException | None = None
     # The garbage of a run is mostly one world, and that goes with it; looking for more in between costs a tenth.
     gc.disable()
-    logging.disable()  # what nodes tell their operators would stand between the stories, without a seed or a time
     try:
-        with wall.cpu_limit(CPU_PER_SECOND_MAX * (job.seconds + SETTLING_SECONDS)):
+        with (
+            wall.cpu_limit(CPU_PER_SECOND_MAX * (job.seconds + SETTLING_SECONDS)),
+            failing_on_internal_errors(run.world),
+        ):
             run.go()
     except Exception as error:  # noqa: BLE001 # whatever it is, it is what the run has found
         failed = error
     finally:
-        logging.disable(logging.NOTSET)
         gc.enable()
     outcome = Outcome(
         seed=job.seed,

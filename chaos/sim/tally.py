@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from quorumlog.chaos.sim.cluster import options
 from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.faults.catalogue import KINDS
 
@@ -25,7 +26,22 @@ STROKES: Final = tuple(f"fault {name}" for name, kind in KINDS.items() if kind.w
 ALWAYS: Final = ("packets_lost", "packets_doubled", "packets_held_back", "packets_cut", "packets_dropped", "exits")
 """Faults that are no strokes."""
 
+OPTIONS: Final = tuple(f"option {name}" for name in options.NAMES)
+OPTION_WORK: Final = (
+    "kafka_records_acked",
+    "kafka_commits",
+    "share_acks",
+    "amqp_confirms",
+    "amqp_acks",
+    "amqp_dead_letters",
+    "requests_denied",
+    "metadata_changes",
+    "upgrades_under_faults",
+)
+
 MUST_HAPPEN: Final = (
+    *OPTIONS,
+    *OPTION_WORK,
     "elections",
     "configuration_changes",
     "fault lying_plane",
@@ -138,11 +154,12 @@ class Tally:
             f"{counts['damage_scrubbed']}, older copies turned away {counts['older_copies_refused']}, "
             f"nodes removed {counts['nodes_removed']}, records given up {counts['records_given_up']}, "
             f"seeds in which nodes stayed dead {counts['healed_without_some']}, "
-            f"under faults {operations_rate:.1f} operations and {strokes_rate:.2f} strokes a second, "
+            f"under faults {operations_rate:.1f} operations and {strokes_rate:.2f} strokes a second; "
+            f"seeds with: {_listed(counts, OPTIONS)}; {_listed(counts, OPTION_WORK)}; "
             f"faults: {strokes}, {packets}; violations {self.violations}"
         )
         return line + (f"; INVALID, for lack of {', '.join(self.missing)}" if self.missing else "")
 
 
 def _listed(counts: Counter[str], names: Iterable[str]) -> str:
-    return ", ".join(f"{name.removeprefix('fault ')} {counts[name]}" for name in names)
+    return ", ".join(f"{name.split()[-1]} {counts[name]}" for name in names)

@@ -56,7 +56,7 @@ TRIMMING = Job(1, 3, 60.0, ())
 @pytest.fixture(autouse=True)
 def log_workload_only(monkeypatch):
     """These bugs show without the queue, compaction and transaction workloads."""
-    monkeypatch.setattr("quorumlog.chaos.sim.seeds.RunWithTransactions", Run)
+    monkeypatch.setattr("quorumlog.chaos.sim.seeds.full_run", Run)
 
 
 def first_failure(seeds: int = 6) -> Outcome:

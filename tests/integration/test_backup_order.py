@@ -89,7 +89,8 @@ class Work:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("seed", [1])
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("seed", [1, 2, 3])
 def test_a_full_and_an_incremental_backup_have_the_work_before_each_ack(seed, tmp_path, monkeypatch):
     checkpoint = Remote.checkpoint
 

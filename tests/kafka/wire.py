@@ -4,21 +4,11 @@ import socket
 import struct
 from collections import deque
 
-from quorumlog.node.listeners.kafka.codec import Reader, decoder, encoder
-from quorumlog.node.listeners.kafka.registry import APIS
-
-BY_NAME = {api.name: api for api in APIS.values()}
+from quorumlog.chaos.sim.clients.kafka.client import BY_NAME, request, response
 
 
 def framed(body):
     return struct.pack(">i", len(body)) + body
-
-
-def request(name, version, correlation_id=0, /, **fields):
-    api = BY_NAME[name]
-    chunks = [struct.pack(">hhih4s", api.key, version, correlation_id, 4, b"test"), b"\0" * api.is_flexible(version)]
-    encoder(api.request, version, api.is_flexible(version))(chunks, fields)
-    return framed(b"".join(chunks))
 
 
 class Wire:
@@ -47,10 +37,7 @@ class Wire:
         api, version, expected_id = self._awaited.popleft()
         size, correlation_id = struct.unpack(">ii", self.file.read(8))
         assert correlation_id == expected_id
-        reader = Reader(self.file.read(size - 4), 1 << 20)
-        if api.is_flexible(version) and api.name != "ApiVersions":
-            reader.skip_tags()
-        return decoder(api.response, version, api.is_flexible(version))(reader)
+        return response(api.name, version, self.file.read(size - 4))
 
     def call(self, name, version, /, **fields):
         self.send(name, version, **fields)

@@ -1,19 +1,11 @@
-"""An AMQP client on a simulated node. It is the `Link` of a real `Connection`, and reads the frames with pamqp."""
+"""An AMQP client that a test drives step by step. It is the `Link` of a real connection, and decodes with pamqp."""
 
 from pamqp import frame as their_frame
 
-from quorumlog.node.amqp.message import Message
+from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from quorumlog.node.broker.core.resources.request_memory import Account
-from quorumlog.node.listeners.amqp.codec import PROTOCOL_HEADER, Method, add_content, method_frame
-from quorumlog.node.listeners.amqp.connection import Connection
-from quorumlog.node.net.connection import ListenerContext, Overdraft
+from quorumlog.node.listeners.amqp.codec import PROTOCOL_HEADER, Method, method_frame
 from quorumlog.proto.amqp_fields import encode_table
-
-
-def publish_frames(body, key=b"t", exchange=b"", properties=b"\0\0", channel=1):
-    frames = [method_frame(channel, Method.BASIC_PUBLISH, exchange, key, False, False)]
-    add_content(frames, channel, Message(b"", b"", properties, {}, body), 131072)
-    return frames
 
 
 class AmqpClient:
@@ -22,11 +14,7 @@ class AmqpClient:
     def __init__(self, world, node, host="127.0.0.1"):
         self.world, self.node, self.broker, self.host, self.account = world, node, node.broker, host, Account()
         self.methods, self.deliveries, self.confirmed, self.warnings, self.heartbeats = [], [], set(), [], 0
-        overdraft = vars(node.api).setdefault("overdraft", Overdraft())
-        self.connection = self.connect(ListenerContext(node.api, self.broker.config, self.broker.clock, overdraft))
-
-    def connect(self, shared):
-        return Connection(shared, self)
+        self.connection = node.listeners[self.listener](self)
 
     def write(self, data):
         while data and not self.closed:

@@ -1,11 +1,8 @@
 """A Kafka share consumer on a simulated node, request by request."""
 
-from quorumlog.node.listeners.kafka.codec import Reader, decoder
-from quorumlog.node.listeners.kafka.connection import kafka_connections
-from tests.kafka.wire import BY_NAME, request
+from quorumlog.chaos.sim.clients.kafka.client import BY_NAME, request, response
 from tests.simulation.amqp_client import AmqpClient
 
-GAP, ACCEPT, RELEASE, REJECT, RENEW = range(5)
 GROUP = "my group: 1"
 
 
@@ -20,13 +17,9 @@ class ShareClient(AmqpClient):
         super().__init__(world, node)
         self.topic = node.broker.catalogue.topics["t"]
 
-    def connect(self, shared):
-        return kafka_connections(shared)(self)
-
     def write(self, data):
         api = self.asked.pop(0)
-        body = data[8 if api.name == "ApiVersions" else 9 :]
-        self.methods.append(decoder(api.response, api.versions[1], True)(Reader(body, 1 << 20)))
+        self.methods.append(response(api.name, api.versions[1], data[8:]))
 
     def send(self, name, **fields):
         self.send_together((name, fields))

@@ -2,16 +2,19 @@
 
 import random
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 
 import pytest
 
+from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from quorumlog.node.broker.amqp import publisher
 from quorumlog.node.listeners.amqp import publishing
 from quorumlog.node.listeners.amqp.codec import CONTENT_HEADER, Method, frame, method_frame
+from quorumlog.node.listeners.amqp.connection import amqp_connections
 from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.net.connection import ListenerContext
 from quorumlog.proto.amqp_fields import encode_properties, encode_table, long_string
-from tests.simulation.amqp_client import AmqpClient, publish_frames
+from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.scenes import founded, isolate, leader, others, replica_of, restart, values_on
 from tests.simulation.test_queues import stats, transfer
 
@@ -85,22 +88,23 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("seed", [1])
-def test_clients_on_other_nodes_notice_nothing(fault, seed):
+@pytest.mark.sweep(quick=len(FAULTS))
+@pytest.mark.parametrize(("seed", "fault"), list(enumerate([*FAULTS] * 5)))
+def test_clients_on_other_nodes_notice_nothing(seed, fault):
+    """Stricter than the simulator's seeds can be: after one fault elsewhere, nothing is redelivered."""
     (world, writer, reader), rng = with_queue(seed), random.Random(seed)
     writer.call(Method.CONFIRM_SELECT, False)
     reader.consume(prefetch=8)
-    acked, fault_at = 1, rng.randrange(20, 40)  # the first delivery is held throughout
-    for step in range(2000):
-        writer.publish(*NUMBERS[step : step + 1])
-        while acked < len(reader.deliveries):
-            reader.send(Method.BASIC_ACK, acked := acked + 1, False)
-        world.run(rng.random() * (0.01 if step < 60 else 0.05))
-        if step == fault_at:
+    for place, body in enumerate(NUMBERS):
+        world.after(place * 0.005, partial(writer.publish, body))
+    fault_at = rng.randrange(20, 40)
+    for tag in range(2, 61):  # the first delivery is held throughout
+        reader.bodies(tag)
+        reader.send(Method.BASIC_ACK, tag, False)
+        if tag == fault_at:
+            world.run(rng.random() * 0.01)
             FAULTS[fault](world, rng)
-        if acked >= len(writer.confirmed) == 60:
-            break
+    world.run_until(lambda: len(writer.confirmed) == 60, 45, "confirms are missing")
     reader.send(Method.BASIC_ACK, 1, False)
     assert reader.call(*CLOSE).name == "Connection.CloseOk"
     assert (reader.bodies(60), len(writer.confirmed), writer.declare().message_count) == (NUMBERS, 60, 0)
@@ -247,9 +251,8 @@ def test_bad_frames_end_only_their_sender(shared, case):
 def test_refused_connections(shared, monkeypatch):
     world, node = shared[0], shared[1].node
     assert "only connect from localhost" in AmqpClient(world, node, "192.0.2.1").log_in().reply_text
-    monkeypatch.setattr(
-        node.broker, "config", replace(node.broker.config, amqp_remote_guest=True, handshake_timeout_seconds=1)
-    )
+    config = replace(node.broker.config, amqp_remote_guest=True, handshake_timeout_seconds=1)
+    monkeypatch.setitem(node.listeners, "amqp", amqp_connections(ListenerContext(node.api, config, node.clock)))
     early, old, browser, mute = (AmqpClient(world, node, "192.0.2.1") for _ in range(4))
     assert (early.log_in().name, early.call(Method.CHANNEL_OPEN, b"").reply_code) == ("Connection.Tune", 505)
     old.log_in()
@@ -260,63 +263,6 @@ def test_refused_connections(shared, monkeypatch):
     browser.feed(b"GET / HTTP/1.1\r\n")
     assert (browser.next().name, "speaks HTTP" in browser.warnings[0]) == ("ProtocolHeader", True)
     world.run_until(lambda: mute.closed and early.closed, 5, "connections stay open")
-
-
-def random_command(client, rng):
-    def flag(chance=0.3):
-        return rng.random() < chance
-
-    queue, tag, exchange = rng.choice("abcd"), rng.randbytes(2), rng.choice("xy")
-    arguments = {
-        "a": {"x-dead-letter-exchange": "x", "x-max-length": 3, "x-single-active-consumer": True},
-        "b": {"x-dead-letter-exchange": "y", "x-message-ttl": 50},
-        "c": {"x-expires": 900, "x-queue-type": "quorum", "x-delivery-limit": 1},
-    }
-    declaration = queue, False, False, queue == "d", queue == "b", False, encode_table(arguments.get(queue, {}))
-    client.send(Method.QUEUE_DECLARE, *declaration)
-    client.send(Method.EXCHANGE_DECLARE, exchange, "fanout", False, False, exchange == "y", False, False, b"")
-    client.publish(b"1", b"2", key=queue.encode(), exchange=exchange.encode() * flag())
-    tags = [one.consumer_tag.encode() for one in client.methods if one.name == "Basic.ConsumeOk"] or [b""]
-    commands = [
-        (Method.QUEUE_BIND, queue, exchange, b"", False, b""),
-        (Method.BASIC_CONSUME, queue, tag.hex().encode(), False, flag(), flag(0.1), False, b""),
-        (Method.BASIC_CANCEL, rng.choice(tags), False),
-        (Method.BASIC_GET, queue, flag()),
-        (Method.BASIC_QOS, 0, rng.randrange(3), flag()),
-        (Method.BASIC_ACK, 0, True),
-        (Method.BASIC_NACK, 0, True, flag()),
-        rng.choice([(Method.TX_SELECT,), (Method.TX_COMMIT,), (Method.QUEUE_PURGE, queue, False)]),
-        rng.choice(
-            [(Method.QUEUE_DELETE, queue, False, False, False), (Method.EXCHANGE_DELETE, exchange, False, False)]
-        ),
-    ]
-    for command in rng.sample(commands, 3):
-        client.send(*command)
-
-
-@pytest.mark.parametrize("seed", [1])
-def test_random_commands_and_restarts_leave_nothing_behind(seed, caplog):
-    world, rng, clients = founded(seed), random.Random(seed), {}
-    for step in range(1, 150):
-        node = world.nodes[(slot := rng.randrange(6)) % 3 + 1]
-        if step % 50 == 0:
-            restart(world, node)
-            world.run(1)
-        client = clients.get(slot)
-        if not client or client.broker is not node.broker or any(one.name.endswith(".Close") for one in client.methods):
-            if client:
-                client.close()
-            client = clients[slot] = AmqpClient(world, node).open()
-        random_command(client, rng)
-        world.run(rng.random() * 0.04)
-    for client in clients.values():
-        client.close()
-    world.run(8)
-    assert "internal error" not in caplog.text
-    assert not any(client.account.held_bytes for client in clients.values() if client.broker is client.node.broker)
-    for node in world.nodes.values():
-        amqp = node.broker.parts.amqp
-        assert (amqp.subscriptions, amqp.server.connections, amqp.server._streams) == ([], set(), {})
 
 
 def test_a_burst_passes_a_bounded_queue_and_a_closing_consumer_returns_it_in_parts(monkeypatch):

@@ -43,8 +43,10 @@ def delay(client, ms, *bodies):
     client.publish(*bodies, exchange=b"x", properties=encode_properties({"headers": encode_table({"x-delay": ms})}))
 
 
-def test_after_any_changes_each_queue_has_its_best_policy():
-    world, rng, policies, declared = founded(), random.Random(1), {}, {}
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("seed", range(8))
+def test_after_any_changes_each_queue_has_its_best_policy(seed):
+    world, rng, policies, declared = founded(seed), random.Random(seed), {}, {}
     client = AmqpClient(world, world.nodes[1]).open()
     catalogue = client.broker.catalogue
     for _ in range(60):

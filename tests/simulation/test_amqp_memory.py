@@ -2,13 +2,14 @@
 
 import pytest
 
+from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.amqp import subscription
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties
-from tests.simulation.amqp_client import AmqpClient, publish_frames
+from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.scenes import leader
 from tests.simulation.test_amqp import NUMBERS, with_queue
 

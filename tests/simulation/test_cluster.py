@@ -13,8 +13,10 @@ from functools import cache
 import pytest
 
 from quorumlog.chaos.sim.cluster.failures import Verdict
+from quorumlog.chaos.sim.cluster.options import NAMES, OLD_LEVELS, Options, draw_options
 from quorumlog.chaos.sim.seeds import Job, perform
-from quorumlog.chaos.sim.tally import Tally
+from quorumlog.chaos.sim.tally import OPTION_WORK, Tally
+from quorumlog.node.metadata.features import FeatureLevel
 
 pytestmark = pytest.mark.slow
 
@@ -61,6 +63,23 @@ def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(seed: int) ->
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert f"trace {here}" in done.stdout, f"PYTHONHASHSEED={hash_seed}: {done.stdout} {done.stderr}"
+
+
+@pytest.mark.parametrize("level", [FeatureLevel.BASE, FeatureLevel.BLOB_FILES])
+def test_every_option_does_its_work_and_is_counted(level, monkeypatch):
+    options = Options(kafka=True, share=True, amqp=True, churn=True, permissions=level > FeatureLevel.BASE, level=level)
+    monkeypatch.setattr("quorumlog.chaos.sim.cluster.swarm.draw_options", lambda _: options)
+    (tally := Tally()).add(outcome := perform(Job(2, 3, SECONDS, strokes=())))
+    assert outcome.verdict is Verdict.GREEN, outcome.story
+    idle = {name for name in OPTION_WORK if not tally.counts[name]} - {"amqp_dead_letters"}  # too rare
+    assert idle == (set() if options.permissions else {"requests_denied"})
+    assert f"kafka 1, share 1, amqp 1, permissions {options.permissions:d}, churn 1, upgrade 1" in tally.last_line()
+
+
+def test_each_option_is_on_in_some_seeds_and_off_in_others():
+    drawn = [draw_options(seed) for seed in range(100)]
+    assert all(20 <= sum(name in one.names for one in drawn) <= 60 for name in NAMES)
+    assert {one.level for one in drawn} > set(OLD_LEVELS)
 
 
 def test_different_seeds_give_different_traces() -> None:

@@ -4,8 +4,8 @@ import struct
 
 import pytest
 
-from quorumlog.node.listeners.kafka.connection import kafka_connections
-from tests.simulation.amqp_client import AmqpClient, publish_frames
+from quorumlog.chaos.sim.clients.amqp.client import publish_frames
+from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.test_amqp import with_queue
 
 pytestmark = pytest.mark.slow
@@ -17,9 +17,6 @@ class KafkaClient(AmqpClient):
     """The same simulated link, under a Kafka connection."""
 
     listener, answered = "kafka", False
-
-    def connect(self, shared):
-        return kafka_connections(shared)(self)
 
     def write(self, data):
         self.answered = True

@@ -79,8 +79,10 @@ def test_no_owner_is_stored_below_level_9(monkeypatch):
     assert resolve(world, "shop", cancel=acked(world, sent).base_offset).resolution == CANCELLED
 
 
-def test_a_binding_has_its_last_maker():
-    rng, topology, makers = random.Random(1), Topology(), {}
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("seed", range(8))
+def test_a_binding_has_its_last_maker(seed):
+    rng, topology, makers = random.Random(seed), Topology(), {}
     for _ in range(200):
         one = pb.AmqpBinding(
             vhost="/", source="amq.topic", destination=rng.choice("abc"), maker=rng.choice(["", *WRITE])

@@ -1,11 +1,11 @@
 """Kafka's share groups on a simulated cluster."""
 
-import random
 from functools import partial
 
 import pytest
 
 from quorumlog.backup import plan
+from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT, GAP, REJECT, RELEASE, RENEW
 from quorumlog.cli.doctor.consumers import Coordinated, progress_of
 from quorumlog.node.api.discovery import Endpoint
 from quorumlog.node.api.kafka.share_session import ShareSession
@@ -28,7 +28,7 @@ from quorumlog.proto.queue_headers import TTL
 from quorumlog.proto.quotas import FETCH_BYTES
 from quorumlog.proto.rows import rows_to_batch
 from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, restart, values_on, with_topic
-from tests.simulation.share_client import ACCEPT, GAP, GROUP, REJECT, RELEASE, RENEW, ShareClient
+from tests.simulation.share_client import GROUP, ShareClient
 from tests.simulation.test_owners import change_security
 from tests.simulation.test_scheduling import call
 
@@ -57,9 +57,9 @@ def join(client, configs=EARLIEST):
     return client
 
 
-def started(records=6, partitions=1, configs=EARLIEST, seed=1):
+def started(records=6, partitions=1, configs=EARLIEST):
     """Returns the world, a member at the coordinator, and two at the leader of partition 0."""
-    world, _ = with_topic(seed, partitions)
+    world, _ = with_topic(partitions=partitions)
     for partition in range(partitions):
         send(world, records, partition)
     return world, join(at_coordinator(world), configs), *(ShareClient(world, leader(world), name) for name in "ab")
@@ -300,29 +300,6 @@ def test_an_ack_without_a_majority_is_not_confirmed():
     assert ShareClient(world, leader(world)).fetch() == [(2, 5, 1)]
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_through_crashes_every_record_is_accepted_and_none_returns_after_that(seed):
-    (world, admin, *clients), rng = started(200, seed=seed), random.Random(seed)
-    alter_queue(admin, max_attempts=0)
-    sent, confirmed = set(), set()
-    for step in range(80):
-        client = rng.choice(clients)
-        offsets = [one for a, b, _ in client.fetch(max_records=20, max_wait_ms=50) for one in range(a, b + 1)]
-        assert confirmed.isdisjoint(offsets)
-        accepted = {one for one in offsets if rng.random() < 0.6}
-        sent |= accepted
-        client.in_session("ShareAcknowledge", [(one, one, ACCEPT if one in accepted else RELEASE) for one in offsets])
-        if step < 15 and rng.random() < 0.3:
-            world.run(rng.random() / 200)
-            restart(world, client.node)
-        elif not client.error():
-            confirmed |= accepted
-        if leader(world).broker is not client.broker:
-            clients = [ShareClient(world, leader(world), name) for name in "ab"]
-    assert sent == set(range(200))
-    assert clients[0].offsets() == [(200, 0)]
-
-
 def test_a_group_starts_by_its_config_and_gets_later_partitions_whole():
     world, admin, _, _ = started(configs={})
     assert admin.offsets() == [(6, 0)]
@@ -420,8 +397,6 @@ def test_reading_needs_the_topic_also_while_a_fetch_waits_and_dead_letters_are_n
     world, _ = with_topic()
     read, write = acl("u", "read", "topic", "t"), acl("v", "all", "topic", "dlq")
     acls = [read, acl("v", "describe", "topic", "t"), *(acl(user, "all", "group", GROUP) for user in "uv")]
-    for node in world.nodes.values():
-        node.api.access.attach(node.broker)
     change_security(world, {"acls": acls})
     join(at_coordinator(world, principal="v"))
     stranger, reader = (ShareClient(world, leader(world), principal=user) for user in "vu")

@@ -121,7 +121,7 @@ class FinalChecks:
         for read in sorted(subscriber.read) if subscriber.topic == topic.name else ():
             stored = logs[subscriber.partition].get(read.offset)
             self._require(stored == read, f"{read} was pushed to a subscriber, and {stored} stands there")
-        for group, topics in GROUPS.items():
+        for group, topics in self.load.groups.items():
             if topic.name in topics:
                 deliveries = [one for one in self.load.deliveries[group] if one.topic_id == topic.topic_id]
                 self._check_deliveries(deliveries, logs, starts)
@@ -156,7 +156,7 @@ class FinalChecks:
 
     def _check_acks(self) -> None:
         """What was acknowledged was committed, and where its producer was told."""
-        for sent in (one for producer in self.load.producers for one in producer.sent if one.acked):
+        for sent in self.load.acks():
             log = self._records[sent.topic_id, sent.partition]
             if sent.offset is None:
                 found = any(one.value == sent.value for one in log.values())

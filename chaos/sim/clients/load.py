@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import defaultdict
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim.clients.members import Delivery, SimMember
 from quorumlog.chaos.sim.clients.offset_readers import OffsetReader
@@ -24,6 +24,15 @@ GROUPS: Final = {"workers": ("orders", "audit"), "auditors": ("ledger",)}
 MEMBERS: Final = {"workers": 2, "auditors": 1}
 
 
+class Ack(NamedTuple):
+    """A record that its producer was told is stored. Without an offset, it is somewhere in the partition."""
+
+    topic_id: bytes
+    partition: int
+    offset: int | None
+    value: bytes
+
+
 class Load:
     """The producers and the members of a run, and everything that they were told and given."""
 
@@ -31,6 +40,8 @@ class Load:
         self.world = world
         self.swarm = swarm
         self.rng = random.Random(swarm.rng.getrandbits(64))
+        self.groups = dict(GROUPS)
+        self.kafka_acks: list[Ack] = []
         self.deliveries: dict[str, list[Delivery]] = {group: [] for group in GROUPS}
         impatient = SimProducer(world, replace(SETTINGS, delivery_timeout=swarm.delivery_timeout))
         self.producers = [impatient, *(SimProducer(world) for _ in range(swarm.producers - 1))]
@@ -45,6 +56,15 @@ class Load:
         self._sending = False
         self._places = [(topic, partition) for topic, count in PARTITIONS.items() for partition in range(count)]
         self.subscriber = Subscriber(world, *self.rng.choice(self._places), self.producers)
+
+    def add_group(self, group: str, topic: str) -> list[Delivery]:
+        """Have another workload's consumer group checked too. Returns the list for its deliveries."""
+        self.groups[group] = (topic,)
+        return self.deliveries.setdefault(group, [])
+
+    def acks(self) -> list[Ack]:
+        acked = (one for producer in self.producers for one in producer.sent if one.acked)
+        return [Ack(one.topic_id, one.partition, one.offset, one.value) for one in acked] + self.kafka_acks
 
     def begin(self) -> None:
         """Begin to send."""

@@ -17,6 +17,7 @@ from collections import defaultdict
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.world import World
@@ -32,6 +33,7 @@ from quorumlog.node.storage.log.reads import unpack_segment
 from quorumlog.node.transactions.markers import read_marker
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
+from quorumlog.proto.amqp_headers import ENVELOPE
 from quorumlog.proto.batch import CONTROL, TRANSACTIONAL
 from quorumlog.proto.internal_pb2 import TransactionControl
 from quorumlog.proto.rows import batch_to_rows
@@ -51,6 +53,8 @@ class Sent:
     unresolved: bool = False
     cancelled: bool = False
     appended: bool = False
+    may_be_lost: bool = False
+    """Its sender does not retry."""
 
 
 @dataclass(slots=True)
@@ -82,25 +86,37 @@ def _position(state: QueueState, priority: int) -> int:
 
 
 class QueueChecks:
-    """Follows the one partition of `TOPIC`. Raises Violation."""
+    """Follows the one partition of `topic`. Raises Violation."""
 
-    def __init__(self, world: World, queues: list[pb.Queue]) -> None:
+    def __init__(self, world: World, queues: list[pb.Queue], topic: str = TOPIC, dead_topic: str = DEAD) -> None:
         self.sent: dict[bytes, Sent] = {}
         self.log: dict[int, pb.Record] = {}
         """By offset: every record that readers may get, also after its removal."""
+        self.offsets: dict[bytes, int] = {}
+        """Of the records in `log`, by value."""
         self.committed: list[str] = []
         """The values that transactions have committed."""
         self._uncommitted: dict[int, list[pb.Record]] = defaultdict(list)
         self._world = world
-        self._queues = {queue.name: copy(queue) for queue in queues}
+        self._topic, self._dead_topic = topic, dead_topic
+        self._queues: dict[str, pb.Queue] = {}
         self._intact_from = 0
-        self._owned = any(queue.owns_topic for queue in queues)
+        self._owned = False
         self._copies: dict[int, list[int]] = {}
         self._kept: set[int] = set()
         self._messages: dict[str, dict[int, _Message]] = defaultdict(dict)
         self._unsettled: dict[str, dict[int, _Message]] = defaultdict(dict)
         self._next_serial: dict[tuple[str, int], int] = {}
         self._group_id = self._cron_due_ms = self._cron_fired_ms = self._timers = 0
+        for queue in queues:
+            self.add_queue(queue)
+
+    def add_queue(self, queue: pb.Queue) -> None:
+        """Follow a queue that starts at the first record, and has had no consumer yet."""
+        self._queues[queue.name] = copy(queue)
+        self._owned |= queue.owns_topic
+        for record in self.log.values():
+            self._offer(queue, record)
 
     def require(self, holds: bool, what: str) -> None:
         """Fail the run unless it holds."""
@@ -111,15 +127,15 @@ class QueueChecks:
     def drained(self) -> bool:
         """Whether every record was cancelled, or appended and settled."""
         waiting = self._timers or self._uncommitted or any(self._unsettled.values())
-        return not waiting and all(one.appended or one.cancelled for one in self.sent.values())
+        return not waiting and all(one.appended or one.cancelled or one.may_be_lost for one in self.sent.values())
 
     def on_committed(self, replica: Replica, entry: Entry) -> None:
         """An entry of a partition was applied for the first time."""
         topic, machine = replica.descriptor.topic, replica.partition
-        if topic in (TOPIC, DEAD) and entry.kind is EntryKind.RECORDS:
+        if topic in (self._topic, self._dead_topic) and entry.kind is EntryKind.RECORDS:
             batch = entry_to_wire(entry)
             for record in batch_to_rows(batch, OPEN_LIMITS):
-                if topic == DEAD:
+                if topic == self._dead_topic:
                     self._on_dead_letter(record)
                 elif batch.flags & CONTROL:
                     self._on_marker(read_marker(batch.payload))
@@ -127,7 +143,7 @@ class QueueChecks:
                     self._uncommitted[batch.producer_id].append(record)
                 else:
                     self._on_appended(record, batch.append_time_ms)
-        if topic != TOPIC or machine is None:
+        if topic != self._topic or machine is None:
             return
         self._group_id, timers = replica.group_id, machine.timers
         self._timers, self._intact_from = len(timers.table), machine.dirty_offset
@@ -187,9 +203,13 @@ class QueueChecks:
 
     def _enqueue(self, record: pb.Record) -> None:
         self.log[record.offset] = record
-        for name, queue in self._queues.items():
-            if (message := _message_of(queue, record)) is not None:
-                self._messages[name][record.offset] = self._unsettled[name][record.offset] = message
+        self.offsets[record.value] = record.offset
+        for queue in self._queues.values():
+            self._offer(queue, record)
+
+    def _offer(self, queue: pb.Queue, record: pb.Record) -> None:
+        if (message := _message_of(queue, record)) is not None:
+            self._messages[queue.name][record.offset] = self._unsettled[queue.name][record.offset] = message
 
     def _on_new_tags(self, queue: pb.Queue, state: QueueState) -> None:
         """They decide on all that was not reached, and with priorities on what the cursors go back to."""
@@ -206,6 +226,10 @@ class QueueChecks:
 
     def _on_dead_letter(self, letter: pb.Record) -> None:
         headers = {header.name: header.value for header in letter.headers}
+        if ENVELOPE in headers:  # an exchange has routed it, and it names no offset
+            self._messages[self._topic][self.offsets[letter.value]].dead = True
+            self._world.count("amqp_dead_letters")
+            return
         message = self._messages[headers[names.DEAD_QUEUE].decode()][int(headers[names.DEAD_OFFSET])]
         self.require(letter.value == message.record.value, f"the dead letter {letter.value!r} names another message")
         self.require(message.expires or headers[names.DEAD_REASON] != b"expired", f"{letter.value!r} has no TTL")
@@ -265,12 +289,22 @@ class QueueChecks:
         if other is not None and other._future is None and other.token[0] == job.token[0]:
             self.require(other.attempt != job.attempt, f"{job} has two holders")
 
-    def on_ack(self, job: Job) -> None:
-        """A worker is about to send an ack."""
-        self._messages[job.queue][job.offset].acked = True
+    def settled_everywhere(self, name: str) -> set[int]:
+        """The offsets that no leader may deliver from now on, not even a deposed one."""
+        replicas = (broker.multi.replicas.get(self._group_id) for broker in self._world.brokers().values())
+        term = min((one.raft.term for one in replicas if one is not None and one.raft.is_leader), default=inf)
+        return {offset for offset, message in self._messages[name].items() if 0 < message.settled_term <= term}
 
-    def on_ack_confirmed(self, job: Job) -> None:
-        """It has the answer."""
-        gone = job.offset not in self._unsettled[job.queue] or self._may_miss(job.queue, job.offset)
-        self.require(gone, f"the ack of {job} is confirmed but not committed")
-        self._world.count("jobs_acked")
+    def on_delivered(self, name: str, value: bytes, settled: set[int]) -> int:
+        """A Kafka or AMQP client has a message. `settled` is from before it asked. Returns the offset."""
+        self.require(value in self.offsets, f"{name} delivers {value!r}, which is not committed")
+        self.require(self.offsets[value] not in settled, f"{name} delivers {value!r} after it was settled")
+        return self.offsets[value]
+
+    def on_ack(self, name: str, offset: int) -> None:
+        """A client is about to send an ack."""
+        self._messages[name][offset].acked = True
+
+    def on_ack_confirmed(self, name: str, offset: int) -> None:
+        gone = offset not in self._unsettled[name] or self._may_miss(name, offset)
+        self.require(gone, f"the ack of {name}@{offset} is confirmed but not committed")

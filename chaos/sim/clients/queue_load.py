@@ -18,6 +18,7 @@ from quorumlog.chaos.workloads.compaction import CONFIGS
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.scheduling import SchedulingApi
 from quorumlog.node.broker.cleanup.held_messages import Thresholds
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
 from quorumlog.proto.batch import header_of, seal
@@ -45,6 +46,9 @@ class QueueLoad:
         self._calls = self._sequence = 0
         self._sending = False
         self._workers: list[SimWorker] = []
+        # Queues that follow retention, and leases of their own length, came with release 0.3.
+        self._current = world.founding.feature_level >= FeatureLevel.RELEASE_0_3
+        self._worker_queues = [queue for queue in WORKERS if self._current or queue != FOLLOWING]
         common = partial(
             pb.QueuePolicy,
             lease_ms=round(LEASE_SECONDS * 1000),
@@ -62,7 +66,8 @@ class QueueLoad:
             self._create(pb.CreateQueueRequest(name=DEAD, policy=pb.QueuePolicy(dead_letters=""), replicas=replicas))
             first = pb.CreateQueueRequest(name=TOPIC, policy=own, topic=TOPIC)
         queues = [self._create(first), self._create(pb.CreateQueueRequest(name=TAGGED, policy=tagged, topic=TOPIC))]
-        queues.append(self._create(pb.CreateQueueRequest(name=FOLLOWING, policy=following, topic=TOPIC)))
+        if self._current:
+            queues.append(self._create(pb.CreateQueueRequest(name=FOLLOWING, policy=following, topic=TOPIC)))
         self.checks = QueueChecks(world, queues)
         self._log = SharedLog(world, self.checks, rng)
         self._producer = self._wait(lambda api, reply: api.init_producer(CALLER, pb.InitProducerRequest(), reply))
@@ -101,9 +106,12 @@ class QueueLoad:
     def begin(self) -> None:
         """Begin to send and work."""
         self._sending = True
-        self._workers = [SimWorker(self._world, self.checks, queue, self._rng) for queue in WORKERS]
+        self._workers = list(map(self._new_worker, self._worker_queues))
         schedule = pb.Schedule(name="tick", cron="*/4 * * * * *")
         self._produce([pb.Record(key=CRON, value=CRON)], pb.DelayedBatch(schedule=schedule))
+
+    def _new_worker(self, queue: str) -> SimWorker:
+        return SimWorker(self._world, self.checks, queue, self._rng, own_leases=self._current)
 
     def end(self) -> None:
         """Send no more, and fail no more jobs."""
@@ -125,14 +133,14 @@ class QueueLoad:
             return
         if rng.random() < 0.5:
             self._log.step()
-        if rng.random() < 0.05:
+        if rng.random() < 0.05 and self._current:
             policy = pb.QueuePolicy(tags=rng.sample(("eu", "us", "asia"), rng.randrange(3)))
             alter = pb.AlterQueueRequest(name=FOLLOWING, policy=policy, fields=["tags"])
             self._call(lambda api, reply: QueuesApi(api).change_queue(CALLER, alter, reply), lambda _: None)
         if rng.random() < 0.03:
-            position = rng.randrange(len(WORKERS))
+            position = rng.randrange(len(self._workers))
             self._workers[position].die()
-            self._workers[position] = SimWorker(self._world, self.checks, WORKERS[position], rng)
+            self._workers[position] = self._new_worker(self._worker_queues[position])
         kind, batch = rng.random(), [self._record() for _ in range(rng.choice((1, 1, 2, 6)))]
         delayed = None if kind < 0.5 else pb.DelayedBatch()
         for sent in batch:

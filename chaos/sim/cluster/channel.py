@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from typing import Any
+from typing import Any, Protocol
 
 from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.api.queues import WorkStream
-from quorumlog.node.api.streams import GroupSession
+from quorumlog.node.api.context import RequestRejected
 from quorumlog.node.broker.broker import Broker
 from quorumlog.proto import client_pb2 as pb
 
@@ -23,9 +22,28 @@ LATE_JOINS = 10
 CLIENTS = 0
 """Stands for all clients in `World.cut`: (CLIENTS, node) and (node, CLIENTS)."""
 
+
+class Session(Protocol):
+    """The node's end of a stream."""
+
+    def on_request(self, request: Any, /) -> None: ...
+
+    def close(self) -> None: ...
+
+
 Send = Callable[[ClientApi, Callable[[Any], None]], object]
-Serve = Callable[[ClientApi, Callable[[Any], None], Callable[[], None]], GroupSession | WorkStream]
+Serve = Callable[[ClientApi, Callable[[Any], None], Callable[[], None]], Session]
 """Opens the node's end of a stream, given how to send on it and how to close it."""
+
+
+def admitted(request: Callable[[], object], on_rejected: Callable[[], None] = lambda: None) -> None:
+    """Make a request of the API, which a node rejects while it is loading users and ACLs."""
+    try:
+        request()
+    except RequestRejected as rejected:
+        if not rejected.error.retriable:
+            raise
+        on_rejected()
 
 
 class Call:
@@ -63,7 +81,7 @@ class Call:
                 world.after(PATIENCE_SECONDS, self.lose)
             else:
                 node.calls.append(self)
-                node.enter(lambda: send(node.api, self._answer))
+                node.enter(lambda: admitted(lambda: send(node.api, self._answer), self.lose))
 
         world.after(arrives_in, arrive)
 
@@ -146,6 +164,7 @@ class Stream:
         serve: Serve,
         on_message: Callable[[Any], None],
         on_end: Callable[[], None],
+        loss_factor: float = 1.0,
     ) -> None:
         self.world = world
         self.node = node
@@ -154,17 +173,18 @@ class Stream:
         self._on_message = on_message
         self._on_end = on_end
         self._serve = serve
+        self._loss_factor = loss_factor
         self._session_id = node.session_id
         self._up = self._down = 0.0
-        self._session: GroupSession | WorkStream | None = None
+        self._session: Session | None = None
         node.streams.append(self)
 
-    def write(self, request: pb.GroupRequest | pb.WorkRequest) -> None:
+    def write(self, request: pb.GroupRequest | pb.WorkRequest | bytes) -> None:
         """Send to the node."""
         world = self.world
         if not self.open:
             return
-        if world.rng.random() < world.faults.client_loss or (CLIENTS, self.node.node_id) in world.cut:
+        if self._is_lost() or (CLIENTS, self.node.node_id) in world.cut:
             self.break_off()
             return
         joins = isinstance(request, pb.GroupRequest) and request.HasField("join")
@@ -174,6 +194,9 @@ class Stream:
             return
         self._up = max(self._up, world.clock.now() + delay(world))
         world.at(self._up, lambda: self._arrive(request) if self.open else None)
+
+    def _is_lost(self) -> bool:
+        return self.world.rng.random() < self.world.faults.client_loss * self._loss_factor
 
     def _arrive_late(self, join: Any) -> None:
         """The member has given the stream up long ago, and the node learns of that after the join."""
@@ -185,9 +208,12 @@ class Stream:
         if broker is None:
             return
         if self._session is None:
-            self._session = self._serve(self.node.api, self._send, self._close)
-        session = self._session
-        self.node.enter(lambda: session.on_request(request))
+            admitted(self._open_session, self.lose)
+        if (session := self._session) is not None:
+            self.node.enter(lambda: admitted(lambda: session.on_request(request), self.lose))
+
+    def _open_session(self) -> None:
+        self._session = self._serve(self.node.api, self._send, self._close)
 
     def _broker(self) -> Broker | None:
         return self.node.broker if self.node.session_id == self._session_id else None
@@ -196,7 +222,7 @@ class Stream:
         world = self.world
         if not self.open:
             return
-        if world.rng.random() < world.faults.client_loss or (self.node.node_id, CLIENTS) in world.cut:
+        if self._is_lost() or (self.node.node_id, CLIENTS) in world.cut:
             world.after(0.0, self.break_off)
             return
         sent = copy(response)

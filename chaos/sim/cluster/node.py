@@ -20,6 +20,10 @@ from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.broker.repair.entry_repair import ENTRY_COST_BYTES
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import StorageCorrupt, StorageError, StorageFailed
+from quorumlog.node.listeners.amqp.connection import amqp_connections
+from quorumlog.node.listeners.kafka.connection import kafka_connections
+from quorumlog.node.net.connection import ListenerContext
+from quorumlog.node.net.link import Link, StreamHandler
 from quorumlog.node.peer.handshake import Handshake, KnownPeers
 from quorumlog.node.storage.datadir.identity import Founder, Founding, Identity, IdentityState, save_identity
 from quorumlog.node.storage.datadir.memory_files import SimulatedCrash
@@ -39,7 +43,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-CALLER: Final = RequestContext("simulator")
+ADMIN: Final = "admin"
+CALLER: Final = RequestContext("simulator", ADMIN)
 
 AGAIN_SECONDS: Final = 0.0005
 """Until a broker that has more to do is called again."""
@@ -95,6 +100,7 @@ class SimNode(WatchedNode):
         super().__init__(world, node_id)
         self.address = f"node{node_id}:7070"
         self.api = ClientApi(self)
+        self.listeners: dict[str, Callable[[Link], StreamHandler]] = {}
         self.timers = Timers()
         self.sync_held = False
         self.sync_slowness = 1.0
@@ -203,6 +209,7 @@ class SimNode(WatchedNode):
 
     def _begin_session(self) -> None:
         self.session_id = self.world.rng.getrandbits(60) + 1
+        self.api = ClientApi(self)
         self.timers = Timers()
         self._held = []
         self._backlog = []
@@ -220,6 +227,9 @@ class SimNode(WatchedNode):
         self.pacer = WatermarkPacer(opened.watermark.mark.sequence)
         try:
             self.broker = self._make_broker(opened)
+            self.api.access.attach(self.broker)
+            shared = ListenerContext(self.api, self.broker.config, self.clock)
+            self.listeners = {"kafka": kafka_connections(shared), "amqp": amqp_connections(shared)}
             self._known_peers = KnownPeers(self.broker)
             self.broker.start()
             self._on_nodes_changed()
@@ -277,6 +287,7 @@ class SimNode(WatchedNode):
             on_synced=self._on_synced,
             on_nodes_changed=self._on_nodes_changed,
             on_coordination=lambda sender, session, payload: None,
+            endpoints=[("kafka", f"node{self.node_id}:9092")] if world.advertises_kafka else (),
             options=Options(group_settings=world.group_settings),
         )
         broker.parts.snapshots.chunk_size_bytes = broker.parts.entry_repair.answer_size_bytes_max = PIECE_SIZE_BYTES
@@ -304,8 +315,10 @@ class SimNode(WatchedNode):
         """Why a peer's stream is turned away; None when it is welcome, and the peer is known from now on."""
         assert self.broker is not None
         refusal = self.handshake.refuse(hello, self.broker)
-        if refusal is None and self._known_peers.welcome(hello):
-            self._on_nodes_changed()
+        if refusal is None:
+            self.api.access.on_peer_version(hello.security_version)
+            if self._known_peers.welcome(hello):
+                self._on_nodes_changed()
         return refusal
 
     def _on_nodes_changed(self) -> None:

@@ -9,6 +9,7 @@ import random
 from dataclasses import dataclass, field
 from typing import Final
 
+from quorumlog.chaos.sim.cluster.options import Options, draw_options
 from quorumlog.chaos.sim.cluster.world import Faults, Pace
 
 SECONDS: Final = 120.0
@@ -39,6 +40,7 @@ class Swarm:
     nodes: int = 0
     seconds: float = SECONDS
     asked_nodes: int = field(init=False)
+    options: Options = field(init=False)
     faults: Faults = field(init=False)
     pace: Pace = field(init=False)
     replicas: int = field(init=False)
@@ -57,6 +59,7 @@ class Swarm:
 
     def __post_init__(self) -> None:
         rng = self.rng = random.Random(self.seed * 7919 + 1)
+        self.options = draw_options(self.seed)
         drawn = rng.choice(NODES)
         self.asked_nodes = self.nodes
         self.nodes = self.nodes or drawn

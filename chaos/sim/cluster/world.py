@@ -92,6 +92,7 @@ class World(Stage):
         self._bulk_free_at: dict[tuple[int, int], float] = {}
         self.group_settings = group_settings
         self.restart_seconds = 0.5
+        self.advertises_kafka = False
         self.nodes: dict[int, SimNode] = {node_id: SimNode(self, node_id) for node_id in range(1, nodes + 1)}
         for node in self.nodes.values():
             node.prepare()

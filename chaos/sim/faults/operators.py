@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from quorumlog.chaos.sim.cluster.channel import admitted
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.faults.context import FaultContext
 from quorumlog.node.api.client_api import ClientApi
@@ -30,7 +31,7 @@ def transfer(field: FaultContext, rng: random.Random) -> bool:
     field.tell(f"{topic}[{request.partition}] is to be led by node {request.to_node_id}")
     for node in field.nodes():
         if node.broker is not None:
-            node.enter(partial(node.api.transfer_leadership, CALLER, request, _ignore))
+            node.enter(partial(admitted, partial(node.api.transfer_leadership, CALLER, request, _ignore)))
     return True
 
 
@@ -168,7 +169,7 @@ def decide(field: FaultContext, what: str, ask: Callable[[ClientApi, Callable[[o
     """Ask the leader of `__cluster` something, if there is one now."""
     for node in field.nodes():
         broker = node.broker
-        if broker is not None and broker.cluster.takes_requests and not node.paused:
+        if broker is not None and broker.cluster.takes_requests and not (node.paused or node.api.access.behind):
             field.tell(what)
             node.enter(partial(ask, node.api, _ignore))
             return True

@@ -1,0 +1,1 @@
+"""AMQP clients that speak to the real listener of a simulated node."""
