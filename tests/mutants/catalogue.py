@@ -28,6 +28,7 @@ SIMULATED: Final = (
     *("R1", "R2", "R3", "R4", "R5", "R6", "R9", "R10", "R11", "R12", "R13", "R15", "R16", "R17", "R18", "R21", "R23"),
     *("D1", "D3", "D5", "L1", "L10", "L12", "L15"),
     *("Q1", "Q2", "Q3", "Q4", "Q5"),
+    *("P1", "P2", "P3"),  # protocols: AMQP, Kafka, and their permissions
 )
 """Classes whose mutants one of `CLUSTERS` has to kill, each one of them, whatever else kills it."""
 
@@ -77,7 +78,7 @@ def read_mutant(path: Path) -> Mutant:
 
 def all_mutants() -> list[Mutant]:
     """All of them, class by class."""
-    order = {name: place for place, name in enumerate(one for letter in "RDLQXA" for one in _sorted(letter))}
+    order = {name: place for place, name in enumerate(one for letter in "RDLQPXA" for one in _sorted(letter))}
     return sorted(
         (read_mutant(path) for path in PATCHES.glob("*.patch")), key=lambda one: (order[one.bug_class], one.name)
     )
