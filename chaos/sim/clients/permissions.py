@@ -74,7 +74,8 @@ class Outsider(Workload, Watcher):
     def __init__(self, world: World, metadata: CommittedMetadata) -> None:
         super().__init__(world, metadata)
         world.watchers.append(self)
-        self.spawn_writer(self._try_one)
+        for protocol in self._try_any_grpc, self._try_kafka, self._try_amqp:
+            self.spawn_writer(protocol)
 
     def on_started(self, node: WatchedNode) -> None:
         if self.active:
@@ -85,10 +86,9 @@ class Outsider(Workload, Watcher):
         self.require(FORBIDDEN.encode() not in entry.data, f"a user without permission has written to {topic}")
         self.require(FORBIDDEN not in self.metadata.catalogue.topics, "a user without permission has created a topic")
 
-    async def _try_one(self) -> None:
-        await self.pause(1.5)
+    async def _try_any_grpc(self) -> None:
+        await self.pause(3.0)
         self._try_grpc(self.any_node())
-        await self.rng.choice((self._try_kafka, self._try_amqp))()
 
     def _on_answer(self, what: object, *, served: object) -> None:
         self.require(not served, f"a user without permission is served: {what}")
@@ -119,6 +119,7 @@ class Outsider(Workload, Watcher):
             )
 
     async def _try_kafka(self) -> None:
+        await self.pause(4.0)
         client, topics = kafka.KafkaClient(self), self.metadata.catalogue.topics
         topic = topics.get(share_load.TOPIC, topics[TOPIC])
         produce = kafka.produce_request(topic.name, 0, kafka.encode_batch([FORBIDDEN.encode()], 1))
@@ -136,6 +137,7 @@ class Outsider(Workload, Watcher):
         client.close()
 
     async def _try_amqp(self) -> None:
+        await self.pause(1.5)
         queue = self.rng.choice(sorted(self.metadata.catalogue.queues))
         commands: list[tuple[Any, ...]] = [
             (Method.BASIC_GET, queue, True),
@@ -145,7 +147,7 @@ class Outsider(Workload, Watcher):
         ]
         with AmqpClient(self) as client:
             await client.open()
-            if self.rng.random() < 0.5:
+            if self.rng.random() < 0.7:
                 client.send(*self.rng.choice(commands))
             else:
                 client.send(Method.CONFIRM_SELECT, True)
