@@ -14,6 +14,7 @@ _PREFERRED_FLAGS = {
     "bench": ("--partitions",),
     "consume": ("--partition",),
     "produce": ("--key-delimiter", "--partition", "--compression", "--delivery-timeout", "--tls"),
+    "queue create": ("--config", "--replicas"),
     "work": ("--help", "--tls"),
 }
 

@@ -7,7 +7,7 @@ about queues, and one batch may mix priorities.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from hashlib import blake2b
 from typing import Final
@@ -166,7 +166,7 @@ class Backlogs:
             return None
         (priority, ttl_ms), key_hash = options, 0
         if self._ordered and record.HasField("key"):
-            key_hash = int.from_bytes(blake2b(record.key, digest_size=8).digest()) | 1
+            key_hash = _hash_of(record.key)
         return Message(offset, priority, len(record.value), appended_ms, ttl_ms, key_hash)
 
     def scan(self, count_max: int) -> None:
@@ -287,21 +287,46 @@ class Backlogs:
 
     def take_run(self, backlog: Backlog, count_max: int, bytes_max: int) -> tuple[list[Message], list[pb.Record], int]:
         """Take the next messages of a block that cannot expire. Also returns their encoded size. Raises NotLoaded."""
-        block, messages, records, left_bytes = backlog.cursor // BLOCK_OFFSETS, [], [], bytes_max
-        stop = min(backlog.cursor + min(count_max, backlog.count), (block + 1) * BLOCK_OFFSETS, self.scanned)
-        for offset, (record, appended_ms) in zip(*self._log.read_run(backlog.cursor, stop), strict=True):
+        messages, records, left_bytes = [], [], bytes_max
+        for offset, (record, appended_ms) in self._read_run(backlog, count_max):
             size_bytes = record.ByteSize()
             if size_bytes > left_bytes or (record.headers and self._options.read(record) != (0, NO_TTL)):
                 break
             left_bytes -= size_bytes
             messages.append(Message(offset, 0, len(record.value), appended_ms, NO_TTL, 0))
             records.append(record)
+        self._take_all(backlog, messages)
+        return messages, records, bytes_max - left_bytes
+
+    def take_while(self, backlog: Backlog, count_max: int, wanted: Callable[[Message], bool]) -> list[Message]:
+        """Take the next messages of a block that have a key and are `wanted`. Raises NotLoaded."""
+        messages, key, key_hash, has_tags = [], None, 0, bool(self._policy.tags)
+        for offset, (record, appended_ms) in self._read_run(backlog, count_max):
+            if (options := self._options.read(record) if has_tags or record.headers else (0, NO_TTL)) is None:
+                continue
+            if not key or record.key != key:
+                key = record.key
+                key_hash = _hash_of(key) if record.HasField("key") else 0
+            if not (
+                key_hash and wanted(message := Message(offset, 0, len(record.value), appended_ms, options[1], key_hash))
+            ):
+                break
+            messages.append(message)
+        self._take_all(backlog, messages)
+        return messages
+
+    def _read_run(self, backlog: Backlog, count_max: int) -> Iterator[tuple[int, tuple[pb.Record, int]]]:
+        block_end = (backlog.cursor // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS
+        stop = min(backlog.cursor + min(count_max, backlog.count), block_end, self.scanned)
+        return zip(*self._log.read_run(backlog.cursor, stop), strict=True)
+
+    def _take_all(self, backlog: Backlog, messages: list[Message]) -> None:
         if messages:
+            block, size_bytes = backlog.cursor // BLOCK_OFFSETS, sum([message.size_bytes for message in messages])
             backlog.head, backlog.cursor = None, messages[-1].offset + 1
-            self._count(backlog, block, -len(messages), -sum([message.size_bytes for message in messages]))
+            self._count(backlog, block, -len(messages), -size_bytes)
             self.reached = max(self.reached, backlog.cursor)
             self.taken += len(messages)
-        return messages, records, bytes_max - left_bytes
 
     def holds(self, message: Message) -> bool:
         """Whether the message is still ahead of its cursor."""
@@ -374,6 +399,10 @@ class Backlogs:
                 tally = stored.tallies[block := one.changed_tallies.pop()]
                 tally.count, tally.size_bytes = one.tallies.get(block, _EMPTY)
         self._changed.clear()
+
+
+def _hash_of(key: bytes) -> int:
+    return int.from_bytes(blake2b(key, digest_size=8).digest()) | 1
 
 
 def _number(name: str, text: bytes, default: int) -> int:

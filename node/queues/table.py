@@ -148,21 +148,28 @@ class MessageTable:
 
     def pass_heads(self, backlog: Backlog, count_max: int) -> int:
         """Take the heads for which `must_pass` holds, and return their number. Raises NotLoaded."""
-        backlogs, before = self._backlogs, self._backlogs.taken
-        by_key: defaultdict[int, list[Message]] = defaultdict(list)
+        backlogs = self._backlogs
+        passed: list[Message] = []
         backlogs.new_fronts.add(backlog.priority)
         try:
-            while backlogs.taken - before < count_max and (head := backlogs.head(backlog)) is not None:
-                if self.covered.ends and self.skip_if_covered(head):
-                    continue
-                if head.key_hash not in self._keys.first:
-                    break
+            while len(passed) < count_max and (head := backlogs.head(backlog)) is not None and self.must_pass(head):
                 backlogs.take(head)
-                by_key[head.key_hash].append(head)
+                passed.append(head)
+                if len(passed) > 1:  # the reads double, so a short stretch costs little
+                    passed += backlogs.take_while(backlog, min(len(passed), count_max - len(passed)), self.must_pass)
         finally:
-            for messages in by_key.values():
-                self._block(messages)
-        return backlogs.taken - before
+            self._block_or_coalesce(passed)
+        return len(passed)
+
+    def _block_or_coalesce(self, passed: list[Message]) -> None:
+        by_key: defaultdict[int, list[Message]] = defaultdict(list)
+        for message in passed:
+            if self.covered.ends and self.covered.covers(message):
+                self.totals["coalesced"] += 1
+            else:
+                by_key[message.key_hash].append(message)
+        for messages in by_key.values():
+            self._block(messages)
 
     def _block(self, messages: list[Message]) -> None:
         """Put messages of one busy key behind its others."""

@@ -36,7 +36,7 @@ class History:
             self.unsettled.pop(offset, None)
 
     def send(self):
-        for key in self.rng.choices((b"a", b"b", b"c", None), (8, 4, 1, 1), k=self.rng.randrange(12)):
+        for key in self.rng.choices((b"a", b"", b"c", None), (8, 4, 1, 1), k=self.rng.randrange(12)):
             self.unsettled[self.log.end] = key
             self.queue.send(b"%d" % self.log.end, key=key)
 
@@ -44,7 +44,7 @@ class History:
         count, before = self.rng.choice((1, 50)), self.unsettled.items()
         for offset in (got := list(map(int, self.queue.receive(count, lease_ms=10**8)))):
             key, self.running[offset] = self.unsettled[offset], self.log.end
-            assert not key or {one for one, other in before if other == key and one < offset} <= self.covered
+            assert key is None or {one for one, other in before if other == key and one < offset} <= self.covered
         if not got:
             busy = {self.unsettled[offset] for offset in self.running}
             assert {key for offset, key in before if offset not in self.covered} <= busy, "a free key is held up"
@@ -58,7 +58,7 @@ class History:
         assert not self.queue.settle(b"%d" % offset, action, delay_ms=0).refused
         if action == "ACK":
             del self.unsettled[offset]
-        if action == "ACK" and key and self.policy.coalesce:
+        if action == "ACK" and key is not None and self.policy.coalesce:
             self.covered |= {one for one, other in self.unsettled.items() if other == key and one < end}
 
     def lose_updates(self):
