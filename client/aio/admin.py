@@ -142,6 +142,11 @@ class Topics:
     ) -> TopicDescription:
         """Change a topic's settings, or `reset` them to their defaults, and return the new description.
 
+        Args:
+            set: new values by name, such as `{"retention.ms": 60_000}`.
+            reset: names of settings.
+            validate_only: check the request, and change nothing.
+
         Raises:
             UnknownTopic: the topic does not exist, or was deleted during the call. A new topic of the same name is not
                 changed.

@@ -135,7 +135,13 @@ class Amqp:
         vhost: str = "/",
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
-        """Create an exchange, or check that the existing one agrees. Return whether it is new."""
+        """Create an exchange, or check that the existing one agrees. Return whether it is new.
+
+        Args:
+            type: such as "direct", "fanout", "topic" or "headers".
+            durable, auto_delete, internal, arguments: as in AMQP's `exchange.declare`.
+            vhost: the virtual host.
+        """
         exchange = pb.AmqpExchange(name=name, type=type, durable=durable, auto_delete=auto_delete, internal=internal)
         exchange.arguments = _table(arguments)
         return not (await self._apply(_Change(vhost=vhost, declare_exchange=exchange), timeout)).existed
@@ -143,7 +149,12 @@ class Amqp:
     async def delete_exchange(
         self, name: str, *, if_unused: bool = False, vhost: str = "/", timeout: Timeout = DEFAULT_TIMEOUT
     ) -> bool:
-        """Delete an exchange with its bindings and delayed messages. Return whether it existed."""
+        """Delete an exchange with its bindings and delayed messages. Return whether it existed.
+
+        Args:
+            if_unused: refuse if it has bindings.
+            vhost: the virtual host.
+        """
         return (await self._apply(_Change(vhost=vhost, delete_exchange=name, if_unused=if_unused), timeout)).existed
 
     async def declare_queue(
@@ -156,7 +167,13 @@ class Amqp:
         vhost: str = "/",
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
-        """Create a queue, or check that the existing one agrees. Return whether it is new."""
+        """Create a queue, or check that the existing one agrees. Return whether it is new.
+
+        Args:
+            durable, auto_delete: as in AMQP's `queue.declare`.
+            arguments: such as `{"x-max-length": 100}`.
+            vhost: the virtual host.
+        """
         queue = pb.AmqpQueue(name=name, durable=durable, auto_delete=auto_delete, arguments=_table(arguments))
         return not (await self._apply(_Change(vhost=vhost, declare_queue=queue), timeout)).existed
 
@@ -169,7 +186,13 @@ class Amqp:
         vhost: str = "/",
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
-        """Delete a queue with its messages. Return whether it existed."""
+        """Delete a queue with its messages. Return whether it existed.
+
+        Args:
+            if_unused: refuse if it has consumers.
+            if_empty: refuse if it has messages.
+            vhost: the virtual host.
+        """
         request = _Change(vhost=vhost, delete_queue=name, if_unused=if_unused, if_empty=if_empty)
         return (await self._apply(request, timeout)).existed
 
@@ -218,7 +241,15 @@ class Amqp:
         vhost: str = "/",
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
-        """Add or replace a policy, which changes existing queues too. Return whether it is new."""
+        """Add or replace a policy, which changes existing queues too. Return whether it is new.
+
+        Args:
+            pattern: a regular expression for names.
+            definition: such as `{"max-length": 100}`.
+            apply_to: "all", "queues", "classic_queues", "quorum_queues" or "exchanges".
+            priority: of several matching policies, the highest applies.
+            vhost: the virtual host.
+        """
         policy = pb.AmqpPolicy(
             name=name, pattern=pattern, apply_to=apply_to, priority=priority, definition=_table(definition)
         )

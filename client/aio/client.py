@@ -411,7 +411,10 @@ class Client:
     ) -> Reply:
         """Send a request to a queue or topic, and return the first reply. In a queue it expires after `timeout`.
 
-        `value_codec` and `key_codec` encode the request. `reply_codec` decodes the reply; it defaults to `value_codec`.
+        Args:
+            value, key, headers: the request, as for `Producer.send`.
+            value_codec, key_codec: encode the request.
+            reply_codec: decodes the reply. None: `value_codec`.
 
         Raises:
             RequestFailed: the handler of `Worker.run` rejected it or failed.

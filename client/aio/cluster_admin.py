@@ -145,6 +145,9 @@ class ClusterAdmin:
         It receives the partitions that lack replicas; call `balance` to give it a share of the others. For an existing
         member, this updates its address, which is needed if most nodes changed address at once.
 
+        Args:
+            validate_only: check the request, and change nothing.
+
         Raises:
             InvalidRequest: there is no uninitialized node at the address, or its node id is taken.
             NotYetAvailable: nothing answers there, and the cluster has no leader to confirm that.
@@ -162,6 +165,9 @@ class ClusterAdmin:
 
     async def remove(self, node_id: int, *, validate_only: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Remove a drained node permanently.
+
+        Args:
+            validate_only: check the request, and change nothing.
 
         Raises:
             InvalidRequest: the node still has replicas, or is not a member.
@@ -219,6 +225,9 @@ class ClusterAdmin:
 
         The first node of each list is the preferred leader, and the list's length becomes the replication factor.
         Either all moves are accepted or none. Use `moving` to follow the progress.
+
+        Args:
+            validate_only: check the request, and change nothing.
 
         Raises:
             InvalidRequest: a node, topic or partition does not exist, or a node cannot take replicas.

@@ -327,6 +327,10 @@ class Consumer(Subscription, Typed[V, K]):
         If the call fails, the consumer goes back to where the call started. Rows cannot be committed before they are
         returned. If a rebalance takes a partition during the call, its rows are left to the next owner.
 
+        Args:
+            max_records: return once the table has this many rows.
+            timeout: return the rows that have arrived by then.
+
         Raises:
             InvalidRequest: the `arrow` extra is missing, nothing would end the read, or the consumer is in a group
                 without `commit="manual"`.
@@ -444,6 +448,10 @@ class Consumer(Subscription, Typed[V, K]):
 
     def seek(self, topic: str, partition: int, offset: int, *, leader_epoch: int | None = None) -> None:
         """Continue an assigned partition from `offset`, and clear its error. Call `commit` to store the position.
+
+        Args:
+            offset: of the next record to read.
+            leader_epoch: of the record before `offset`, to detect a log that has diverged since.
 
         Raises:
             UnknownPartition: the partition is not assigned to this consumer.

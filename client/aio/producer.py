@@ -205,8 +205,11 @@ class Producer(Typed[SentV, SentK]):
     ) -> Preparing:
         """Store a half message, which nobody sees until it is committed; see `HalfMessage`.
 
-        If it is unresolved after `check_after`, the cluster asks a `Client.checker` with the name `checker`.
-        `timeout` is for the whole call. The other arguments are those of `send`.
+        Args:
+            topic, value, key, headers, partition: as for `send`.
+            checker: the name of the `Client.checker` that the cluster asks if the message stays unresolved.
+            check_after: how long the cluster waits before it asks.
+            timeout: for the whole call.
 
         Raises:
             DeliveryFailed: it was not stored, or is left to the checker; also TimedOut, and what `send` raises.

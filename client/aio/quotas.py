@@ -68,7 +68,11 @@ class Quotas:
         requests: Amount | None = None,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> None:
-        """Set the given rates of a user, or with None the default. "unlimited" exempts a user from the default."""
+        """Set the given rates of a user, or with None the default. "unlimited" exempts a user from the default.
+
+        Args:
+            produce_bytes, fetch_bytes, requests: per second and node. None leaves a rate as it is.
+        """
         given = zip(RATES, (produce_bytes, fetch_bytes, requests), strict=True)
         if not (rates := {name: _number(name, value) for name, value in given if value is not None}):
             raise ValueError("give at least one of produce_bytes, fetch_bytes and requests")

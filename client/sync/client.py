@@ -15,7 +15,6 @@ from quorumlog.aio.consuming.membership import callback_failed
 from quorumlog.aio.consuming.subscription import Commit
 from quorumlog.aio.credentials import Credentials, credentials_of
 from quorumlog.aio.producer import Producer as AsyncProducer
-from quorumlog.aio.replies import REPLY_SECONDS
 from quorumlog.aio.rpc.tls import TlsFolder
 from quorumlog.aio.timers import Check
 from quorumlog.codecs import CodecLike
@@ -24,10 +23,11 @@ from quorumlog.core.consumer.fetcher import OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.errors import leaving
-from quorumlog.records import DelayedMessage, K, Record, Reply, SentK, SentV, TopicPartition, V
+from quorumlog.records import K, Reply, SentK, SentV, TopicPartition, V
 from quorumlog.sync.activity import Activity
 from quorumlog.sync.admin import ClusterFace, GroupsFace, TopicsFace
 from quorumlog.sync.amqp import Amqp
+from quorumlog.sync.blocking import blocking
 from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.producer import Producer
@@ -78,6 +78,8 @@ class Client:
     def _client(self) -> AsyncClient:
         return self._session.client
 
+    _wrapped = _client
+
     @property
     def _portal(self) -> Portal:
         return self._session.portal
@@ -97,7 +99,26 @@ class Client:
         transaction_timeout: Duration = 60.0,
         detached: bool = False,
     ) -> Producer[SentV, SentK]:
-        """Return a producer; for the options see `quorumlog.aio.Client.producer`."""
+        """Return a producer; see `quorumlog.aio.Client.producer`.
+
+        Args:
+            linger: the longest wait to fill a batch. With no request in flight, a record is sent at once.
+            batch_size: the size at which a batch stops waiting.
+            compression: applied to batches of 1 KiB or more. All but gzip need the `fast` extra.
+            delivery_timeout: how long a record is retried. None means no limit, except for 12 hours where a later retry
+                could create a duplicate.
+            buffer_memory: the limit on unacknowledged bytes. `send` waits while it is reached.
+            value_codec: encodes values: `str`, `quorumlog.JSON`, a dataclass, a pydantic model, a protobuf message
+                class or a `Codec`. Without one, values are bytes, or str sent as UTF-8.
+            key_codec: the same for keys.
+            wait_for_topics: let `send` wait, up to its timeout, for a missing topic to be created.
+            transactional_id: makes the producer send in transactions; see `Producer.transaction`. Keep it across
+                restarts: a new producer fences the previous one with that id, and aborts its open transaction.
+            transaction_timeout: the cluster aborts a transaction that is open for longer. Nodes allow 15 minutes,
+                unless `transaction_timeout_seconds_max` is set.
+            detached: a job or record neither waits for what its handler sends with this producer, nor fails with it.
+                Use it for logs and metrics.
+        """
 
         session = self._session
 
@@ -143,7 +164,43 @@ class Client:
         on_decode_error: OnDecodeError = "raise",
         isolation: Isolation = "read_committed",
     ) -> Consumer[V, K]:
-        """Return a consumer; for the options see `quorumlog.aio.Client.consumer`."""
+        """Return a consumer; see `quorumlog.aio.Client.consumer`.
+
+        Args:
+            topics: the topics to read.
+            group: the consumer group, whose members share the partitions and commit offsets. Without one, this consumer
+                reads all partitions.
+            partitions: instead of topics and group: `{"orders": [0, 1]}`, or with offsets `{"orders": {0: 1500}}`.
+            start: where to begin if no offset is given or committed: "earliest", "latest", a datetime, or Unix time as
+                a float.
+            stop: where iteration ends: "latest" (the end when the consumer starts), an offset (int), or a time
+                (datetime or float). None never ends.
+            commit: "after" commits a record in the background once you ask for the next. "manual" commits only in
+                `commit()`. In both modes, a start at "latest" or at a time is committed, so that a restart skips
+                nothing.
+            reset: if the position is not in the log, "raise" OffsetOutOfRange, or continue at "earliest" or "latest".
+            on_diverged: if a recovery dropped records that were read, "raise" Diverged, or "reset" to where the logs
+                differ.
+            prefetch_bytes: how much is fetched ahead.
+            max_wait: how long a node may hold a fetch while there are no new records.
+            any_replica: also read from followers, preferring one on this machine. Records may arrive slightly later.
+            session_timeout: how long the group waits for a member's heartbeats, which run in the background. None uses
+                the node's default.
+            release_timeout: how long a handler can hold a partition that a rebalance wants to move.
+            on_assign: called with newly assigned partitions.
+            on_revoke: called before partitions are released, also on close. This is the last chance to commit them.
+            on_lost: called with partitions that may already belong to another member.
+            pattern: also read every topic whose whole name matches this regular expression. Without `stop`, new topics
+                are found every 2 seconds.
+            wait_for_topics: wait for missing topics to be created, instead of raising UnknownTopic.
+            value_codec: decodes values: `str`, `quorumlog.JSON`, a dataclass, a pydantic model, a protobuf message
+                class or a `Codec`. Without one, values are bytes.
+            key_codec: the same for keys.
+            on_decode_error: "raise" DecodeFailed and stay at the record, or "skip" it with a warning. A function is
+                called with the error, and the record is skipped if it returns.
+            isolation: "read_committed" waits for open transactions and skips aborted ones. "read_uncommitted" delivers
+                the records of both.
+        """
         consumer = self._client.consumer(
             *topics,
             group=group,
@@ -179,7 +236,15 @@ class Client:
         on_decode_error: OnDecodeError = "raise",
         timeout: Timeout = None,
     ) -> Table[K, V]:
-        """Load a compacted topic, and return it as a live, read-only dict; see `quorumlog.aio.Client.table`."""
+        """Load a compacted topic, and return it as a live, read-only dict; see `quorumlog.aio.Client.table`.
+
+        Args:
+            topic: its name. A tombstone removes its key, and records without a key are ignored.
+            value_codec: decodes values, as for `consumer`.
+            key_codec: decodes keys. Without one, keys are bytes, and a str finds its UTF-8 form.
+            on_decode_error: as for `consumer`. A skipped record leaves its key unchanged.
+            timeout: for loading the records that exist now.
+        """
         return Table(
             self._session,
             lambda client: client.table(
@@ -196,21 +261,23 @@ class Client:
         value_codec: CodecLike[V] | None = None,
         key_codec: CodecLike[K] | None = None,
     ) -> Worker[V, K]:
-        """Return a worker of a queue; for the options see `quorumlog.aio.Client.worker`."""
+        """Return a worker of a queue; see `quorumlog.aio.Client.worker`.
+
+        Args:
+            queue: its name.
+            prefetch: the most unfinished jobs it holds per partition, up to 4096. Use the number that you run at
+                once, or a few hundred for very short jobs. Those that it cannot start go to idle workers.
+            lease: how long it keeps its jobs while it is silent, also across a change of leader. None: the queue's.
+            value_codec: decodes `job.value`; see `quorumlog.codecs`.
+            key_codec: decodes `job.key`.
+        """
         worker = self._session.client.worker(
             queue, prefetch=prefetch, lease=lease, value_codec=value_codec, key_codec=key_codec
         )
         return Worker(self._session, worker)
 
-    def delayed(
-        self, topic: str, *, limit: int = 100, after: DelayedMessage | None = None, timeout: Timeout = DEFAULT_TIMEOUT
-    ) -> list[DelayedMessage]:
-        """Return the delayed messages that still wait, the soonest first; see `quorumlog.aio.Client.delayed`."""
-        return self._session.call(self._client.delayed(topic, limit=limit, after=after, timeout=timeout), timeout)
-
-    def cancel(self, handle: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
-        """Cancel a delayed message; see `quorumlog.aio.Client.cancel`."""
-        return self._session.call(self._client.cancel(handle, timeout=timeout), timeout)
+    delayed = blocking(AsyncClient.delayed)
+    cancel = blocking(AsyncClient.cancel)
 
     def checker(self, name: str, check: Check) -> Checker:
         """Start to resolve abandoned half messages; see `quorumlog.aio.Client.checker`."""
@@ -242,7 +309,13 @@ class Client:
         reply_codec: CodecLike[Any] | None = None,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Reply:
-        """Send a request and return the first reply; see `quorumlog.aio.Client.request`."""
+        """Send a request and return the first reply; see `quorumlog.aio.Client.request`.
+
+        Args:
+            value, key, headers: the request, as for `Producer.send`.
+            value_codec, key_codec: encode the request.
+            reply_codec: decodes the reply. None: `value_codec`.
+        """
         request = self._client.request(
             topic,
             value,
@@ -255,25 +328,17 @@ class Client:
         )
         return self._session.call(request, timeout)
 
-    def reply(
-        self,
-        request: Record[Any, Any],
-        value: bytes | str | None,
-        *,
-        headers: HeadersLike | None = None,
-        timeout: Timeout = REPLY_SECONDS,
-    ) -> bool:
-        """Answer a request that a consumer has read; workers use `job.reply`. False: the requester was not reached."""
-        return self._session.call(self._client.reply(request, value, headers=headers, timeout=timeout), timeout)
-
-    def offsets(self, topic: str, *, at: Where = "latest", timeout: Timeout = DEFAULT_TIMEOUT) -> dict[int, int]:
-        """Return an offset per partition; see `quorumlog.aio.Client.offsets`."""
-        return self._portal.call(self._client.offsets(topic, at=at, timeout=timeout), timeout)
+    reply = blocking(AsyncClient.reply)
+    offsets = blocking(AsyncClient.offsets)
 
     def close(self, *, timeout: Timeout = None) -> None:
         """Close open consumers and producers, and disconnect; see `quorumlog.aio.Client.close`.
 
         At exit this happens by itself, for up to 5 seconds, and undelivered records are logged.
+
+        Args:
+            timeout: records that are not acknowledged by then fail. Consumers may use half of it. With None, each
+                producer and consumer uses its own default.
 
         Raises:
             DeliveryFailed: records were not delivered. Other failures are attached as notes.
@@ -320,8 +385,24 @@ def connect(
     on_waiting: OnWaiting | None = None,
     lazy: bool = False,
 ) -> Client:
-    """Connect to a cluster: `with connect("localhost:7070") as client`; for the arguments see
-    `quorumlog.aio.connect`."""
+    """Connect to a cluster: `with connect("localhost:7070") as client`; see `quorumlog.aio.connect`.
+
+    Args:
+        bootstrap: "host:port", or several as a list or separated by commas. The other nodes are discovered. The default
+            is QUORUMLOG_BOOTSTRAP, or else localhost:7070.
+        tls: a folder from `quorumlog cert`, with ca.crt and, for mutual TLS, tls.crt and tls.key. Replaced files apply
+            to new connections. The default is plain text, or QUORUMLOG_CLIENT_TLS if `bootstrap` is None too.
+        user: the name to log in with, which takes precedence over a certificate. If `bootstrap` is None, the default
+            is QUORUMLOG_USER.
+        password: its password. If `bootstrap` is None, the default is QUORUMLOG_PASSWORD or QUORUMLOG_PASSWORD_FILE.
+        insecure: send the password to other machines even without TLS, like QUORUMLOG_CLIENT_INSECURE=1.
+        client_id: this program's name in node logs and group descriptions.
+        timeout: how long to try.
+        on_waiting: called repeatedly with a `Wait` while the client retries. It must not block. Without it, failures
+            that last are logged as warnings.
+        lazy: return at once, and connect at first use, so that the program can start before the cluster. Each call then
+            waits for its own timeout, and reports a wrong address or login.
+    """
     login = credentials_of(bootstrap, user, password, insecure)
     check_connect_timeout(timeout, lazy)
     return Client(bootstrap, client_id, timeout, on_waiting, tls, login, lazy)

@@ -17,6 +17,7 @@ from quorumlog.core.handlers import check_result, note_position
 from quorumlog.core.sends import SENDS_POLL_SECONDS
 from quorumlog.errors import QuorumlogError, leaving
 from quorumlog.records import K, Record, TopicPartition, Typed, V
+from quorumlog.sync.blocking import blocking
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.session import Session, portal_of
 from quorumlog.util.durations import Timeout, limit
@@ -38,12 +39,10 @@ class Consumer(Typed[V, K]):
     def __init__(self, portal: Portal | Session, consumer: AsyncConsumer[V, K]) -> None:
         self._session = portal  # keeps the connection open
         self._portal = portal_of(portal)
-        self._consumer = consumer
+        self._consumer = self._wrapped = consumer
         self._polled = False
 
-    def open(self, *, timeout: Timeout = None) -> None:
-        """Look up the topics and start joining the group; see `quorumlog.aio.Consumer.open`."""
-        self._portal.call(self._consumer.open(timeout=timeout), timeout)
+    open = blocking(AsyncConsumer.open)
 
     def __iter__(self) -> Iterator[Record[V, K]]:
         return self._loop(self._next_record, iterating=True)
@@ -71,7 +70,11 @@ class Consumer(Typed[V, K]):
         return record
 
     def run(self, handler: Callable[[Record[V, K]], object]) -> None:
-        """Call `handler` with each record. If it raises, that record comes again; see `quorumlog.aio.Consumer.run`."""
+        """Call `handler` with each record. If it raises, that record comes again; see `quorumlog.aio.Consumer.run`.
+
+        Args:
+            handler: a function of one record. With asyncio it may be an `async` function.
+        """
         with self._consumer._running(handler) as termination:
             for record in self:
                 try:
@@ -109,7 +112,12 @@ class Consumer(Typed[V, K]):
         return self._list(Deadline(limit("timeout", timeout)), max_records)
 
     def to_arrow(self, *, max_records: int | None = None, timeout: Timeout = None) -> Any:
-        """Read records into a `pyarrow.Table`; see `quorumlog.aio.Consumer.to_arrow`."""
+        """Read records into a `pyarrow.Table`; see `quorumlog.aio.Consumer.to_arrow`.
+
+        Args:
+            max_records: return once the table has this many rows.
+            timeout: return the rows that have arrived by then.
+        """
         consumer = self._consumer
         read = TableRead(consumer._settings, max_records, timeout, consumer._rewound)
         try:
@@ -136,16 +144,33 @@ class Consumer(Typed[V, K]):
         return records
 
     def commit(self, offsets: Committable | None = None, *, timeout: Timeout = 30.0) -> None:
-        """Commit the given records or offsets, or the current position; see `quorumlog.aio.Consumer.commit`."""
+        """Commit the given records or offsets, or the current position; see `quorumlog.aio.Consumer.commit`.
+
+        Args:
+            offsets: the last record that was processed, a list of records, or `{TopicPartition: next offset}`. An
+                offset ahead of the consumer's position also moves it there. None commits the current position of every
+                partition: after the record being handled, or where `seek` put it. In a rebalance callback, the record
+                being handled is left out.
+            timeout: how long to wait.
+        """
         positions = None if offsets is None else positions_of(offsets)
         self._portal.call(self._consumer.commit(positions, timeout=timeout), timeout)
 
     def seek(self, topic: str, partition: int, offset: int, *, leader_epoch: int | None = None) -> None:
-        """Continue a partition from another offset; see `quorumlog.aio.Consumer.seek`."""
+        """Continue a partition from another offset; see `quorumlog.aio.Consumer.seek`.
+
+        Args:
+            offset: of the next record to read.
+            leader_epoch: of the record before `offset`, to detect a log that has diverged since.
+        """
         self._portal.call(_run(partial(self._consumer.seek, topic, partition, offset, leader_epoch=leader_epoch)))
 
     def pause(self, partitions: Pausable = None) -> None:
-        """Stop fetching and delivering these partitions, or all; see `quorumlog.aio.Consumer.pause`."""
+        """Stop fetching and delivering these partitions, or all; see `quorumlog.aio.Consumer.pause`.
+
+        Args:
+            partitions: one or several. None pauses all, including those that are assigned later.
+        """
         self._portal.call(_run(partial(self._consumer.pause, partitions)))
 
     def resume(self, partitions: Pausable = None) -> None:

@@ -14,6 +14,7 @@ from quorumlog.core.producer.timing import timing_of
 from quorumlog.errors import Closed, ForkedProcess, leaving
 from quorumlog.futures import BulkFuture, SendFuture
 from quorumlog.records import SentK, SentV, Typed
+from quorumlog.sync.blocking import blocking
 from quorumlog.sync.consumer import Consumer
 from quorumlog.sync.portal import Portal
 from quorumlog.sync.scheduling import HalfMessage
@@ -67,8 +68,16 @@ class Producer(Typed[SentV, SentK]):
             self._latest = producer
         return producer
 
+    _wrapped = _producer
+
     def transaction(self, consumer: Consumer[Any, Any] | None = None, *, timeout: Timeout = 120.0) -> Transaction:
-        """Return a transaction for a `with` block; see `quorumlog.aio.Producer.transaction`."""
+        """Return a transaction for a `with` block; see `quorumlog.aio.Producer.transaction`.
+
+        Args:
+            consumer: a group member with `commit="manual"`. The transaction also commits every record that it has
+                delivered so far. After an abort it delivers those again.
+            timeout: how long beginning, committing and aborting each wait for the cluster.
+        """
         reader = consumer._consumer if isinstance(consumer, Consumer) else consumer
         return Transaction(self._session, partial(self._producer.transaction, reader, timeout=timeout))
 
@@ -89,7 +98,25 @@ class Producer(Typed[SentV, SentK]):
         expected_offset: int | None = None,
         timeout: Timeout = None,
     ) -> SendFuture:
-        """Put one record into the buffer and return its future; see `quorumlog.aio.Producer.send`."""
+        """Put one record into the buffer and return its future; see `quorumlog.aio.Producer.send`.
+
+        Args:
+            topic: the topic's name.
+            value: bytes, str (sent as UTF-8), or an object for the `value_codec`. None is a tombstone.
+            key: records with the same key go to the same partition, in their order.
+            headers: a mapping of names to bytes or str, or pairs if a name repeats.
+            partition: overrides the partition that the key selects.
+            timestamp: the record's time; by default now.
+            delay: store the record now, and append it after this long. The result's `handle` can cancel it.
+            at: like `delay`, with a datetime or Unix time.
+            priority: 0 to 255; a queue with `priorities` delivers higher ones first.
+            ttl: a queue dead-letters the message once it has waited this long.
+            tag: for queues that filter by `tags`.
+            expected_offset: append only if the partition ends at this offset. The call then waits for the result, up to
+                `timeout` or else `delivery_timeout`. Transaction markers and aborted records at the end do not count.
+            timeout: how long to wait for room in the buffer and for the topic lookup; the delivery itself has
+                `delivery_timeout`.
+        """
         pairs = headers_of(headers) if headers is not None else ()
         if priority is not None or ttl is not None or tag is not None:
             pairs += option_headers(priority, ttl, tag)
@@ -135,7 +162,14 @@ class Producer(Typed[SentV, SentK]):
         partition: int | None = None,
         timeout: Timeout = None,
     ) -> HalfMessage:
-        """Store a half message, which nobody sees until it is committed; see `quorumlog.aio.Producer.prepare`."""
+        """Store a half message, which nobody sees until it is committed; see `quorumlog.aio.Producer.prepare`.
+
+        Args:
+            topic, value, key, headers, partition: as for `send`.
+            checker: the name of the `Client.checker` that the cluster asks if the message stays unresolved.
+            check_after: how long the cluster waits before it asks.
+            timeout: for the whole call.
+        """
         preparing = self._producer.prepare(
             topic,
             value,
@@ -159,7 +193,18 @@ class Producer(Typed[SentV, SentK]):
         expected_offset: int | None = None,
         timeout: Timeout = None,
     ) -> BulkFuture:
-        """Buffer many records and return one future; see `quorumlog.aio.Producer.send_many`."""
+        """Buffer many records and return one future; see `quorumlog.aio.Producer.send_many`.
+
+        Args:
+            topic: the topic's name.
+            values: the payloads, from any iterable; their order is kept within a partition.
+            keys: one per value (None: no key), choosing the partitions. Without keys the records are spread in long
+                runs.
+            partition: sends all records to this partition.
+            timestamp: the time of all records; by default now.
+            expected_offset: as for `send`. All records or none are appended, so they must fit `max.message.bytes`.
+            timeout: as for `send`.
+        """
         deadline = Deadline(limit("timeout", timeout))
         columns = self._serializer.columns(values, keys)
         if expected_offset is not None:
@@ -182,13 +227,8 @@ class Producer(Typed[SentV, SentK]):
                 return result
             self._portal.call(producer.ready(topic, deadline, seen), deadline.left())
 
-    def flush(self, *, timeout: Timeout = None) -> None:
-        """Wait until every record sent so far is acknowledged or has failed; see `quorumlog.aio.Producer.flush`."""
-        self._portal.call(self._producer.flush(timeout=timeout), timeout)
-
-    def close(self, *, timeout: Timeout = None) -> None:
-        """Flush and close; see `quorumlog.aio.Producer.close`."""
-        self._portal.call(self._producer.close(timeout=timeout), timeout)
+    flush = blocking(AsyncProducer.flush)
+    close = blocking(AsyncProducer.close)
 
     def __enter__(self) -> Self:
         return self

@@ -1,12 +1,10 @@
 """Work queues in the blocking client."""
 
 import sys
-from collections.abc import Callable, Coroutine
-from functools import wraps
+from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import Any, Self
 
-from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queues import Queues as AsyncQueues
 from quorumlog.aio.worker import Worker as AsyncWorker
@@ -15,42 +13,28 @@ from quorumlog.core.queues.handling import Handling
 from quorumlog.core.queues.job import Job
 from quorumlog.errors import leaving
 from quorumlog.records import AnyK, AnyV, Typed
+from quorumlog.sync.blocking import AdminApi, blocking
 from quorumlog.sync.job_threads import JobThreads
 from quorumlog.sync.session import Session
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.signals import stopping_on_signal
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
-
-def _blocking(
-    method: Callable[Concatenate[AsyncQueues, _P], Coroutine[Any, Any, _T]], *, timed: bool = True
-) -> Callable[Concatenate["Queues", _P], _T]:
-    @wraps(method)
-    def call(self: "Queues", /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        timeout = cast("Timeout", kwargs.get("timeout", DEFAULT_TIMEOUT)) if timed else None
-        return self._session.call(method(self._session.client.queues, *args, **kwargs), timeout)
-
-    return call
-
-
-class Queues:
+class Queues(AdminApi):
     """The work queues of the cluster; `client.queues`. Methods that take a name raise `UnknownQueue`."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    _attribute = "queues"
 
-    create = _blocking(AsyncQueues.create)
-    alter = _blocking(AsyncQueues.alter)
-    delete = _blocking(AsyncQueues.delete)
-    describe = _blocking(AsyncQueues.describe)
-    list = _blocking(AsyncQueues.list)
-    peek = _blocking(AsyncQueues.peek)
-    purge = _blocking(AsyncQueues.purge)
-    retry_dead_letter = _blocking(AsyncQueues.retry_dead_letter)
-    delete_dead_letter = _blocking(AsyncQueues.delete_dead_letter)
-    redrive = _blocking(AsyncQueues.redrive, timed=False)
+    create = blocking(AsyncQueues.create)
+    alter = blocking(AsyncQueues.alter)
+    delete = blocking(AsyncQueues.delete)
+    describe = blocking(AsyncQueues.describe)
+    list = blocking(AsyncQueues.list)
+    peek = blocking(AsyncQueues.peek)
+    purge = blocking(AsyncQueues.purge)
+    retry_dead_letter = blocking(AsyncQueues.retry_dead_letter)
+    delete_dead_letter = blocking(AsyncQueues.delete_dead_letter)
+    redrive = blocking(AsyncQueues.redrive, timed=False)
 
 
 class Worker(Typed[AnyV, AnyK]):
@@ -62,11 +46,9 @@ class Worker(Typed[AnyV, AnyK]):
     def __init__(self, session: Session, worker: AsyncWorker[AnyV, AnyK]) -> None:
         self._session = session  # keeps the connection open
         self._portal = session.portal
-        self._worker = worker
+        self._worker = self._wrapped = worker
 
-    def open(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Look the queue up and begin to prefetch; see `quorumlog.aio.Worker.open`."""
-        self._portal.call(self._worker.open(timeout=timeout), timeout)
+    open = blocking(AsyncWorker.open)
 
     def get(self, *, timeout: Timeout = None) -> Job[AnyV, AnyK] | None:
         """Return the next job; None if there is none within `timeout`, or the worker is stopped."""
@@ -87,6 +69,13 @@ class Worker(Typed[AnyV, AnyK]):
         """Call `handler` with each job until `stop()` or a signal; see `quorumlog.aio.Worker.run`.
 
         With a `time_limit` or a `concurrency` above 1, it is called in other threads.
+
+        Args:
+            handler: a function of one job. With asyncio it runs on the event loop, and may be an `async` function.
+            concurrency: how many run at once. A lower `prefetch` is raised to this.
+            time_limit: a job that takes longer fails. A task is cancelled, but a thread runs on.
+            reply_codec: encodes the results of requests. The default is the worker's `value_codec`.
+            stop_on_signal: in the main thread, the first SIGINT or SIGTERM calls `stop()`.
         """
         handling = Handling(handler, concurrency, time_limit, reply_codec or self._worker._value_codec)
         self._portal.call(self._worker._open_for(handling.concurrency))

@@ -15,7 +15,7 @@ from tests.docs.markdown import ROOT, escape, files, table
 
 NOT_CLIENT = {"__main__", "chaos", "cli", "demo", "node", "proto", "raft"}
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-SEE_ASYNCIO = re.compile(r"[;,.]\s+(?:for\s+the\s+\w+\s+)?[sS]ee\s+`quorumlog\.aio[\w.]*`")
+SEE_ASYNCIO = re.compile(r"[;,.]\s+[sS]ee\s+`quorumlog\.aio[\w.]*`")
 ABOUT_ASYNCIO = re.compile(r"(?!\w+:\n| ).*(await|event loop|cancelled)", re.DOTALL)
 
 
@@ -95,7 +95,8 @@ def members(cls):
         for node in source_of(base).body:
             if isinstance(node, FUNCTIONS) and not node.name.startswith("_"):
                 found[node.name] = getattr(cls, node.name)
-        found |= {name: one for name, one in vars(base).items() if inspect.isfunction(one) and name[0] != "_"}
+            elif isinstance(node, ast.Assign) and (name := ast.unparse(node.targets[0]))[0] != "_":
+                found |= {name: one} if inspect.isfunction(one := vars(base).get(name)) else {}
     return found
 
 
@@ -170,6 +171,8 @@ def signature(function, name):
 def docstring(thing, twin):
     """A blocking wrapper has a summary; the details are documented once, on its asyncio twin."""
     own = SEE_ASYNCIO.sub("", inspect.getdoc(thing) or "").split("\n\n")
+    if twin and "\nArgs:" in (inspect.getdoc(twin) or ""):
+        own = [paragraph for paragraph in own if not paragraph.startswith("Args:")]  # a copy, which may be stale
     details = (inspect.getdoc(twin) or "").split("\n\n")[1:] if twin else []
     starts = {paragraph.partition("\n")[0] for paragraph in own}
     details = [paragraph for paragraph in details if paragraph.partition("\n")[0] not in starts]

@@ -1,9 +1,11 @@
 """The generated references match the code."""
 
+import pydoc
+
 import pytest
 
 import quorumlog
-from tests.docs import reference
+from tests.docs import blocking_docstrings, reference
 from tests.docs.markdown import REFERENCE
 
 
@@ -28,3 +30,11 @@ def test_nested_methods_and_commands_are_found_with_their_arguments(pages):
     assert "| `if_not_exists` |" in section("api.md", "Client.topics.create")
     assert "max_attempts: " in section("api.md", "Client.queues.create")
     assert "--faults" in section("cli.md", "quorumlog chaos run")
+
+
+def test_help_explains_the_arguments_of_blocking_calls():
+    stale = [path.name for path, text in blocking_docstrings.sources().items() if path.read_text() != text]
+    assert stale == [], "run `make docs`"
+    with quorumlog.connect("127.0.0.1:1", lazy=True) as client:
+        for call, argument in (client.topics.create, "if_not_exists"), (client.consumer, "on_revoke"):
+            assert f" {argument}: " in pydoc.render_doc(call).partition("Args:")[2]
