@@ -45,7 +45,7 @@ class Completion:
         Raises:
             ForkedProcess: it is not done, and its outcome will be known in the process that forked this one.
         """
-        if not self._done:
+        if not self._done and self._process != PROCESS.generation:
             check_process(self._process, "future")
         self._callbacks.append(callback)
         if self._done:
@@ -187,7 +187,8 @@ class BatchCompletion(Completion):
 class Collector:
     """Is told of the sends that are made while a message is handled; see `core.sends`."""
 
-    open = True
+    __slots__ = ()
+    open: bool
     """False once it takes no more sends."""
 
     def add(self, batch: BatchCompletion, index: int) -> None:

@@ -7,7 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import copy_context
 from functools import partial
-from types import TracebackType
+from types import CoroutineType, TracebackType
 from typing import Any, Self
 
 from quorumlog.aio.cluster import Cluster, Deadline
@@ -23,7 +23,7 @@ from quorumlog.core.refusals import needing
 from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE, collecting
 from quorumlog.errors import DeliveryFailed, InvalidRequest, TimedOut, UnknownPartition, leaving
 from quorumlog.records import K, Offset, Record, TopicPartition, Typed, V
-from quorumlog.util.contexts import await_in
+from quorumlog.util.contexts import as_coroutine, continue_in
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.frames import AsyncLoopIterator, Loops
 from quorumlog.util.process import PROCESS
@@ -275,8 +275,18 @@ class Consumer(Subscription, Typed[V, K]):
             async for record in self:
                 try:
                     context = copy_context()
-                    if (result := context.run(handler, record)) is not None:
-                        check_result(await await_in(context, result) if inspect.isawaitable(result) else result)
+                    result = context.run(handler, record)
+                    if type(result) is not CoroutineType and result is not None and inspect.isawaitable(result):
+                        result = as_coroutine(result)
+                    if type(result) is CoroutineType:
+                        try:  # most handlers end in their first step
+                            waits_for = context.run(result.send, None)
+                        except StopIteration as end:
+                            result = end.value
+                        else:
+                            result = await continue_in(context, result, waits_for)
+                    if result is not None:
+                        check_result(result)
                 except Exception as error:
                     note_position(error, record.topic, record.partition, record.offset)
                     raise

@@ -21,53 +21,52 @@ _log = logging.getLogger("quorumlog")
 class JobSends(Collector):
     """The sends of one job."""
 
+    __slots__ = ("_callback", "_waiting", "batches", "open")
+
     def __init__(self) -> None:
         self.open = True
-        self._sends: dict[BatchCompletion, list[int]] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._sends)
+        self.batches: dict[BatchCompletion, list[int]] = {}
 
     def add(self, batch: BatchCompletion, index: int) -> None:
-        """See Collector."""
         if self.open:
-            if (indexes := self._sends.get(batch)) is None:
-                indexes = self._sends.setdefault(batch, [])
+            if not (indexes := self.batches.setdefault(batch, [])):
                 batch.claims.append(indexes)
             indexes.append(index)
 
     def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
-        """See Collector."""
-        return self._sends.copy().items() if self.open else ()
+        return self.batches.copy().items() if self.open else ()
 
     def when_done(self, callback: Callable[[QuorumlogError | None], None]) -> None:
         """Call back once all have an outcome, with the first unretrieved failure. The callback must log it."""
-        waiting = list(self._sends)
+        self.open, self._callback, self._waiting = False, callback, [*self.batches]
+        self._waiting[-1].on_done(self._advance)
 
-        def check() -> None:
-            while waiting:
-                if not (batch := waiting.pop()).done:
-                    batch.on_done(check)
-                    return
-            first = None
-            for batch, indexes in self._sends.copy().items():
+    def _advance(self) -> None:
+        waiting, first = self._waiting, None
+        while waiting:
+            if not (batch := waiting[-1])._done:
+                batch.on_done(self._advance)
+                return
+            waiting.pop()
+            if batch.error is None:
+                self.batches.pop(batch, None)
+        if self.batches:
+            for batch, indexes in self.batches.copy().items():
                 for index, error in batch.unretrieved(indexes):
                     if (first := first or error) is error:
                         batch.logged.add(index)
-            self.release()
-            callback(first)
-
-        check()
+        self._callback(first)
 
     def release(self) -> None:
         """Leave their failures to the producer's log."""
-        self.open = False
-        while self._sends:
-            self._sends.popitem()[1].clear()
+        while self.batches:
+            self.batches.popitem()[1].clear()
 
 
 class _Unlogged(Collector):
     """Collects what logging handlers send about a failed send."""
+
+    open = True
 
     def add(self, batch: BatchCompletion, index: int) -> None:
         batch.logged.add(index)

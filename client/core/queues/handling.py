@@ -15,7 +15,6 @@ from quorumlog.core.queues.session import PREFETCH_MAX
 from quorumlog.core.queues.settings import positive
 from quorumlog.core.replies import reply_to
 from quorumlog.errors import InvalidRequest, RecordTooLarge
-from quorumlog.futures import COLLECTORS
 from quorumlog.proto.queue_headers import DEAD_ERROR_BYTES_MAX
 from quorumlog.util.durations import Timeout, limit
 
@@ -39,17 +38,17 @@ class Handling:
     def begin(self, job: Job) -> None:
         """Prepare a private context for the handler. Call `end` in it after the outcome."""
         job._tells_caller = True
-        COLLECTORS.set(())
-        job._begin()
+        job._begin(())
 
     def end(self, job: Job) -> None:
-        """Undo `begin`. The span lasts until the job is settled."""
+        """Leave the job's span, which lasts until the job is settled."""
         job._end()
 
     def returned(self, job: Job, result: object) -> None:
         """Reply and ack, once its sends are stored. Raises InvalidRequest if the handler has not run."""
         try:
-            check_result(result)
+            if result is not None:
+                check_result(result)
         except InvalidRequest:
             self.release(job)
             raise

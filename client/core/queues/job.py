@@ -6,16 +6,15 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from datetime import UTC, datetime
 from enum import Enum, auto
-from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, Self, cast
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from quorumlog.core.handlers import note_position
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.core.replies import ReplyFuture, is_request, reply_to
 from quorumlog.core.sends import JobSends, log_failed_send
 from quorumlog.errors import Closed, InvalidRequest, QuorumlogError
-from quorumlog.futures import COLLECTORS, Completion
+from quorumlog.futures import COLLECTORS, Collector, Completion
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import plain_headers
 from quorumlog.proto.queue_headers import DUE, SCHEDULE, cut_error
@@ -46,6 +45,9 @@ class Start(Enum):
     STARTED = auto()
     FINISHED = auto()
     """Its handler has returned, and its sends decide how it is settled."""
+
+
+_FINISHED = Start.FINISHED  # looking up a member is slow
 
 
 class JobSpan(Protocol):
@@ -113,6 +115,7 @@ class Job(Typed[AnyV, AnyK]):
         "_future",
         "_record",
         "_replied",
+        "_reply",
         "_resent",
         "_sends",
         "_session",
@@ -162,9 +165,10 @@ class Job(Typed[AnyV, AnyK]):
     @property
     def value(self) -> AnyV:
         """Bytes, or what `value_codec` makes of them; None for a tombstone. Raises `Reject` if decoding fails."""
-        record = self._record
-        value = self._decoded("value", record.value, self._session.decode_value) if record.HasField("value") else None
-        return cast("AnyV", value)
+        record, decode = self._record, self._session.decode_value
+        value: Any = record.value if record.HasField("value") else None
+        decoded: AnyV = value if decode is None or value is None else self._decoded("value", value, decode)
+        return decoded
 
     @property
     def key(self) -> AnyK | None:
@@ -214,7 +218,7 @@ class Job(Typed[AnyV, AnyK]):
         return future
 
     def _awaits_reply(self) -> bool:
-        return not self._replied and is_request(headers_of(self._record))
+        return not self._replied and bool(self._record.headers) and is_request(headers_of(self._record))
 
     def ack(self) -> SettleFuture:
         """The job is done: remove the message. Unlike `with job:`, this does not wait for any sends."""
@@ -272,10 +276,10 @@ class Job(Typed[AnyV, AnyK]):
     @property
     def _settled(self) -> bool:
         """Whether the program has no more say in its outcome."""
-        return self._future is not None or self._start is Start.FINISHED
+        return self._future is not None or self._start is _FINISHED
 
     def _check_unsettled(self) -> None:
-        if self._settled:
+        if self._future is not None or self._start is _FINISHED:
             raise InvalidRequest(f"{self!r} is already settled", hint="call only one of ack, nack, reject and release")
 
     def _settle(self, settlement: pb.Settlement | None) -> SettleFuture:
@@ -285,7 +289,9 @@ class Job(Typed[AnyV, AnyK]):
     def _submit(self, settlement: pb.Settlement | None) -> SettleFuture:
         sends, self._sends = self._sends, None
         if sends is not None:
-            sends.release()
+            sends.open = False
+            if sends.batches:
+                sends.release()
         if (span := self._span) is not None:
             if settlement is not None and settlement.action in _FAILURES:
                 span.fail(_FAILURES[settlement.action], settlement.reason.partition("\n")[0])
@@ -299,21 +305,19 @@ class Job(Typed[AnyV, AnyK]):
         else:
             self._submit(pb.Settlement(action=pb.Settlement.NACK, reason=_text(reason)))
 
-    def _begin(self) -> None:
-        """Collect the sends of the current context, and start the span. `_end` must follow."""
+    def _begin(self, outer: tuple[Collector, ...]) -> None:
+        """Collect the sends of the current context, beside `outer`, and start the span. `_end` must follow."""
         self._blocks += 1
-        if self._settled:
-            return
-        if self._sends is None:
-            self._sends = JobSends()
+        if (sends := self._sends) is None:
+            if self._future is not None:
+                return
+            sends = self._sends = JobSends()
             if self._session.tracer is not None:
                 self._span = self._session.tracer(self)
-        if self._sends not in (collectors := COLLECTORS.get()):
-            COLLECTORS.set((*collectors, self._sends))
+        COLLECTORS.set((*[one for one in outer if one.open and one is not sends], sends) if outer else (sends,))
 
     def _end(self) -> None:
-        self._blocks = max(0, self._blocks - 1)
-        COLLECTORS.set(tuple([one for one in COLLECTORS.get() if one.open]))
+        self._blocks -= 1
         if self._span is not None and not self._blocks:
             self._span.leave()
             if self._sends is None:  # it is settled
@@ -327,18 +331,19 @@ class Job(Typed[AnyV, AnyK]):
 
     def _finish(self, reply: tuple[int, pb.ReplyRequest] | None = None) -> None:
         """Reply and ack, once its sends are stored."""
-        if sends := self._sends:
-            self._start, sends.open = Start.FINISHED, False
+        self._reply = reply
+        if (sends := self._sends) is not None and sends.batches:
+            self._start = _FINISHED
             self._session.defer(self)
-            sends.when_done(partial(self._on_sends_done, reply))
+            sends.when_done(self._on_sends_done)
         else:
-            self._on_sends_done(reply, None)
+            self._on_sends_done(None)
 
-    def _on_sends_done(self, reply: tuple[int, pb.ReplyRequest] | None, error: QuorumlogError | None) -> None:
+    def _on_sends_done(self, error: QuorumlogError | None) -> None:
         if error is None:
-            if reply is not None and self._session.send_reply is not None:
+            if self._reply is not None and self._session.send_reply is not None:
                 with suppress(Closed):  # the ack fails too
-                    self._session.send_reply(*reply)
+                    self._session.send_reply(*self._reply)
             self._submit(None)
             return
         try:
@@ -352,7 +357,7 @@ class Job(Typed[AnyV, AnyK]):
         return pb.Lease(offset=self.offset, leader_epoch=self.token[0], serial=self.token[1], attempt=self.attempt)
 
     def __enter__(self) -> Self:
-        self._begin()
+        self._begin(COLLECTORS.get())
         return self
 
     def __exit__(
@@ -362,6 +367,9 @@ class Job(Typed[AnyV, AnyK]):
             return self._conclude(error)
         finally:
             self._end()
+            collectors = COLLECTORS.get()
+            if len(collectors) == 1 and not collectors[0].open:  # else the next block drops those that are closed
+                COLLECTORS.set(())
 
     def _conclude(self, error: BaseException | None) -> bool:
         """Settle it as the end of a block does. Returns whether that has dealt with `error`."""

@@ -211,8 +211,8 @@ class WorkSession:
             _on_renewed(renewal, refused=renewal.job.lost)
         request, acks = pb.WorkRequest(renew=renew), []
         jobs = self._next_jobs()
+        self.finishing.difference_update(jobs)  # `submit` may not have got that far
         for job in jobs:
-            self.finishing.discard(job)  # `submit` may not have got that far
             if self.held.get(job.offset) is job:
                 del self.held[job.offset]
             if job._settlement is None and job._stream == self.stream:
