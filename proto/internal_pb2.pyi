@@ -420,6 +420,73 @@ class ChangeSecurity(_message.Message):
 Global___ChangeSecurity: _TypeAlias = ChangeSecurity  # noqa: Y015
 
 @_typing.final
+class SecurityRequest(_message.Message):
+    """A change of users or ACLs that the sending node has authorized. From feature level 10."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WANTED_FIELD_NUMBER: _builtins.int
+    PRINCIPAL_FIELD_NUMBER: _builtins.int
+    RIGHTS_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    principal: _builtins.str
+    rights: _builtins.bytes
+    """digest of what authorized it; the leader refuses if that has changed"""
+    certificates: _builtins.bool
+    """the sender takes client certificates"""
+    secret: _builtins.bytes
+    """for ChangeSecurity.secret"""
+    @_builtins.property
+    def wanted(self) -> _client_pb2.AlterSecurityRequest: ...
+    def __init__(
+        self,
+        *,
+        wanted: _client_pb2.AlterSecurityRequest | None = ...,
+        principal: _builtins.str = ...,
+        rights: _builtins.bytes = ...,
+        certificates: _builtins.bool = ...,
+        secret: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["wanted", b"wanted"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "principal", b"principal", "rights", b"rights", "secret", b"secret", "wanted", b"wanted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SecurityRequest: _TypeAlias = SecurityRequest  # noqa: Y015
+
+@_typing.final
+class SecurityResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
+    stale: _builtins.bool
+    """nothing changed: the sender must authorize the request again"""
+    @_builtins.property
+    def error(self) -> _client_pb2.Error: ...
+    @_builtins.property
+    def change(self) -> Global___ChangeSecurity:
+        """for the audit log; absent if there was nothing to do"""
+
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+        change: Global___ChangeSecurity | None = ...,
+        stale: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "error", b"error", "stale", b"stale"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SecurityResponse: _TypeAlias = SecurityResponse  # noqa: Y015
+
+@_typing.final
 class FoundCluster(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -661,6 +661,8 @@ class AdminRequest(_message.Message):
         """no request; the answer is a client ReplicaStatus; from level 9"""
         SHARE_GROUP: AdminRequest._Kind.ValueType  # 80
         """internal.ShareGroupRequest; from level 9"""
+        ALTER_SECURITY: AdminRequest._Kind.ValueType  # 90
+        """internal.SecurityRequest; from level 10"""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     UNSPECIFIED: AdminRequest.Kind.ValueType  # 0
@@ -679,6 +681,8 @@ class AdminRequest(_message.Message):
     """no request; the answer is a client ReplicaStatus; from level 9"""
     SHARE_GROUP: AdminRequest.Kind.ValueType  # 80
     """internal.ShareGroupRequest; from level 9"""
+    ALTER_SECURITY: AdminRequest.Kind.ValueType  # 90
+    """internal.SecurityRequest; from level 10"""
 
     KIND_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int

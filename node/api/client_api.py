@@ -34,7 +34,7 @@ PROTOCOL_VERSION: Final = 1
 FEATURES: Final = ("fetch-sessions",)
 
 T = TypeVar("T")
-_Changed = TypeVar("_Changed", pb.AlterTopicResponse, pb.AddPartitionsResponse, pb.QueueResponse)
+
 Reply: TypeAlias = Callable[[T], None]
 Cancel: TypeAlias = Callable[[], None]
 
@@ -248,8 +248,7 @@ class ClientApi:
     ) -> None:
         """Change a topic's configs."""
         with self.serving(context, "alter_topic", request.name) as broker:
-            handler = broker.parts.forwarder if forward else broker.parts.admin
-            handler.alter_topic(request, reply if request.validate_only else once_propagated(broker, reply))
+            (broker.parts.forwarder if forward else broker.parts.admin).alter_topic(request, reply)
 
     def delete_topic(
         self,
@@ -273,8 +272,7 @@ class ClientApi:
     ) -> None:
         """Raise a topic's partition count."""
         with self.serving(context, "add_partitions", request.name) as broker:
-            handler = broker.parts.forwarder if forward else broker.parts.admin
-            handler.add_partitions(request, reply if request.validate_only else once_propagated(broker, reply))
+            (broker.parts.forwarder if forward else broker.parts.admin).add_partitions(request, reply)
 
     def delete_records(
         self,
@@ -399,15 +397,3 @@ class ClientApi:
         """Continue a Raft group without a quorum from this node's replica."""
         with self.serving(context, "recover") as broker:
             broker.parts.recovery.recover(request, reply)
-
-
-def once_propagated(broker: Broker, reply: Reply[_Changed]) -> Reply[_Changed]:
-    """Delay a success until the live nodes have the change: one that lags would refuse the caller's next record."""
-    cluster = broker.parts.amqp.cluster
-
-    async def respond(response: _Changed) -> None:
-        if not response.HasField("error") and broker.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
-            await cluster.await_peers(broker.cluster.applied)
-        reply(response)
-
-    return lambda response: cluster.spawn(respond(response))

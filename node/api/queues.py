@@ -7,7 +7,7 @@ from functools import partial
 
 from quorumlog.node.api.activity.connections import DescribedConsumer
 from quorumlog.node.api.authorization import Authorizer, Step, StreamGuard
-from quorumlog.node.api.client_api import Cancel, ClientApi, Reply, once_propagated
+from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.filtering import filtered
 from quorumlog.node.api.streams import Working
@@ -160,9 +160,7 @@ class QueuesApi:
             if error := require_delivery_limits(broker.catalogue, limits):  # an older leader would not refuse them
                 raise RequestRejected(error)
             self._check_change(context, request, broker)
-            # For new tags the client waits at each partition.
-            waits = isinstance(request, pb.AlterQueueRequest) and request.fields != ["tags"]
-            broker.parts.queue_admin.change(request, once_propagated(broker, answer) if waits else answer)
+            broker.parts.queue_admin.change(request, answer)
 
         def answer(response: pb.QueueResponse) -> None:
             if response.HasField("queue"):

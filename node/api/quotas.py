@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import partial
-from typing import Final
 
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.counts import all_counts, all_team_counts
-from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.resources.rate_limiter import RETRY_SECONDS_MAX, Ticket, UserLimiter
 from quorumlog.node.broker.fetch.handler import FETCH_SIZE_BYTES_DEFAULT
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.internal_pb2 import ClusterCommand
 from quorumlog.proto.quotas import ANONYMOUS, CONNECTIONS
 
 __all__ = [
@@ -28,8 +24,6 @@ __all__ = [
     "admit_connection",
     "limiter_of",
 ]
-
-TIMEOUT_SECONDS: Final = 3.0
 
 
 def limiter_of(api: ClientApi, principal: str | None) -> UserLimiter | None:
@@ -93,14 +87,7 @@ class QuotasApi:
             if (error := broker.catalogue.check_quotas(request.settings)) or request.validate_only:
                 reply(pb.AlterQuotasResponse(error=error))
             else:
-                command = ClusterCommand(alter_quotas=request.settings)
-                broker.cluster.submit(command, TIMEOUT_SECONDS, partial(on_outcome, broker))
-
-        def on_outcome(broker: Broker, outcome: Outcome) -> None:
-            if isinstance(outcome, pb.Error):
-                reply(pb.AlterQuotasResponse(error=outcome))
-            else:
-                broker.cluster.catch_up(lambda _: reply(pb.AlterQuotasResponse()))
+                broker.parts.access.alter_quotas(request.settings, reply)
 
         self._api.when_current(
             context, "alter_quotas", submit, lambda error: reply(pb.AlterQuotasResponse(error=error))

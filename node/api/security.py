@@ -5,24 +5,20 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.security.decisions import decide, for_recovery, new_feature
+from quorumlog.node.security.decisions import decide, for_recovery, new_feature, rights_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_from_wire
-from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
-
-TIMEOUT_SECONDS: Final = 10.0
+from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest, SecurityResponse
 
 
 @dataclass(frozen=True, slots=True)
 class SecurityApi:
-    """A change is authorized and decided on this node, and applies only if no other change came first."""
+    """A change is authorized on this node, and again if the caller's rights change before its turn."""
 
     api: ClientApi
 
@@ -67,25 +63,33 @@ class SecurityApi:
             too_old = broker.catalogue.require(FeatureLevel.SECURITY, "a user or an ACL")
             if feature := new_feature(request):
                 too_old = broker.catalogue.require(FeatureLevel.RELEASE_0_3, feature)
-            change = too_old or decide(state, wanted, certificates=broker.config.takes_client_certificates)
-            if isinstance(change, pb.Error):
-                fail(change)
-            elif change.version == state.version:
-                reply(pb.AlterSecurityResponse())
-            else:
-                change.secret = b"" if state.secret else secrets.token_bytes(32)
-                command = ClusterCommand(change_security=change)
-                broker.cluster.submit(command, TIMEOUT_SECONDS, partial(on_outcome, broker, change))
+            principal, certificates = context.principal or "", broker.config.takes_client_certificates
+            if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
+                fail(expected)
+                return
+            expected.secret = b"" if state.secret else secrets.token_bytes(32)
+            authorized = SecurityRequest(
+                wanted=wanted,
+                principal=principal,
+                rights=rights_of(state, principal),
+                certificates=certificates,
+                secret=expected.secret,
+            )
+            broker.parts.access.alter_security(authorized, expected, partial(on_response, state.version, expected))
 
-        def on_outcome(broker: Broker, change: ChangeSecurity, outcome: Outcome) -> None:
-            if not isinstance(outcome, pb.Error):
-                self._audit(context, "security_changed", change)
-                _make_durable(broker, lambda _: reply(pb.AlterSecurityResponse(changed=True)))
-            elif outcome.code == pb.INVALID_REQUEST:  # another change came first
+        def on_response(version: int, expected: ChangeSecurity, response: SecurityResponse) -> None:
+            if response.stale:
                 self.api.when_current(context, "change_password", attempt, fail)
+            elif response.HasField("error"):
+                if response.error.retriable:
+                    self._audit(context, "security_change_unconfirmed", expected)
+                fail(response.error)
             else:
-                self._audit(context, "security_change_unconfirmed", change)
-                fail(outcome)
+                if changed := response.HasField("change"):
+                    self._audit(context, "security_changed", response.change)
+                elif expected.version != version:  # a leader may have made it, and failed before it answered
+                    self._audit(context, "security_change_unconfirmed", expected)
+                reply(pb.AlterSecurityResponse(changed=changed))
 
         self.api.when_current(context, "change_password", attempt, fail)
 
@@ -98,13 +102,3 @@ class SecurityApi:
         }
         changed = {key: value for key, value in details.items() if value}
         self.api.access.audit.record(context, event, enabled=change.put.enabled, **changed)
-
-
-def _make_durable(broker: Broker, done: Reply[bool]) -> None:
-    """Append a command without effect, then catch up.
-
-    A replica stores its commit index only along with an entry. After a crash it would otherwise serve without the
-    last change, which may be the one that turned permissions on, until `__cluster` has a leader again.
-    """
-    command = ClusterCommand(change_security=ChangeSecurity())
-    broker.cluster.submit(command, TIMEOUT_SECONDS, lambda _: broker.cluster.catch_up(done))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from quorumlog.node.amqp import decisions as amqp
 from quorumlog.node.amqp.errors import AmqpError
 from quorumlog.node.amqp.policies import put_queue, queue_under
+from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import PlaceTopic, with_defaults
 from quorumlog.node.metadata.share_groups import check_configs
@@ -22,8 +23,6 @@ from quorumlog.proto.internal_pb2 import (
     FinishRestore,
     ShareGroupRequest,
 )
-
-Decision = ClusterCommand | pb.Error | None
 
 
 def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: PlaceTopic, certificates: bool) -> Decision:

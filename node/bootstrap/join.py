@@ -81,9 +81,8 @@ class NodeJoin:
                 f"node {answer.node_id} at {request.address} runs on the data folder of a former member",
                 hint="start it with an empty data folder, or with that of the present member",
             )
-            if not broker.cluster.takes_requests:  # it may have been admitted, and this node has not heard of it
-                return client_pb2.AddNodeResponse(error=broker.cluster.not_leader())
-            broker.cluster.refuse(error, lambda certain: reply(client_pb2.AddNodeResponse(error=certain)))
+            # Only the leader may refuse: this node may not have heard of its admission.
+            broker.context.changes.answer(client_pb2.AddNodeResponse, lambda _: error, reply)
         else:
             if known is not None and not request.validate_only:
                 found.admitted_at_version = known.admitted_at_version

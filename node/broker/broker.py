@@ -226,6 +226,7 @@ class Broker(ReplicaHooks):
             again = self.multi.pump()
         for flush in self._services.flush:
             flush()
+        self.context.relay.flush()
         self.outbox.flush()
         if self.multi.stalled and not self._retrying_write:
             self._retrying_write = True
@@ -279,6 +280,7 @@ class Broker(ReplicaHooks):
             self.parts.failover.on_lost(peer)
         self.cluster.tick(now)
         self.context.calls.tick(now)
+        self.context.relay.tick(now)
         self.ticker.tick()
         if self.multi.stalled:
             self.context.leaders.on_stalled()
@@ -422,7 +424,7 @@ class Broker(ReplicaHooks):
         def on_outcome(_: Outcome) -> None:
             self._founding_proposed = False
 
-        self.cluster.propose(internal_pb2.ClusterCommand(found_cluster=command), on_outcome)
+        self.context.changes.take_command(internal_pb2.ClusterCommand(found_cluster=command), on_outcome)
 
     def _register(self, now: float) -> None:
         """Tell the cluster under which addresses this node has come up, until it knows."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from quorumlog.node.broker.admin.access import AccessAdmin
 from quorumlog.node.broker.admin.forwarding import TopicForwarder
 from quorumlog.node.broker.admin.listings import Listings
 from quorumlog.node.broker.admin.nodes import NodesHandler
@@ -112,6 +113,7 @@ class Components:
 
         self.admin = AdminHandler(context)
         self.forwarder = TopicForwarder(context, self.admin)
+        self.access = AccessAdmin(context)
         self.members = NodesHandler(context)
         self.listings = add(Listings(context))
 

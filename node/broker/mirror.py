@@ -9,7 +9,6 @@ from typing import Final
 
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
-from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
@@ -87,19 +86,13 @@ class MirrorHandler(Service):
 
     def change(self, request: mp.ChangeMirrorRequest, reply: Callable[[mp.ChangeMirrorResponse], None]) -> None:
         """On the leader of `__cluster`."""
-
-        def done(outcome: Outcome | None) -> None:
-            reply(mp.ChangeMirrorResponse(error=outcome if isinstance(outcome, pb.Error) else None))
-
-        cluster, now_ms = self._context.cluster, self._context.clock.wall_ms()
-        if not cluster.takes_requests:
-            done(cluster.not_leader())
-        elif (decision := decide(self._context.catalogue, request, self._admin.place_topic, now_ms)) is None:
-            done(None)
-        elif isinstance(decision, pb.Error):
-            cluster.refuse(decision, done)
-        else:
-            cluster.propose(decision, done)
+        context, place = self._context, self._admin.place_topic
+        context.changes.answer(
+            mp.ChangeMirrorResponse,
+            lambda _: decide(context.catalogue, request, place, context.clock.wall_ms()),
+            reply,
+            validate_only=request.create.topic.validate_only,
+        )
 
     def offsets(self, request: pb.CommitOffsetsRequest, reply: Callable[[pb.CommitOffsetsResponse], None]) -> None:
         """On the group's coordinator. Offsets in topics that are not mirrored are left out."""

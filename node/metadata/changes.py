@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from quorumlog.node.metadata.topics import HostedGroup, Node, Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ClusterCommand
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,8 @@ class CatalogueChange:
 
 
 Result = CatalogueChange | pb.Error
+Decision = ClusterCommand | pb.Error | None
+"""The command for a request, a refusal, or None if there is nothing to do."""
 
 
 def inconsistent(message: str) -> pb.Error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shlex
 from collections.abc import Iterator
 from typing import Final
@@ -66,6 +67,12 @@ def decide(
     changed = put.users or put.acls or change.remove_users or change.remove_acls or put.enabled != state.enabled
     change.version = state.version + bool(changed)
     return change
+
+
+def rights_of(state: SecurityState, principal: str) -> bytes:
+    """A digest of all that decides whether a principal may change users and ACLs, or its own password."""
+    may_alter = state.policy.allows(principal, "alter", "cluster", WILDCARD)
+    return hashlib.sha256(bytes((state.enabled, may_alter)) + state.logins.get(principal, b"")).digest()
 
 
 def new_feature(request: pb.AlterSecurityRequest) -> str:

@@ -6,6 +6,9 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from quorumlog.node.clock import Clock
+from quorumlog.node.timers import Timer, Timers
+
 T = TypeVar("T")
 Task = Coroutine[Any, Any, None]
 Schedule = Callable[[Callable[[], None]], object]
@@ -27,6 +30,26 @@ class Callback(Generic[T]):
 def run(task: Task, schedule: Schedule) -> None:
     """Run a task up to its next wait. It continues through `schedule`, never inside the code that calls back."""
     _resume(task, schedule, task.send, None)
+
+
+class TaskRunner:
+    """Runs tasks on the timers of a node."""
+
+    def __init__(self, clock: Clock, timers: Timers) -> None:
+        self.clock = clock
+        self._timers = timers
+
+    def later(self, seconds: float, action: Callable[[], None]) -> Timer:
+        """With 0 seconds, `action` runs in the next event-loop iteration."""
+        return self._timers.at(self.clock.now() + seconds, action)
+
+    def spawn(self, task: Task) -> None:
+        """Start a task. It runs up to its first wait before this returns."""
+        run(task, partial(self.later, 0))
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait on the node's clock."""
+        await Callback[None](lambda done: self.later(seconds, partial(done, None)))
 
 
 def pause() -> Callback[None]:

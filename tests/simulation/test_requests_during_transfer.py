@@ -36,7 +36,8 @@ def test_they_are_told_to_come_again(name: str) -> None:
     assert node.broker.cluster.takes_requests
     answers: list[Any] = []
     REQUESTS[name](node.broker, answers.append)
-    assert answers[0].error.code == pb.NO_LEADER
+    node.pump()
+    assert answer(world, answers).error.code == pb.NO_LEADER
     assert answers[0].error.retriable
 
 

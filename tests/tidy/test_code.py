@@ -282,6 +282,14 @@ def only_a_leader_term_proposes_and_confirms(source: Source) -> None:
 
 
 @each_source
+def metadata_changes_take_one_path(source: Source) -> None:
+    if source.folder == "node" and source.name != "node/broker/core/cluster/changes.py":
+        for line, called, _ in calls(source):
+            direct = called.endswith(("cluster.propose", "metadata.propose"))
+            assert not direct, f"{source.name}:{line}: {called}: go through MetadataChanges"
+
+
+@each_source
 def the_broker_imports_no_feature(source: Source) -> None:
     features = {"amqp", "backup", "cleanup", "compaction", "groups", "mirror", "queues", "scheduling", "transactions"}
     for line, module in imports(source) if source.name == "node/broker/broker.py" else ():
@@ -317,6 +325,7 @@ def test_every_module_follows_the_rule(rule):
         (queues_are_bounded, "client/x.py", "q = asyncio.Queue[int]()"),
         (only_a_leader_term_proposes_and_confirms, "node/broker/x.py", "one.propose(1, b'', wall_ms=0, reply=f)"),
         (the_broker_imports_no_feature, "node/broker/broker.py", "from quorumlog.node.groups import state"),
+        (metadata_changes_take_one_path, "node/x.py", "context.cluster.propose(command, done)"),
         (only_the_command_line_prints, "node/server.py", "print(1)"),
     ],
 )

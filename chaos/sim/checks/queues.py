@@ -29,6 +29,7 @@ def _queues(broker: Broker, dead: set[int]) -> dict[str, Sized]:
         "answers that wait for a sync": broker.multi._unsynced,
         "writes that were pushed back": broker.multi._refused or (),
         "calls to leaders": broker.context.calls._calls,
+        "metadata changes": broker.context.changes._turns.waiting,
         "barriers of __cluster": broker.cluster._barriers,
         "confirmations of leadership": [one for one in broker.context.leaders._terms.values() if one._confirming],
         "fetches being read": broker.parts.fetching._reading,

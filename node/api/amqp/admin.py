@@ -155,7 +155,7 @@ async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, c
 async def _publish(
     request: pb.PublishAmqpRequest, principal: str | None, session: AmqpSession, cluster: Cluster
 ) -> pb.AmqpResult:
-    encoded, body, began = request.properties or bytes(2), request.body, cluster.synced_at
+    encoded, body, began = request.properties or bytes(2), request.body, cluster.propagation.synced_at
     if len(body) > session.body_bytes_max or len(encoded) > TABLE_BYTES_MAX:
         raise refused(f"a body has at most {session.body_bytes_max} bytes, and its properties {TABLE_BYTES_MAX}")
     with refusing_invalid():

@@ -16,8 +16,8 @@ from quorumlog.node.api.amqp.access import AmqpAccess
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.quotas import UserLimiter, limiter_of
-from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS
 from quorumlog.node.broker.amqp.subscription import Subscription
+from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.metadata.amqp_bindings import Binding
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
 from quorumlog.node.metadata.features import FeatureLevel
@@ -307,7 +307,7 @@ class AmqpSession:
         """A message's targets. None if they may be out of date: `sync`, then ask again."""
         name = to_text(message.exchange)
         self._access.publish(name, keys, self._catalogue)
-        if not self._cluster.may_route(received_at):
+        if not self._cluster.propagation.is_current(received_at):
             return None
         exchange = self._catalogue.amqp.exchanges.get((self.vhost, name))
         if exchange is not None and exchange.definition.internal:
@@ -320,7 +320,7 @@ class AmqpSession:
             return targets
         # A new binding waits for this node. A queue or topic that was made through another protocol does not.
         by_bindings = exchange is not None and name not in ("", TOPICS_EXCHANGE)
-        if not by_bindings and self._cluster.synced_at < received_at:
+        if not by_bindings and self._cluster.propagation.synced_at < received_at:
             return None
         if exchange is None:
             raise not_found("exchange", self.vhost, name)

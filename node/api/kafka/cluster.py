@@ -84,7 +84,7 @@ class KafkaClusterApi:
             request = AdminRequest(
                 kind=AdminRequest.REASSIGN, request=pb.ReassignRequest(placements=[placement]).SerializeToString()
             )
-            forward(broker.cluster, request, pb.ReassignResponse, lambda response: reply(response.error))
+            forward(broker.context, request, pb.ReassignResponse, lambda response: reply(response.error))
 
     def elect_preferred(self, topic: str, partition: Partition, reply: Reply[pb.Error]) -> None:
         """Let a partition's first replica lead. The error is empty on success."""

@@ -7,10 +7,10 @@ of the topic to create or change. The client gets its answer once this node's me
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Protocol, Self, TypeVar
+from typing import Final
 
 from quorumlog.node.broker.admin.topics import AdminHandler
-from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
+from quorumlog.node.broker.core.cluster.changes import AdminResponse, ResponseT
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata.configs import LEVEL_9_CONFIGS
@@ -24,34 +24,22 @@ TIMEOUT_SECONDS: Final = 10.0
 """Long enough for an election."""
 
 
-class _Response(Protocol):
-    def __init__(self, *, error: pb.Error | None = None) -> None: ...
-    @property
-    def error(self) -> pb.Error: ...
-    @classmethod
-    def FromString(cls, data: bytes, /) -> Self: ...  # noqa: N802
-    def SerializeToString(self) -> bytes: ...  # noqa: N802
-
-
-_ResponseT = TypeVar("_ResponseT", bound=_Response)
-
-
 def forward(
-    cluster: MetadataGroup, request: AdminRequest, response_type: type[_ResponseT], reply: Callable[[_ResponseT], None]
+    context: BrokerContext, request: AdminRequest, response_type: type[ResponseT], reply: Callable[[ResponseT], None]
 ) -> None:
-    """Have the leader of `__cluster` answer a request."""
+    """Have the leader of `__cluster` make a change."""
 
-    def on_response(payload: bytes | None) -> None:
-        response = response_type.FromString(payload or b"")
-        if payload is None:
+    async def run() -> None:
+        if (payload := await context.changes.request(request, TIMEOUT_SECONDS)) is None:
             message = "the leader of __cluster did not answer in time; the change may still be made"
-            response.error.CopyFrom(make_error(pb.TIMED_OUT, message))
-        reply(response)
+            reply(response_type(error=make_error(pb.TIMED_OUT, message)))
+        else:
+            reply(response_type.FromString(payload))
 
-    cluster.request(request, TIMEOUT_SECONDS, on_response)
+    context.tasks.spawn(run())
 
 
-def encoding(done: AdminReply) -> Callable[[_Response], None]:
+def encoding(done: AdminReply) -> Callable[[AdminResponse], None]:
     """The leader's reply to a forwarded request. After a retriable error the request is sent again."""
     return lambda response: done(None if response.error.retriable else response.SerializeToString())
 
@@ -63,6 +51,7 @@ class TopicForwarder:
         self._catalogue = context.catalogue
         self._cluster = context.cluster
         self._admin = admin
+        self._context = context
         self._rng = context.rng
         for kind in (
             AdminRequest.CREATE_TOPIC,
@@ -99,8 +88,8 @@ class TopicForwarder:
         self,
         kind: AdminRequest.Kind.ValueType,
         request: pb.AlterTopicRequest | pb.AddPartitionsRequest | pb.DeleteTopicRequest,
-        response_type: type[_ResponseT],
-        reply: Callable[[_ResponseT], None],
+        response_type: type[ResponseT],
+        reply: Callable[[ResponseT], None],
     ) -> None:
         """Look the topic's id up first, so that a repeated request cannot hit a later topic of the same name."""
 
@@ -117,15 +106,15 @@ class TopicForwarder:
         self._cluster.catch_up(on_caught_up, TIMEOUT_SECONDS)
 
     def _forward(
-        self, request: AdminRequest, response_type: type[_ResponseT], reply: Callable[[_ResponseT], None]
+        self, request: AdminRequest, response_type: type[ResponseT], reply: Callable[[ResponseT], None]
     ) -> None:
 
         if self._catalogue.feature_level < FeatureLevel.KAFKA:
             self._handle(request, lambda response: reply(response_type.FromString(response.SerializeToString())))
         else:
-            forward(self._cluster, request, response_type, reply)
+            forward(self._context, request, response_type, reply)
 
-    def _handle(self, request: AdminRequest, reply: Callable[[_Response], None]) -> None:
+    def _handle(self, request: AdminRequest, reply: Callable[[AdminResponse], None]) -> None:
         def on_deleted(response: pb.DeleteTopicResponse) -> None:
             # The topic existed when the client asked, so an earlier attempt may have deleted it.
             reply(pb.DeleteTopicResponse() if response.error.code == pb.UNKNOWN_TOPIC else response)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -12,12 +11,9 @@ from typing import Final
 from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.routing import Queue, Routes
-from quorumlog.node.broker.amqp.relay import Relay
-from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS
+from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS, SYNC_SECONDS
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.timers import Timer
-from quorumlog.node.util import tasks
-from quorumlog.node.util.tasks import Callback, Task
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import AmqpRequest, AmqpResponse
 from quorumlog.proto.peer_pb2 import AdminRequest
@@ -25,10 +21,6 @@ from quorumlog.proto.relay_pb2 import Request, Response
 
 TIMEOUT_SECONDS: Final = 30.0
 """How long an operation waits for a leader."""
-SYNC_SECONDS: Final = 10.0
-"""For one attempt at a sync that a client needs. An overloaded cluster may take seconds to answer."""
-PROPAGATION_SECONDS: Final = 1.0
-"""How long a topology change waits for each live node to apply it."""
 
 
 def retry_seconds(attempt: int) -> float:
@@ -44,7 +36,7 @@ def unavailable(what: str) -> AmqpError:
 class Cluster:
     """The cluster as this node sees it."""
 
-    def __init__(self, context: BrokerContext, process_id: int, relay: Relay) -> None:
+    def __init__(self, context: BrokerContext, process_id: int) -> None:
         self.node_id = context.node_id
         self.process_id = process_id
         self.catalogue = context.catalogue
@@ -54,48 +46,19 @@ class Cluster:
         self.metadata = context.cluster
         self.liveness = context.liveness
         self.drops = context.drops
-        self.relay = relay
+        self.relay = context.relay
         self.clock = context.clock
         self.timers = context.timers
         self.rng = context.rng
-        self.synced_at = -inf
-        """The catalogue has every change that was committed before this time."""
+        self.later, self.spawn, self.sleep = context.tasks.later, context.tasks.spawn, context.tasks.sleep
+        self.propagation = context.propagation
+        self.try_sync = context.propagation.try_sync
+        self._changes = context.changes
         self._calls = context.calls
-        self._syncing: dict[float, list[Callable[[bool], None]]] = {}
-        """Who waits for each running sync, by its timeout."""
-
-    def later(self, seconds: float, action: Callable[[], None]) -> Timer:
-        """Set a timer."""
-        return self.timers.at(self.clock.now() + seconds, action)
-
-    def spawn(self, task: Task) -> None:
-        """Run a task on the node's timers."""
-        tasks.run(task, partial(self.later, 0))
-
-    async def sleep(self, seconds: float) -> None:
-        """Wait."""
-        await Callback[None](lambda done: self.later(seconds, partial(done, None)))
 
     def new_id(self) -> int:
         """A random id that is not 0."""
         return self.rng.getrandbits(63) + 1
-
-    def may_route(self, received_at: float) -> bool:
-        """Whether the catalogue has the topology changes that were answered before that time.
-
-        A change stops waiting for a silent node after PROPAGATION_SECONDS, so a sync is good for only that long.
-        It is renewed early, so that a busy publisher never waits for it.
-        """
-        if self.synced_at < received_at - PROPAGATION_SECONDS / 2 and not self._syncing:
-            self._join_sync(SYNC_SECONDS, lambda _: None)
-        return self.synced_at >= received_at - PROPAGATION_SECONDS
-
-    async def try_sync(self, since: float, timeout: float = CATCH_UP_SECONDS) -> bool:
-        """Catch up with the changes committed before `since`. All who wait share one request."""
-        while self.synced_at < since:
-            if not await Callback[bool](partial(self._join_sync, timeout)):
-                return False
-        return True
 
     async def sync(self, since: float = inf) -> None:
         """Catch up with the changes committed before `since`, by default now. Raises AmqpError."""
@@ -105,17 +68,6 @@ class Cluster:
                 raise unavailable("the cluster metadata")
             await self.sleep(0.1)
 
-    def _join_sync(self, timeout: float, done: Callable[[bool], None]) -> None:
-        self._syncing.setdefault(timeout, []).append(done)
-        if len(self._syncing[timeout]) == 1:
-            self.metadata.catch_up(partial(self._on_synced, timeout, self.clock.now()), timeout)
-
-    def _on_synced(self, timeout: float, began: float, up_to_date: bool) -> None:
-        if up_to_date:
-            self.synced_at = max(self.synced_at, began)
-        for done in self._syncing.pop(timeout):
-            done(up_to_date)
-
     async def change(self, request: AmqpRequest) -> None:
         """Change the topology, and wait until the live nodes route by it. Raises AmqpError."""
         if is_declared(self.catalogue.amqp, request):
@@ -123,7 +75,7 @@ class Cluster:
             if is_declared(self.catalogue.amqp, request):
                 return
         forwarded = AdminRequest(kind=AdminRequest.AMQP, request=request.SerializeToString())
-        payload = await Callback[bytes | None](partial(self.metadata.request, forwarded, TIMEOUT_SECONDS))
+        payload = await self._changes.request(forwarded, TIMEOUT_SECONDS)
         if payload is None:
             raise unavailable("the cluster metadata")
         response = AmqpResponse.FromString(payload)
@@ -131,23 +83,6 @@ class Cluster:
             raise AmqpError(Code(response.reply_code), response.error.message)
         if self.metadata.applied < response.index:
             await self.sync()
-        await self.await_peers(response.index)
-
-    async def await_peers(self, index: int) -> None:
-        """Wait until the live nodes have applied `__cluster` through `index`, for at most PROPAGATION_SECONDS."""
-        await Callback[None](partial(self._await_peers, index))
-
-    def _await_peers(self, index: int, done: Callable[[None], None]) -> None:
-        def on_response(node_id: int, _: Response) -> None:
-            peers.remove(node_id)
-            if not peers:
-                timer.cancel()
-                done(None)
-
-        peers = [node_id for node_id in self.catalogue.nodes if node_id != self.node_id and self.is_alive(node_id)]
-        timer = self.later(PROPAGATION_SECONDS if peers else 0, partial(done, None))
-        for node_id in peers:
-            self.relay.call(node_id, Request(await_index=index), partial(on_response, node_id))
 
     async def discard(self, queues: list[pb.AmqpQueue]) -> None:
         """Delete queues that are due to go. Periodic checks repeat this if it fails."""

@@ -9,7 +9,8 @@ from typing import Final
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter
 from quorumlog.node.amqp.message import KEYS_BYTES_MAX, Message, from_record
 from quorumlog.node.amqp.routing import Queue, Target
-from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
+from quorumlog.node.broker.amqp.cluster import Cluster
+from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
 from quorumlog.node.broker.produce.internal_producer import Done
 from quorumlog.node.metadata.features import FeatureLevel

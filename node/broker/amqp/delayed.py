@@ -6,8 +6,9 @@ from functools import partial
 
 from quorumlog.node.amqp.message import KEYS_BYTES_MAX, from_record
 from quorumlog.node.amqp.routing import Queue, Target
-from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
+from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, Write, dead_letters_overflow
+from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption
 from quorumlog.node.broker.produce.internal_producer import Done
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX

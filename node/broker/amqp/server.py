@@ -7,10 +7,10 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.amqp.routing import Queue
-from quorumlog.node.broker.amqp.cluster import PROPAGATION_SECONDS, Cluster
-from quorumlog.node.broker.amqp.relay import OnResponse, Session, failure
+from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.served_queue import ServedQueue, Stream
 from quorumlog.node.broker.amqp.transient import TransientQueues
+from quorumlog.node.broker.core.peers.relay import OnResponse, Session, failure
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.queues import calls
@@ -37,8 +37,8 @@ class QueueServer:
         self._transient = transient
         self._served: dict[tuple[int, int], ServedQueue] = {}
         self._streams: dict[tuple[Session, int], Stream] = {}
-        self._index_waiters: list[tuple[int, float, OnResponse]] = []
         self._sweeping = False
+        cluster.relay.servers[None], cluster.relay.on_broken = self.serve, self.on_broken
 
     def serve(self, session: Session, request: Request) -> None:
         """Handle a request of any node."""
@@ -50,8 +50,6 @@ class QueueServer:
         elif operation == "close":
             if key in self._streams:
                 self._streams.pop(key).close()
-        elif operation == "await_index":
-            self._index_waiters.append((request.await_index, self._cluster.clock.now() + PROPAGATION_SECONDS, reply))
         elif request.reply_to:
             if request.reply_to in self.reply_consumers:
                 self.reply_consumers[request.reply_to](request.publish)
@@ -150,16 +148,6 @@ class QueueServer:
                 served.queue = queue
                 served.touch()
                 self._transient.reconfigure(queue)
-
-    def answer_index_waiters(self) -> None:
-        """Tell the nodes that wait for this one to apply a topology change."""
-        if self._index_waiters:
-            waiters, self._index_waiters = self._index_waiters, []
-            for index, deadline, reply in waiters:
-                if index <= self._cluster.metadata.applied or deadline <= self._cluster.clock.now():
-                    reply(Response())
-                else:
-                    self._index_waiters.append((index, deadline, reply))
 
     def sweep(self) -> None:
         """Delete the queues that have expired, or have lost their last consumer, their connection or their node."""

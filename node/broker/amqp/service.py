@@ -8,11 +8,11 @@ from typing import Final
 
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.publisher import Publisher
-from quorumlog.node.broker.amqp.relay import TICK_SECONDS, Relay
 from quorumlog.node.broker.amqp.server import QueueServer
 from quorumlog.node.broker.amqp.subscription import Subscription
 from quorumlog.node.broker.amqp.transient import TransientQueues
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.peers.relay import TICK_SECONDS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.broker.queues.service import QueuesHandler
@@ -28,18 +28,16 @@ TRANSIENT_SHARE: Final = 16
 
 
 class AmqpService(Service):
-    """It does nothing, and sends nothing to peers, until AMQP is used or a topic or queue is altered."""
+    """It does nothing, and sends nothing to peers, until AMQP is used."""
 
     def __init__(
         self, context: BrokerContext, process_id: int, queues: QueuesHandler, producer: InternalProducer
     ) -> None:
-        serve, on_broken = lambda *call: self.server.serve(*call), lambda one: self.server.on_broken(one)  # noqa: PLW0108 # it is made below
-        relay = Relay(context, queues.memory, serve, on_broken)
-        self.cluster = cluster = Cluster(context, process_id, relay)
+        self.cluster = cluster = Cluster(context, process_id)
         memory_bytes = budgets_of(context.config).memory_bytes
         self.publisher = Publisher(cluster, producer)
         self._transient = TransientQueues(cluster, self.publisher, memory_bytes // TRANSIENT_SHARE)
-        self.server: QueueServer = QueueServer(cluster, queues, self._transient)
+        self.server = QueueServer(cluster, queues, self._transient)
         self.subscriptions: list[Subscription] = []
         context.registry.dead_letter_routes.append(self._dead_letter_route)
         self._tick_at = self._sweep_at = 0.0
@@ -64,14 +62,11 @@ class AmqpService(Service):
             self._transient.drop_deleted()
             self.server.follow_policies()
         self._transient.answer_publishers()
-        self.server.answer_index_waiters()
-        self.cluster.relay.flush()
 
     def tick(self, now: float) -> None:
         """Do the periodic work."""
         if now >= self._tick_at:
             self._tick_at = max(self._tick_at + TICK_SECONDS, now)
-            self.cluster.relay.tick()
             self._transient.free_drained()
             if not all(map(self.cluster.is_alive, self.cluster.catalogue.nodes)):
                 for subscription in self.subscriptions:

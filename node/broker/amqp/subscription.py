@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 from quorumlog.node.amqp.errors import AmqpError, Code
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import TIMEOUT_SECONDS, Cluster, retry_seconds, unavailable
-from quorumlog.node.broker.amqp.relay import Session
+from quorumlog.node.broker.core.peers.relay import Session
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import Callback

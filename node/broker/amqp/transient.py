@@ -9,7 +9,7 @@ from quorumlog.node.amqp.arguments import policy_of
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.publisher import Publisher
-from quorumlog.node.broker.amqp.relay import OnResponse, failure
+from quorumlog.node.broker.core.peers.relay import OnResponse, failure
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage

@@ -12,7 +12,6 @@ from quorumlog.node.backup.decisions import decide
 from quorumlog.node.backup.entries import import_entry
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
-from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.errors import EntryDamaged
@@ -32,26 +31,19 @@ class RestoreHandler:
 
     def __init__(self, context: BrokerContext, admin: AdminHandler) -> None:
         self._context = context
-        self._cluster = context.cluster
         self._admin = admin
 
     def import_cluster(
         self, request: bp.ImportClusterRequest, reply: Callable[[bp.ImportClusterResponse], None]
     ) -> None:
         """Change the catalogue, on the leader of `__cluster`."""
-
-        def done(outcome: Outcome | None) -> None:
-            reply(bp.ImportClusterResponse(error=outcome if isinstance(outcome, pb.Error) else None))
-
-        certificates = self._context.config.takes_client_certificates
-        if not self._cluster.takes_requests:
-            done(self._cluster.not_leader())
-        elif (decision := decide(self._context.catalogue, request, self._admin.place_topic, certificates)) is None:
-            done(None)
-        elif isinstance(decision, pb.Error):
-            self._cluster.refuse(decision, done)
-        else:
-            self._cluster.propose(decision, done)
+        context, place = self._context, self._admin.place_topic
+        context.changes.answer(
+            bp.ImportClusterResponse,
+            lambda _: decide(context.catalogue, request, place, context.config.takes_client_certificates),
+            reply,
+            validate_only=request.HasField("check") or request.topic.create.validate_only,
+        )
 
     def import_log(self, request: bp.ImportLogRequest, reply: Callable[[bp.ImportLogResponse], None]) -> None:
         """Append entries, and answer with the progress once they are committed."""

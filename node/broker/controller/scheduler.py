@@ -10,7 +10,6 @@ import logging
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata import reassigning
@@ -44,7 +43,8 @@ class ReassignmentScheduler(Service):
         self._catalogue = context.catalogue
         self._cluster = context.cluster
         self._clock = context.clock
-        self._timers = context.timers
+        self._tasks = context.tasks
+        self._changes = context.changes
         self._unfit = context.health.unfit_to_vote
         self._full = context.health.full
         self._is_led: Callable[[int], bool] = lambda group_id: context.router.leader_of(group_id) is not None
@@ -77,24 +77,33 @@ class ReassignmentScheduler(Service):
             self._look(self._clock.now())
 
         count = self._catalogue.assignments.leaders.total()
-        self._timers.at(self._clock.now() + REFILL_SECONDS + count * REFILL_PER_GROUP_SECONDS, refill)
+        self._tasks.later(REFILL_SECONDS + count * REFILL_PER_GROUP_SECONDS, refill)
 
     def _look(self, now: float) -> None:
         if self._proposed or not self._cluster.takes_requests:
             return
         self._next_round = now + ROUND_SECONDS
+        self._tasks.spawn(self._heal())
+
+    async def _heal(self) -> None:
+        self._proposed = True
+        outcome = await self._changes.heal(self._decide_if_changed)
+        self._proposed = False
+        if isinstance(outcome, client_pb2.Error) and not outcome.retriable:
+            # Decided on this very state, so it should have fitted; the next round decides again.
+            log.warning("a reassignment was rejected: %s", outcome.message)
+
+    def _decide_if_changed(self) -> internal_pb2.ClusterCommand | None:
         replica = self._cluster.replica
         assert replica is not None
-        unfit, full, stranded = frozenset(self._unfit()), frozenset(self._full()), self._stranded(now)
+        unfit, full, stranded = frozenset(self._unfit()), frozenset(self._full()), self._stranded(self._clock.now())
         seen = (replica.applied, unfit, full, stranded)
         if seen == self._idle_at:
-            return
+            return None
         command = self._decide(replica, unfit, full, stranded)
         if command is None:
             self._idle_at = seen
-            return
-        self._proposed = True
-        self._cluster.propose(command, self._on_outcome)
+        return command
 
     def _stranded(self, now: float) -> frozenset[int]:
         before = self._leaderless_since
@@ -149,9 +158,3 @@ class ReassignmentScheduler(Service):
         if gone(new) or any(one.node_id in full for one in new):
             return False
         return 2 * gone(voted) < len(voted) and 2 * gone(partition.placed) < len(partition.placed)
-
-    def _on_outcome(self, outcome: Outcome) -> None:
-        self._proposed = False
-        if isinstance(outcome, client_pb2.Error) and not outcome.retriable:
-            # Decided on this very state, so it should have fitted; the next round decides again.
-            log.warning("a reassignment was rejected: %s", outcome.message)

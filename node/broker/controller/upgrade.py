@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.features import NEWEST, supported_level
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
@@ -21,7 +21,7 @@ class ClusterUpgrade:
     def __init__(self, context: BrokerContext) -> None:
         self._node_id = context.node_id
         self._catalogue = context.catalogue
-        self._cluster = context.cluster
+        self._changes = context.changes
         self._liveness = context.liveness
         self._supported: dict[int, int] = {context.node_id: NEWEST}
 
@@ -36,27 +36,21 @@ class ClusterUpgrade:
     def upgrade(self, request: pb.UpgradeClusterRequest, reply: Callable[[pb.UpgradeClusterResponse], None]) -> None:
         """Raise the level. Asking for the current level succeeds and changes nothing."""
 
-        def fail(error: pb.Error) -> None:
-            reply(pb.UpgradeClusterResponse(error=error))
-
-        def on_outcome(outcome: Outcome) -> None:
-            if isinstance(outcome, pb.Error):
-                fail(outcome)
-            else:
-                log.info("cluster feature level raised from %d to %d", current, level)
-                reply(response)
-
-        current, level = self._catalogue.feature_level, request.feature_level or NEWEST
-        response = pb.UpgradeClusterResponse(previous_feature_level=current, feature_level=level)
-        if not self._cluster.takes_requests:
-            fail(self._cluster.not_leader())
-        elif level != current and (error := self._check(level)) is not None:
-            self._cluster.refuse(error, fail)
-        elif level == current or request.validate_only:
-            reply(response)
-        else:
+        def decide(response: pb.UpgradeClusterResponse) -> Decision:
+            current, level = self._catalogue.feature_level, request.feature_level or NEWEST
+            response.previous_feature_level, response.feature_level = current, level
+            if level == current:
+                return None
             command = internal_pb2.RaiseFeatureLevel(level=level, catalogue_version=self._catalogue.catalogue_version)
-            self._cluster.propose(internal_pb2.ClusterCommand(raise_feature_level=command), on_outcome)
+            return self._check(level) or internal_pb2.ClusterCommand(raise_feature_level=command)
+
+        def done(response: pb.UpgradeClusterResponse) -> None:
+            before, after = response.previous_feature_level, response.feature_level
+            if after > before and not request.validate_only:
+                log.info("cluster feature level raised from %d to %d", before, after)
+            reply(response)
+
+        self._changes.answer(pb.UpgradeClusterResponse, decide, done, validate_only=request.validate_only)
 
     def _check(self, level: int) -> pb.Error | None:
         current = self._catalogue.feature_level

@@ -5,9 +5,12 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
+from quorumlog.node.broker.core.cluster.changes import MetadataChanges
+from quorumlog.node.broker.core.cluster.forwarded import ForwardedRequests
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.cluster.node_health import NodeHealth
 from quorumlog.node.broker.core.cluster.producer_ids import ProducerIds
+from quorumlog.node.broker.core.cluster.propagation import Propagation
 from quorumlog.node.broker.core.cluster.stored_bytes import StoredBytes
 from quorumlog.node.broker.core.leader import Leaders
 from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls
@@ -15,6 +18,7 @@ from quorumlog.node.broker.core.peers.leader_lookup import LeaderLookup
 from quorumlog.node.broker.core.peers.liveness import Liveness
 from quorumlog.node.broker.core.peers.mailbox import Mailbox
 from quorumlog.node.broker.core.peers.outbox import Outbox
+from quorumlog.node.broker.core.peers.relay import Relay
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.broker.core.peers.ticker import Ticker
 from quorumlog.node.broker.core.registry import Registry
@@ -31,6 +35,7 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.timers import Timers
 from quorumlog.node.util.conversions import Conversions
 from quorumlog.node.util.drops import Drops
+from quorumlog.node.util.tasks import TaskRunner
 
 
 class BrokerContext:
@@ -81,8 +86,13 @@ class BrokerContext:
         self.leaders: Final = Leaders(self.router, clock, self.services.on_leader, self.services.on_resigned)
         self.calls: Final = LeaderCalls(self.router, clock, timers, rng)
         self.cluster: Final[MetadataGroup] = MetadataGroup(
-            self.router, multi, clock, self.leaders, self.calls, self.mailbox, outbox, self.registry
+            self.router, multi, clock, self.leaders, self.calls, self.mailbox, outbox
         )
+        self.tasks: Final = TaskRunner(clock, timers)
+        self.relay: Final = Relay(self.router, self.mailbox, outbox, self.tasks, rng, budgets_of(config).clients_bytes)
+        self.propagation: Final = Propagation(self.router, self.cluster, self.liveness, self.relay, self.tasks)
+        self.changes: Final = MetadataChanges(self.catalogue, self.cluster, self.propagation, self.registry, self.tasks)
+        ForwardedRequests(self.catalogue, self.cluster, self.changes, self.mailbox, self.registry)
         self.health: Final = NodeHealth(self.router, self.cluster, self.liveness, self.gate, clock)
         self.producer_ids: Final = ProducerIds(self.cluster, self.node_id, incarnation)
         self.stored_bytes: Final = self.services.add(

@@ -7,9 +7,11 @@ from typing import Any
 
 from quorumlog.node.broker.core.leader import Done
 from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.queues.dead_letters import Route
 from quorumlog.node.replica.machine import Machine
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import ClusterCommand
 from quorumlog.proto.peer_pb2 import AdminRequest
 
 AdminReply = Callable[[bytes | None], None]
@@ -26,6 +28,8 @@ class Registry:
         """Makes the state machine of a partition, by topic name."""
         self.admin_requests: dict[int, Callable[[AdminRequest, AdminReply], None]] = {}
         """Runs on the leader of `__cluster`, by kind. May raise DecodeError."""
+        self.command_decisions: dict[str, Callable[[ClusterCommand], Decision]] = {}
+        """By kind of command. A forwarded one waits for its turn, and is decided again on the leader's metadata."""
         self.produce_checks: list[Callable[[Found, pb.RecordBatch], pb.Error | None]] = []
         """Each may refuse a batch just before it is appended."""
         self.batch_stores: dict[str, BatchStore] = {}

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from quorumlog.node.broker.admin.forwarding import encoding, forward
-from quorumlog.node.broker.core.cluster.metadata_group import Outcome
-from quorumlog.node.broker.core.cluster.serial_queue import SerialQueue
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata import queues, share_groups
+from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -35,9 +34,8 @@ class QueueAdminHandler:
     def __init__(self, context: BrokerContext, place: queues.PlaceTopic) -> None:
         self._catalogue = context.catalogue
         self._cluster = context.cluster
-        self._registry = context.registry
+        self._context = context
         self._place = place
-        self._turns = SerialQueue(lambda: context.cluster.takes_requests)
         context.registry.admin_requests.update(dict.fromkeys(REQUEST_TYPES, self._on_forwarded))
 
     def change(self, request: Change, reply: Reply) -> None:
@@ -47,27 +45,24 @@ class QueueAdminHandler:
         else:
             kind = next(kind for kind, request_type in REQUEST_TYPES.items() if isinstance(request, request_type))
             forwarded = AdminRequest(kind=kind, request=request.SerializeToString())
-            forward(self._cluster, forwarded, pb.QueueResponse, reply)
+            forward(self._context, forwarded, pb.QueueResponse, reply)
 
     def _on_forwarded(self, request: AdminRequest, done: AdminReply) -> None:
         self._take(REQUEST_TYPES[request.kind].FromString(request.request), encoding(done))
 
     def _take(self, request: Change, reply: Reply) -> None:
-        def decide(refusal: pb.Error | None) -> None:
-            if refusal is None:
-                self._turns.take(self._decide, request, reply)
-            else:
-                reply(pb.QueueResponse(error=refusal))
+        def deletes() -> Sequence[pb.Queue]:
+            nonlocal request
+            deleted = queues.deleted_by(self._catalogue, request) if isinstance(request, pb.DeleteQueueRequest) else []
+            if deleted:  # the name may be used again while dead letters are moved
+                request = pb.DeleteQueueRequest(name=deleted[0].name, queue_id=deleted[0].queue_id)
+            return deleted
 
-        deleted = queues.deleted_by(self._catalogue, request) if isinstance(request, pb.DeleteQueueRequest) else []
-        if deleted:  # the name may be used again meanwhile
-            request = pb.DeleteQueueRequest(name=deleted[0].name, queue_id=deleted[0].queue_id)
-        self._registry.before_queue_deletion(deleted, decide)
+        self._context.changes.answer(
+            pb.QueueResponse, lambda response: self._decide(request, response), reply, deletes=deletes
+        )
 
-    def _decide(self, request: Change, reply: Reply) -> None:
-        if not self._cluster.takes_requests:
-            reply(pb.QueueResponse(error=self._cluster.not_leader()))
-            return
+    def _decide(self, request: Change, response: pb.QueueResponse) -> Decision:
         if isinstance(request, pb.CreateQueueRequest):
             decision = queues.create_queue(self._catalogue, request, self._place)
         elif isinstance(request, pb.AlterQueueRequest):
@@ -77,19 +72,11 @@ class QueueAdminHandler:
         else:
             decision = queues.delete_queue(self._catalogue, request)
         if isinstance(decision, pb.Error):
-            self._cluster.refuse(decision, lambda error: reply(pb.QueueResponse(error=error)))
-            return
+            return decision
         queue = self._catalogue.queues[decision.remove[0]] if decision.remove else next(iter(decision.put), None)
-
-        def on_outcome(outcome: Outcome) -> None:
-            if not isinstance(outcome, pb.Error):
-                reply(pb.QueueResponse(queue=queue))
-            elif outcome.code == pb.NOT_YET_AVAILABLE:  # the catalogue has changed meanwhile
-                self._decide(request, reply)
-            else:
-                reply(pb.QueueResponse(error=outcome))
-
-        self._cluster.propose(internal_pb2.ClusterCommand(change_queues=decision), on_outcome)
+        if queue is not None:
+            response.queue.CopyFrom(queue)
+        return internal_pb2.ClusterCommand(change_queues=decision)
 
     def list_queues(self, request: pb.ListQueuesRequest, reply: Callable[[pb.ListQueuesResponse], None]) -> None:
         """Answer after catching up. Without a leader of `__cluster`, known queues are still found."""

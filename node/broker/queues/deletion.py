@@ -47,12 +47,9 @@ class QueueDrainer:
 
         routed = [queue for queue in queues if self._queues.route_for(queue, 0) is not None]
         if routed and self._context.catalogue.feature_level >= FeatureLevel.RELEASE_0_3:
-            tasks.run(run(), partial(self._later, 0))
+            self._context.tasks.spawn(run())
         else:
             done(None)
-
-    def _later(self, seconds: float, action: Callable[[], None]) -> None:
-        self._context.timers.at(self._context.clock.now() + seconds, action)
 
     async def _drain(self, queues: list[pb.Queue]) -> pb.Error | None:
         clock, pause = self._context.clock, 0.0
@@ -67,7 +64,7 @@ class QueueDrainer:
                     if key not in pending or answer.dying + answer.ready < pending[key].dying + pending[key].ready:
                         deadline = clock.now() + STALL_SECONDS
                     pending[key] = answer
-            await self._sleep(pause)
+            await self._context.tasks.sleep(pause)
             pause = POLL_SECONDS
         for (name, _), stats in pending.items():
             if stats.dying:
@@ -81,9 +78,6 @@ class QueueDrainer:
             "topic %s has a partition without a leader: dead letters pending there are deleted", queues[0].topic
         )
         return None
-
-    async def _sleep(self, seconds: float) -> None:
-        await tasks.Callback[None](lambda done: self._later(seconds, partial(done, None)))
 
     def _ask_all(self, queues: list[pb.Queue], done: Callable[[_Answers], None]) -> None:
         def on_answer(source: pb.QueuePartition, answer: pb.QueueStats | pb.Error) -> None:

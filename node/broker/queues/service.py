@@ -29,7 +29,6 @@ from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.dead_letters import Progress, Route, dead_letter
 from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage
 from quorumlog.node.queues.limits import rejects_when_full
-from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.queues.message import Message
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.replica.replica import Replica
@@ -69,7 +68,7 @@ class QueuesHandler(Service):
         self._rng = context.rng
         self.usage = NodeUsage(context.drops, budgets_of(context.config).open_messages_bytes)
         self._lost_at: dict[tuple[int, int], float] = {}  # by queue id and partition
-        self.memory = DeliveryMemory(budgets_of(context.config).clients_bytes)
+        self.memory = context.relay.memory
         self._cache = RecordCache()
         self._led: dict[int, _LedPartition] = {}
         self._watches: defaultdict[int, QueueWatch] = defaultdict(partial(QueueWatch, self._clock, self._timers))

@@ -307,7 +307,7 @@ class ShareGroupsHandler(Service):
             else:
                 done(None)
 
-        tasks.run(run(), lambda step: self._context.timers.at(self._context.clock.now(), step))
+        self._context.tasks.spawn(run())
 
 
 def _check(error: pb.Error | None) -> None:

@@ -17,6 +17,7 @@ from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.transactions.findings import transaction_findings
 from quorumlog.node.broker.transactions.participants import Participants
 from quorumlog.node.groups.freshness import once_certain
+from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.decisions import create_transactions_topic
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, Partition
@@ -71,6 +72,7 @@ class TransactionsHandler(Service):
         self._hosted: dict[int, _Hosted] = {}
         self._create_at = self._check_at = 0.0
         self._seen_open: set[tuple[int, int]] = set()
+        context.registry.command_decisions["create_topic"] = self._decide_topic
         context.registry.internal_topics[TRANSACTIONS_TOPIC] = lambda: CommandMachine(TransactionsState())
         context.mailbox.receive_forwarded(lambda sender, one: self.on_message(sender, one.transaction), "transaction")
 
@@ -213,9 +215,20 @@ class TransactionsHandler(Service):
             return found
         if (now := self._clock.now()) >= self._create_at:
             self._create_at = now + CREATE_SECONDS
-            topic = create_transactions_topic(catalogue, self._context.health.unfit(), self._rng, self._clock.wall_ms())
-            self._cluster.submit(ClusterCommand(create_topic=topic), CREATE_SECONDS, lambda _: None)
+            self._cluster.submit(self._topic_command(), CREATE_SECONDS, lambda _: None)
         return make_error(pb.NOT_YET_AVAILABLE, f"{TRANSACTIONS_TOPIC} is being created", hint="try again shortly")
+
+    def _topic_command(self) -> ClusterCommand:
+        catalogue, unfit = self._router.catalogue, self._context.health.unfit()
+        return ClusterCommand(
+            create_topic=create_transactions_topic(catalogue, unfit, self._rng, self._clock.wall_ms())
+        )
+
+    def _decide_topic(self, command: ClusterCommand) -> Decision:
+        """The sender's placement is for a metadata version that other changes may have left behind."""
+        if command.create_topic.name != TRANSACTIONS_TOPIC:
+            return command
+        return None if TRANSACTIONS_TOPIC in self._router.catalogue.topics else self._topic_command()
 
     def _partition_of(self, topic_name: str, key: str) -> Partition | None:
         topic = self._router.catalogue.topic(topic_name)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -14,13 +13,11 @@ from quorumlog.node.broker.core.peers.mailbox import Mailbox
 from quorumlog.node.broker.core.peers.outbox import Outbox
 from quorumlog.node.broker.core.peers.replica_progress import ReplicaProgress
 from quorumlog.node.broker.core.peers.routing import Router
-from quorumlog.node.broker.core.registry import Registry
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import CatalogueChange
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import Committed, Replica
-from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import EntryKind
@@ -57,7 +54,6 @@ class MetadataGroup:
         calls: LeaderCalls,
         mailbox: Mailbox,
         outbox: Outbox,
-        registry: Registry,
     ) -> None:
         self._router = router
         self._catalogue = router.catalogue
@@ -67,12 +63,8 @@ class MetadataGroup:
         self._calls = calls
         self._mailbox = mailbox
         self._outbox = outbox
-        self._handlers = registry.admin_requests
         self._barriers: list[_Barrier] = []
-        self._served: dict[tuple[int, int], peer_pb2.ForwardedResult | None] = {}
-        """Recent requests by sender and correlation id, so that a resent one runs once. None: still running."""
         self._standings: dict[int, ReplicaProgress] = {}
-        mailbox.receive_forwarded(self._on_forwarded, "correlation_id", "command", "request")
         mailbox.receive(forwarded_results=lambda _, result: calls.on_answer(result.correlation_id, result))
 
     @property
@@ -142,7 +134,7 @@ class MetadataGroup:
     # ---------------------------------------------------------------------------------------------------- as leader
 
     def propose(self, command: internal_pb2.ClusterCommand, reply: Reply) -> None:
-        """Propose here; `reply` gets what applying it gave, or why it did not come to that."""
+        """Only for `MetadataChanges`. `reply` gets the result of applying the command, or why it was not committed."""
         if (leader := self._leaders.deciding(self.replica)) is None:
             reply(self.not_leader())
             return
@@ -164,79 +156,19 @@ class MetadataGroup:
             )
             reply(transfer if error.code == client_pb2.NOT_LEADER else error)
 
-    def refuse(self, refusal: client_pb2.Error, reply: Callable[[client_pb2.Error], None]) -> None:
-        """Tell a refusal that rests on the catalogue once this node has proved that it leads: a deposed leader does not
-        know what the next one has decided. To be asked while this node decides.
-        """
+    def confirm(self, done: Callable[[bool], None]) -> None:
+        """Prove that this node still leads: a deposed leader does not know what the next one has decided."""
         if (leader := self._leaders.of(self.replica)) is None:
-            reply(self.not_leader())
+            done(False)
         else:
-            leader.confirm(lambda leads: reply(refusal if leads else self.not_leader()))
+            leader.confirm(done)
 
-    def _send_result(self, node_id: int, result: peer_pb2.ForwardedResult) -> None:
+    def send_result(self, node_id: int, result: peer_pb2.ForwardedResult) -> None:
+        """Answer what a node, perhaps this one, has forwarded."""
         if node_id == self._router.node_id:
             self._calls.on_answer(result.correlation_id, result)
         else:
             self._outbox.control(node_id).forwarded_results.append(result)
-
-    def _on_forwarded(self, sender: int, forwarded: peer_pb2.Forwarded) -> None:
-        """Another node asks this one, in the belief that it leads. Silence sends it elsewhere."""
-        if (leader := self._leaders.deciding(self.replica)) is None:
-            return
-        if forwarded.HasField("request"):
-            self._on_request(sender, forwarded)
-            return
-        if not forwarded.command:
-            leader.confirm(partial(self._answer_index, sender, forwarded.correlation_id))
-            return
-        try:
-            command = self._catalogue.decode(forwarded.command)
-        except UnknownCommand as error:
-            refusal = make_error(client_pb2.UNSUPPORTED_VERSION, str(error))
-            self._send_result(
-                sender,
-                peer_pb2.ForwardedResult(correlation_id=forwarded.correlation_id, error=refusal.SerializeToString()),
-            )
-            return
-
-        def on_outcome(outcome: Outcome) -> None:
-            result = peer_pb2.ForwardedResult(correlation_id=forwarded.correlation_id)
-            if isinstance(outcome, CatalogueChange):
-                result.first_producer_id = outcome.first_producer_id
-                result.producer_ids = outcome.producer_id_count
-            elif outcome.retriable:
-                return
-            else:
-                result.error = outcome.SerializeToString()
-            self._send_result(sender, result)
-
-        self.propose(command, on_outcome)
-
-    def _on_request(self, sender: int, forwarded: peer_pb2.Forwarded) -> None:
-        key = sender, forwarded.correlation_id
-
-        def done(response: bytes | None) -> None:
-            if response is None:
-                self._served.pop(key, None)
-                return
-            result = peer_pb2.ForwardedResult(correlation_id=key[1], response=response, index=self.applied)
-            self._served[key] = result
-            self._send_result(sender, result)
-
-        if key not in self._served and (handler := self._handlers.get(forwarded.request.kind)) is not None:
-            while len(self._served) >= FORWARDS_MAX:
-                del self._served[next(iter(self._served))]
-            self._served[key] = None
-            try:
-                handler(forwarded.request, done)
-            except DecodeError:
-                done(None)
-        elif (earlier := self._served.get(key)) is not None:
-            self._send_result(sender, earlier)
-
-    def _answer_index(self, sender: int, correlation_id: int, leads: bool) -> None:
-        if leads:
-            self._send_result(sender, peer_pb2.ForwardedResult(correlation_id=correlation_id, index=self.applied))
 
     # ------------------------------------------------------------------------------------------------- from anywhere
 
@@ -269,11 +201,8 @@ class MetadataGroup:
         def on_result(result: peer_pb2.ForwardedResult | None) -> None:
             if result is None:
                 done(None)
-            elif self.applied >= result.index:
-                done(result.response)
             else:
-                deadline = self._clock.now() + CATCH_UP_SECONDS
-                self._barriers.append(_Barrier(result.index, deadline, lambda _: done(result.response)))
+                self.when_applied(result.index, self._clock.now() + CATCH_UP_SECONDS, lambda _: done(result.response))
 
         self._forward(peer_pb2.Forwarded(request=request), timeout_seconds, on_result)
 
@@ -283,16 +212,20 @@ class MetadataGroup:
         """
 
         def on_result(result: peer_pb2.ForwardedResult | None) -> None:
-            replica = self.replica
-            if result is None or replica is None:
+            if result is None or self.replica is None:
                 done(False)
-            elif replica.applied >= result.index:
-                done(True)
             else:
-                self._barriers.append(_Barrier(result.index, deadline, done))
+                self.when_applied(result.index, deadline, done)
 
         deadline = self._clock.now() + timeout_seconds
         self._forward(peer_pb2.Forwarded(), timeout_seconds, on_result)
+
+    def when_applied(self, index: int, deadline: float, done: Callable[[bool], None]) -> None:
+        """Call `done(True)` once `index` is applied on this node, or `done(False)` after the deadline."""
+        if self.applied >= index:
+            done(True)
+        else:
+            self._barriers.append(_Barrier(index, deadline, done))
 
     def _forward(
         self,

@@ -11,14 +11,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count, islice
+from random import Random
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.broker.core.peers.mailbox import Mailbox
+from quorumlog.node.broker.core.peers.outbox import Outbox
+from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.memory import DeliveryMemory
+from quorumlog.node.util.tasks import TaskRunner
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.relay_pb2 import Request, Response, Segment
@@ -63,33 +66,31 @@ def failure(error: pb.Error) -> Response:
 
 
 class Relay:
-    """All sessions of a node. `serve` gets the requests, and `on_broken` the sessions whose caller is gone."""
+    """All sessions of a node. `pool_bytes` is the memory for clients, of which deliveries take a share."""
 
     def __init__(
-        self,
-        context: BrokerContext,
-        memory: DeliveryMemory,
-        serve: Callable[[Session, Request], None],
-        on_broken: Callable[[Session], None],
+        self, router: Router, mailbox: Mailbox, outbox: Outbox, tasks: TaskRunner, rng: Random, pool_bytes: int
     ) -> None:
-        self.memory = memory
-        self._pool_bytes = budgets_of(context.config).clients_bytes
-        self._catalogue = context.catalogue
-        self._serve = serve
-        self._on_broken = on_broken
-        self._outbox = context.outbox
-        self._liveness = context.liveness
-        self._clock = context.clock
-        self._timers = context.timers
-        self._rng = context.rng
-        self._local = Session(context.node_id, 0, memory, caller=True)
-        self._opened = {context.node_id: self._local}
+        self.memory = DeliveryMemory(pool_bytes)
+        self.servers: dict[str | None, Callable[[Session, Request], None]] = {}
+        """By the operation of a request. The one under None gets all others."""
+        self.on_broken: Callable[[Session], None] = lambda _: None
+        """Gets the sessions whose caller is gone."""
+        self._pool_bytes = pool_bytes
+        self._catalogue = router.catalogue
+        self._is_alive = router.is_alive
+        self._outbox = outbox
+        self._tasks = tasks
+        self._rng = rng
+        self._tick_at = 0.0
+        self._local = Session(router.node_id, 0, self.memory, caller=True)
+        self._opened = {router.node_id: self._local}
         self._remote: dict[tuple[int, int], Session] = {}
         self._ended: deque[tuple[int, int]] = deque(maxlen=1024)
         """So that a late copy of its first segment cannot start a session again."""
         self._unsent: dict[Session, None] = {}
         self._ids = count(1)
-        context.mailbox.receive(relay=self.on_segment)
+        mailbox.receive(relay=self.on_segment)
 
     def open(self, node_id: int, on_response: OnResponse) -> tuple[Session, int]:
         """Begin a stream, and return its id. If the session breaks, `on_response` gets a retriable error."""
@@ -114,21 +115,22 @@ class Relay:
     def send(self, session: Session, message: Request | Response) -> None:
         """Send a message, which must not be changed afterwards."""
         if session is self._local:
-            self._timers.at(self._clock.now(), partial(self._deliver, session, message))
+            self._tasks.later(0, partial(self._deliver, session, message))
         elif not session.broken:
             session.unacknowledged.append(message.SerializeToString())
             self._unsent[session] = None
 
     def _deliver(self, session: Session, message: Request | Response) -> None:
         if isinstance(message, Request):
-            self._serve(session, message)
+            (self.servers.get(message.WhichOneof("operation")) or self.servers[None])(session, message)
         elif (handler := session.handlers.get(message.id)) is not None:
             handler(message)
 
     def flush(self) -> None:
         """Put what this event-loop iteration has gathered into the outbox."""
+        share = self._share
         for session in self._remote.values():
-            if session.caller and abs(self._share - session.told_share) > SHARE_STEP:
+            if session.caller and abs(share - session.told_share) > SHARE_STEP:
                 self._unsent[session] = None
         while self._unsent:
             session, _ = self._unsent.popitem()
@@ -189,13 +191,16 @@ class Relay:
                 session.received += 1
                 self._deliver(session, Response.FromString(data) if session.caller else Request.FromString(data))
 
-    def tick(self) -> None:
-        """Resend, acknowledge, and give up silent peers. Call it every TICK_SECONDS."""
+    def tick(self, now: float) -> None:
+        """Resend, acknowledge, and give up silent peers."""
+        if now < self._tick_at:
+            return
+        self._tick_at = max(self._tick_at + TICK_SECONDS, now)
         for session in list(self._remote.values()):
             session.silent_ticks += 1
             session.quiet_ticks += 1
             session.stuck_ticks += bool(session.unacknowledged)
-            if session.silent_ticks > (SILENT_TICKS if self._liveness.is_alive(session.peer) else DEAD_PEER_TICKS):
+            if session.silent_ticks > (SILENT_TICKS if self._is_alive(session.peer) else DEAD_PEER_TICKS):
                 self._break(session)
             elif session.stuck_ticks >= session.resend_ticks:
                 session.sent, session.stuck_ticks = session.acknowledged, 0
@@ -210,7 +215,7 @@ class Relay:
         self._ended.append((session.peer, session.session_id))
         self._unsent.pop(session, None)
         if not session.caller:
-            self._on_broken(session)
+            self.on_broken(session)
             return
         del self._opened[session.peer]
         lost = failure(make_error(pb.NOT_YET_AVAILABLE, f"node {session.peer} does not answer"))

@@ -1,0 +1,88 @@
+"""Changes users, ACLs, quotas and limits. Any node takes the request, and the leader of `__cluster` decides it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from quorumlog.node.broker.admin.forwarding import TIMEOUT_SECONDS, encoding
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.registry import AdminReply
+from quorumlog.node.metadata.changes import Decision, inconsistent
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.security.decisions import decide, rights_of
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand, SecurityRequest, SecurityResponse
+from quorumlog.proto.peer_pb2 import AdminRequest
+
+
+class AccessAdmin:
+    """Both ends of these requests."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self._context = context
+        self._catalogue = context.catalogue
+        self._changes = context.changes
+        context.registry.admin_requests[AdminRequest.ALTER_SECURITY] = self._on_forwarded
+        context.registry.command_decisions.update(alter_quotas=self._check_quotas, change_security=self._check_version)
+
+    def alter_quotas(self, settings: pb.QuotaSettings, reply: Callable[[pb.AlterQuotasResponse], None]) -> None:
+        """The caller has checked the settings: a leader of an earlier release does not."""
+
+        async def run() -> None:
+            outcome = await self._changes.submit(ClusterCommand(alter_quotas=settings), TIMEOUT_SECONDS)
+            reply(pb.AlterQuotasResponse(error=outcome if isinstance(outcome, pb.Error) else None))
+
+        self._context.tasks.spawn(run())
+
+    def alter_security(
+        self, request: SecurityRequest, expected: ChangeSecurity, reply: Callable[[SecurityResponse], None]
+    ) -> None:
+        """`expected` is the decision on this node's metadata. A leader of an earlier release takes only that."""
+
+        async def run() -> None:
+            if self._catalogue.feature_level < FeatureLevel.RELEASE_0_4:
+                reply(await self._submit(expected))
+                return
+            forwarded = AdminRequest(kind=AdminRequest.ALTER_SECURITY, request=request.SerializeToString())
+            if (payload := await self._changes.request(forwarded, TIMEOUT_SECONDS)) is None:
+                reply(SecurityResponse(error=make_error(pb.NO_LEADER, "the leader of __cluster did not answer")))
+            else:
+                reply(SecurityResponse.FromString(payload))
+
+        self._context.tasks.spawn(run())
+
+    async def _submit(self, change: ChangeSecurity) -> SecurityResponse:
+        if change.version == self._catalogue.security.version:
+            await self._context.propagation.await_peers()
+            return SecurityResponse()
+        outcome = await self._changes.submit(ClusterCommand(change_security=change), TIMEOUT_SECONDS)
+        if not isinstance(outcome, pb.Error):
+            return SecurityResponse(change=change)
+        return SecurityResponse(stale=True) if outcome.code == pb.INVALID_REQUEST else SecurityResponse(error=outcome)
+
+    def _on_forwarded(self, forwarded: AdminRequest, done: AdminReply) -> None:
+        request = SecurityRequest.FromString(forwarded.request)
+        self._changes.answer(SecurityResponse, partial(self._decide, request), encoding(done))
+
+    def _decide(self, request: SecurityRequest, response: SecurityResponse) -> Decision:
+        state = self._catalogue.security
+        if request.rights != rights_of(state, request.principal):
+            response.stale = True
+            return None
+        if isinstance(change := decide(state, request.wanted, certificates=request.certificates), pb.Error):
+            return change
+        if change.version == state.version:
+            return None
+        response.change.CopyFrom(change)
+        change.secret = b"" if state.secret else request.secret
+        return ClusterCommand(change_security=change)
+
+    def _check_quotas(self, command: ClusterCommand) -> Decision:
+        return self._catalogue.check_quotas(command.alter_quotas) or command
+
+    def _check_version(self, command: ClusterCommand) -> Decision:
+        if command.change_security.version != self._catalogue.security.version + 1:
+            return inconsistent("users or ACLs were changed meanwhile")
+        return command

@@ -1,0 +1,217 @@
+"""The one way to change the cluster metadata.
+
+Most commands apply only to the metadata version on which they were decided. So the leader of `__cluster` decides one
+change at a time, in order of arrival, each once the one before it is applied.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import count
+from typing import Final, Protocol, Self, TypeVar
+
+from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup, Outcome
+from quorumlog.node.broker.core.cluster.propagation import Propagation
+from quorumlog.node.broker.core.registry import Registry
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.changes import CatalogueChange, Decision
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util.tasks import Callback, TaskRunner
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
+from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
+from quorumlog.proto.peer_pb2 import AdminRequest
+
+log = logging.getLogger(__name__)
+
+WAITING_MAX: Final = 10_000
+ATTEMPTS_MAX: Final = 10
+"""A change is decided again only if a node's own command, such as a new address, has overtaken it."""
+SAVE_SECONDS: Final = 10.0
+SAVE_COMMIT_INDEX: Final = ClusterCommand(change_security=ChangeSecurity())
+"""Has no effect, but a replica stores its commit index only along with an entry. After a crash it would otherwise serve
+without the last change, which may have turned permissions on, until `__cluster` has a leader again."""
+
+Decide = Callable[[], Decision]
+Deletes = Callable[[], Sequence[pb.Queue]]
+
+
+class AdminResponse(Protocol):
+    """A protobuf message with an `error` field."""
+
+    def __init__(self, *, error: pb.Error | None = None) -> None: ...
+    @property
+    def error(self) -> pb.Error: ...
+    @classmethod
+    def FromString(cls, data: bytes, /) -> Self: ...  # noqa: N802
+    def SerializeToString(self) -> bytes: ...  # noqa: N802
+
+
+ResponseT = TypeVar("ResponseT", bound=AdminResponse)
+
+
+class _Turns:
+    """A lock that passes to the waiting task with the lowest place."""
+
+    def __init__(self) -> None:
+        self.waiting: list[tuple[int, Callable[[None], None]]] = []
+        self._taken = False
+
+    async def take(self, place: int) -> None:
+        if self._taken:
+            await Callback[None](lambda done: heapq.heappush(self.waiting, (place, done)))
+        self._taken = True
+
+    def release(self) -> None:
+        if self.waiting:
+            heapq.heappop(self.waiting)[1](None)
+        else:
+            self._taken = False
+
+
+class MetadataChanges:
+    """`request` and `submit` work on any node, the rest on the leader of `__cluster`."""
+
+    def __init__(
+        self,
+        catalogue: Catalogue,
+        cluster: MetadataGroup,
+        propagation: Propagation,
+        registry: Registry,
+        tasks: TaskRunner,
+    ) -> None:
+        self._catalogue = catalogue
+        self._cluster = cluster
+        self._propagation = propagation
+        self._registry = registry
+        self._tasks = tasks
+        self._turns = _Turns()
+        self._places = count(1)
+
+    async def change(self, decide: Decide, *, validate_only: bool = False, deletes: Deletes = tuple) -> Outcome:
+        """Make a user's change. It succeeds once the live nodes have it, or PROPAGATION_SECONDS after its commit.
+
+        Args:
+            decide: reads the current metadata. It may be called more than once, or not at all.
+            validate_only: drop the command.
+            deletes: the queues that the change deletes. Their pending dead letters are moved first.
+        """
+        if not self._cluster.takes_requests:
+            return self._cluster.not_leader()
+        if len(self._turns.waiting) >= WAITING_MAX:
+            return make_error(pb.THROTTLED, f"{WAITING_MAX} changes of the cluster metadata are waiting")
+        await self._turns.take(place := next(self._places))
+        if self._cluster.decides and (queues := deletes()):
+            # A drained queue soon resumes its work, so this is done last. Others pass meanwhile.
+            self._turns.release()
+            if refusal := await Callback[pb.Error | None](partial(self._registry.before_queue_deletion, queues)):
+                return refusal
+            await self._turns.take(place)
+        security_version = self._catalogue.security.version
+        outcome, proposed = await self._use_turn(decide, validate_only=validate_only)
+        if not proposed and not await Callback[bool](self._cluster.confirm):
+            return self._cluster.not_leader()
+        if not isinstance(outcome, pb.Error) and not validate_only:
+            await self._propagate(secures=proposed and self._catalogue.security.version != security_version)
+        return outcome
+
+    async def heal(self, decide: Decide) -> Outcome:
+        """Make a change of the cluster's own, ahead of all that wait. It does not wait for the other nodes."""
+        await self._turns.take(-next(self._places))
+        return (await self._use_turn(decide))[0]
+
+    async def _use_turn(self, decide: Decide, *, validate_only: bool = False) -> tuple[Outcome, bool]:
+        """Decide, commit and pass the turn on. Returns the outcome, and whether a proposal gave it."""
+        for _ in range(ATTEMPTS_MAX):
+            decision = _decided(decide) if self._cluster.takes_requests else self._cluster.not_leader()
+            if validate_only or not isinstance(decision, ClusterCommand):
+                self._turns.release()
+                return decision if isinstance(decision, pb.Error) else CatalogueChange(), False
+            outcome = await Callback[Outcome](partial(self._cluster.propose, decision))
+            if not isinstance(outcome, pb.Error) or outcome.code != pb.NOT_YET_AVAILABLE:
+                break
+        self._turns.release()
+        return outcome, True
+
+    async def _propagate(self, *, secures: bool) -> None:
+        if secures:
+            await Callback[Outcome](partial(self._cluster.submit, SAVE_COMMIT_INDEX, SAVE_SECONDS))
+        await self._propagation.await_peers()
+
+    def start(
+        self, decide: Decide, done: Callable[[Outcome], None], *, validate_only: bool = False, deletes: Deletes = tuple
+    ) -> None:
+        """`change`, with a callback."""
+
+        async def run() -> None:
+            done(await self.change(decide, validate_only=validate_only, deletes=deletes))
+
+        self._tasks.spawn(run())
+
+    def answer(
+        self,
+        response_type: type[ResponseT],
+        decide: Callable[[ResponseT], Decision],
+        reply: Callable[[ResponseT], None],
+        *,
+        validate_only: bool = False,
+        deletes: Deletes = tuple,
+    ) -> None:
+        """`change`, for a request. `decide` also fills in the empty response, which is sent if the change succeeds."""
+        response = response_type()
+
+        def decide_anew() -> Decision:
+            nonlocal response
+            response = response_type()
+            return decide(response)
+
+        def done(outcome: Outcome) -> None:
+            reply(response_type(error=outcome) if isinstance(outcome, pb.Error) else response)
+
+        self.start(decide_anew, done, validate_only=validate_only, deletes=deletes)
+
+    def take_command(self, command: ClusterCommand, done: Callable[[Outcome], None]) -> None:
+        """Take a command that a node has submitted.
+
+        A node's own commands, such as reports and producer ids, rest on no metadata version and need no turn.
+        """
+        decide = self._registry.command_decisions.get(command.WhichOneof("command") or "")
+        if decide is None or command == SAVE_COMMIT_INDEX:
+            self._cluster.propose(command, done)
+        else:
+            self.start(partial(decide, command), done)
+
+    async def request(self, request: AdminRequest, timeout_seconds: float) -> bytes | None:
+        """Have the leader make a user's change. Returns its response, or None after the timeout."""
+        leader_waits = self._leader_waits
+        response = await Callback[bytes | None](partial(self._cluster.request, request, timeout_seconds))
+        if response is not None and not leader_waits:
+            await self._propagate(secures=False)
+        return response
+
+    async def submit(self, command: ClusterCommand, timeout_seconds: float) -> Outcome:
+        """Like `request`, for a change that travels as a command: see `Registry.command_decisions`."""
+        leader_waits = self._leader_waits
+        outcome = await Callback[Outcome](partial(self._cluster.submit, command, timeout_seconds))
+        if not isinstance(outcome, pb.Error):
+            await Callback[bool](self._cluster.catch_up)
+            if not leader_waits:
+                await self._propagate(secures=command.HasField("change_security"))
+        return outcome
+
+    @property
+    def _leader_waits(self) -> bool:
+        """A leader of an earlier release answers at the commit, and leaves the wait to the node that asked."""
+        return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
+
+
+def _decided(decide: Decide) -> Decision:
+    """A request that meets a bug fails alone. Otherwise it would be sent again, and stop each leader in turn."""
+    try:
+        return decide()
+    except Exception:
+        log.exception("internal error while deciding a metadata change")
+        return make_error(pb.UNKNOWN, "internal error on the leader of __cluster: nothing was changed")

@@ -1,0 +1,102 @@
+"""Which nodes have a metadata change: the wait before it is answered, and how a node catches up."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Final
+
+from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS, MetadataGroup
+from quorumlog.node.broker.core.peers.liveness import Liveness
+from quorumlog.node.broker.core.peers.relay import Relay, Session
+from quorumlog.node.broker.core.peers.routing import Router
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util.tasks import Callback, TaskRunner
+from quorumlog.proto.relay_pb2 import Request, Response
+
+SYNC_SECONDS: Final = 10.0
+"""For one attempt at a sync that a client needs. An overloaded cluster may take seconds to answer."""
+PROPAGATION_SECONDS: Final = 1.0
+"""How long a change waits for each live node to apply it."""
+POLL_SECONDS: Final = 0.02
+
+
+class Propagation:
+    """A node that has synced within PROPAGATION_SECONDS has every change that was answered."""
+
+    def __init__(
+        self, router: Router, cluster: MetadataGroup, liveness: Liveness, relay: Relay, tasks: TaskRunner
+    ) -> None:
+        self.synced_at = -inf
+        """The catalogue has every change that was committed before this time."""
+        self._catalogue = router.catalogue
+        self._cluster = cluster
+        self._liveness = liveness
+        self._relay = relay
+        self._tasks = tasks
+        self._clock = tasks.clock
+        self._syncing: dict[float, list[Callable[[bool], None]]] = {}
+        """Who waits for each running sync, by its timeout."""
+        relay.servers["await_index"] = self._serve
+
+    async def await_peers(self) -> None:
+        """Wait until the live nodes have applied as much of `__cluster` as this one, at most PROPAGATION_SECONDS."""
+        deadline = self._clock.now() + PROPAGATION_SECONDS
+        if self._catalogue.feature_level < FeatureLevel.AMQP:  # no relay yet, but each packet names a version
+            version, heard = self._catalogue.catalogue_version, self._liveness.catalogue_versions
+            while min(heard().values(), default=version) < version and self._clock.now() < deadline:
+                await self._tasks.sleep(POLL_SECONDS)
+        elif peers := list(filter(self._liveness.is_alive, self._catalogue.nodes)):
+            await Callback[None](partial(self._ask, peers, self._cluster.applied, deadline))
+
+    def _ask(self, peers: list[int], index: int, deadline: float, done: Callable[[None], None]) -> None:
+        def ask(node_id: int) -> None:
+            self._relay.call(node_id, Request(await_index=index), partial(on_response, node_id))
+
+        def on_response(node_id: int, response: Response) -> None:
+            if response.work.HasField("error") and self._clock.now() < deadline:
+                ask(node_id)  # the session was with its previous process
+                return
+            peers.remove(node_id)
+            if not peers:
+                timer.cancel()
+                done(None)
+
+        timer = self._tasks.later(PROPAGATION_SECONDS, partial(done, None))
+        for node_id in peers:
+            ask(node_id)
+
+    def _serve(self, session: Session, request: Request) -> None:
+        deadline = self._clock.now() + PROPAGATION_SECONDS
+        self._cluster.when_applied(
+            request.await_index, deadline, lambda _: self._relay.send(session, Response(id=request.id))
+        )
+
+    def is_current(self, received_at: float) -> bool:
+        """Whether the catalogue has the changes that were answered before that time.
+
+        A change stops waiting for a silent node after PROPAGATION_SECONDS, so a sync is good for only that long.
+        It is renewed early, so that a busy publisher never waits for it.
+        """
+        if self.synced_at < received_at - PROPAGATION_SECONDS / 2 and not self._syncing:
+            self._join_sync(SYNC_SECONDS, lambda _: None)
+        return self.synced_at >= received_at - PROPAGATION_SECONDS
+
+    async def try_sync(self, since: float, timeout: float = CATCH_UP_SECONDS) -> bool:
+        """Catch up with the changes committed before `since`. All who wait share one request."""
+        while self.synced_at < since:
+            if not await Callback[bool](partial(self._join_sync, timeout)):
+                return False
+        return True
+
+    def _join_sync(self, timeout: float, done: Callable[[bool], None]) -> None:
+        self._syncing.setdefault(timeout, []).append(done)
+        if len(self._syncing[timeout]) == 1:
+            self._cluster.catch_up(partial(self._on_synced, timeout, self._clock.now()), timeout)
+
+    def _on_synced(self, timeout: float, began: float, up_to_date: bool) -> None:
+        if up_to_date:
+            self.synced_at = max(self.synced_at, began)
+        for done in self._syncing.pop(timeout):
+            done(up_to_date)

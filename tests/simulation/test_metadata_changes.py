@@ -1,0 +1,239 @@
+"""All kinds of metadata change share one queue, and one rule for when they are answered."""
+
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.api.amqp import AmqpAdminApi
+from quorumlog.node.api.backup import BackupApi
+from quorumlog.node.api.mirror import MirrorApi
+from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.api.quotas import QuotasApi
+from quorumlog.node.api.security import SecurityApi
+from quorumlog.node.broker.core.cluster import changes
+from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
+from quorumlog.node.metadata.share_groups import SESSION_MS
+from quorumlog.node.metadata.topics import TRANSACTIONS_TOPIC
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.backup_pb2 import ImportClusterRequest
+from quorumlog.proto.internal_pb2 import ClusterCommand, ReserveIds, ShareGroupRequest
+from quorumlog.proto.mirror_pb2 import ChangeMirrorRequest
+from quorumlog.proto.scram import hash_password
+from tests.simulation.scenes import answer, isolate, others, with_topic
+from tests.simulation.test_topic_admin import controller
+
+CLIENTS = 4
+CREDENTIALS = hash_password(b"a long password")
+
+
+def topic(n):
+    return pb.CreateTopicRequest(name=f"t{n}", partitions=1)
+
+
+def administrator(name):
+    return pb.Acl(principal=name, operation="all", resource_type="cluster", name="*")
+
+
+def user(name):
+    return pb.User(name=name, credentials=CREDENTIALS)
+
+
+# Each makes a different change for each n.
+ON_ANY_NODE = {
+    "topic": lambda api, n: (api.create_topic, topic(n)),
+    "config": lambda api, n: (api.alter_topic, pb.AlterTopicRequest(name="t", set={"retention.ms": f"{n}00000"})),
+    "queue": lambda api, n: (
+        QueuesApi(api).change_queue,
+        pb.CreateQueueRequest(name=f"q{n}", policy={"dead_letters": "", "max_attempts": 0}),
+    ),
+    "amqp": lambda api, n: (
+        AmqpAdminApi(api).change_topology,
+        pb.ChangeAmqpTopologyRequest(declare_queue={"name": f"a{n}", "durable": True}),
+    ),
+    "user": lambda api, n: (SecurityApi(api).alter, pb.AlterSecurityRequest(create_users=[user(f"u{n}")])),
+    "acl": lambda api, n: (SecurityApi(api).alter, pb.AlterSecurityRequest(add_acls=[administrator(f"u{n}")])),
+    "quota": lambda api, n: (
+        QuotasApi(api).alter,
+        pb.AlterQuotasRequest(settings={"quotas": [{"user": "u", "rates": {"requests": n}}]}),
+    ),
+    "limit": lambda api, n: (QuotasApi(api).alter, pb.AlterQuotasRequest(settings={"limits": {"bindings": n}})),
+    "share_group": lambda api, n: (
+        lambda _, *call: api.host.broker.parts.queue_admin.change(*call),
+        ShareGroupRequest(group=f"g{n}", set={SESSION_MS: "50000"}),
+    ),
+}
+ON_THE_LEADER = {
+    "mirror": lambda api, n: (
+        MirrorApi(api).change,
+        ChangeMirrorRequest(create={"topic": topic(n), "mirror": {"name": "m"}}),
+    ),
+    "restore": lambda api, n: (
+        BackupApi(api).import_cluster,
+        ImportClusterRequest(backup_id=b"b", topic={"create": topic(n), "topic_id": b"%16d" % n}),
+    ),
+    "drain": lambda api, n: (api.drain_node, pb.DrainNodeRequest(node_id=1, end=True)),
+}
+REPEATABLE = ON_ANY_NODE | ON_THE_LEADER
+KINDS = {
+    "upgrade": lambda api, n: (api.upgrade_cluster, pb.UpgradeClusterRequest()),
+    **REPEATABLE,
+    "partitions": lambda api, n: (api.add_partitions, pb.AddPartitionsRequest(name="t", total=2)),
+    "reassign": lambda api, n: (api.reassign, pb.ReassignRequest(placements=[{"topic": "t", "replicas": [1, 2]}])),
+    "delete": lambda api, n: (api.delete_topic, pb.DeleteTopicRequest(name="t1")),
+}
+
+
+class Scene:
+    def __init__(self, level=NEWEST, nodes=3):
+        def make(*args, **options):
+            world = World(*args, nodes=nodes, groups_partitions=1, **options)
+            world.founding.feature_level = stored_level(level)
+            return world
+
+        self.world, _ = with_topic(make=make)
+        self.leader = controller(self.world)
+        self.follower, *_, self.last = others(self.world, self.leader)
+        self.numbers, self.streamed = count(1), 0
+        self.succeeds(self.send("topic", self.leader))
+        self.world.run(1)
+
+    def call(self, node, kind, reply):
+        method, request = KINDS[kind](node.api, next(self.numbers))
+        node.enter(lambda: method(CALLER, request, reply))
+
+    def send(self, kind, node=None):
+        self.call(node or (self.follower if kind in ON_ANY_NODE else self.leader), kind, (responses := []).append)
+        return responses
+
+    def succeeds(self, responses, seconds=10):
+        assert answer(self.world, responses, seconds).error == pb.Error()
+
+    def stream(self, kind):
+        """One more client, on the leader, where it is quickest. It always has one request open."""
+
+        def again(response):
+            assert response.error == pb.Error()
+            self.streamed += 1
+            self.world.after(0, lambda: self.stream(kind))
+
+        self.call(self.leader, kind, again)
+
+    def overtaken(self, is_done, most):
+        before = self.streamed
+        self.world.run_until(lambda: is_done() or self.streamed - before > most, 30, "the stream has stopped")
+        return self.streamed - before
+
+
+@pytest.mark.parametrize(
+    "busy", [kind if kind == "amqp" else pytest.param(kind, marks=pytest.mark.slow) for kind in REPEATABLE]
+)
+def test_no_kind_of_change_starves_another(busy):
+    scene, counts = Scene(FeatureLevel.RELEASE_0_3), {}
+    most = 3 * CLIENTS  # those ahead in the queue, and those that finish while the request and its answer travel
+    for _ in range(CLIENTS):
+        scene.stream(busy)
+    for kind in KINDS:
+        counts[kind] = scene.overtaken((responses := scene.send(kind)).copy, most)
+        assert counts[kind] <= most, counts
+        scene.succeeds(responses)
+    broker = scene.follower.broker
+    scene.follower.enter(lambda: broker.parts.transactions.find_coordinator("x"))
+    assert scene.overtaken(lambda: TRANSACTIONS_TOPIC in broker.catalogue.topics, most) <= most
+    assert scene.streamed >= len(KINDS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", [FeatureLevel.BASE, FeatureLevel.RELEASE_0_3, NEWEST])
+def test_a_change_is_answered_once_the_live_nodes_have_it_or_after_a_second(level):
+    scene = Scene(level)
+    world, late = scene.world, scene.last
+    asked, kinds = (scene.leader, ["topic", "config", "delete"]) if level == 1 else (None, [*KINDS][1:])
+    for kind in kinds:
+        isolate(world, late)
+        responses = scene.send(kind, asked)
+        world.run(0.1)
+        assert not responses, kind
+        index = scene.leader.broker.cluster.applied
+        world.cut.clear()
+        scene.succeeds(responses)
+        assert late.broker.cluster.applied >= index, kind
+        world.run(0.2)
+    isolate(world, late)
+    scene.succeeds(scene.send("topic", asked), seconds=2.2 if level == FeatureLevel.RELEASE_0_3 else 1.2)
+    world.run(0.5)
+    scene.succeeds(scene.send("topic", asked), seconds=0.2)  # it no longer counts as live
+
+
+@pytest.mark.parametrize("kind", ["topic", "acl", "quota"])
+def test_the_asked_node_waits_in_place_of_an_older_leader(kind, monkeypatch):
+    async def answer_at_the_commit(**_):
+        pass
+
+    scene = Scene(FeatureLevel.RELEASE_0_3)
+    monkeypatch.setattr(scene.leader.broker.context.changes, "_propagate", answer_at_the_commit)
+    isolate(scene.world, scene.last)
+    responses = scene.send(kind)
+    scene.world.run(0.5)
+    assert not responses
+    scene.succeeds(responses)
+
+
+@pytest.mark.slow
+def test_healing_and_producer_ids_pass_a_long_queue_and_a_resent_change_takes_one_place():
+    scene = Scene(nodes=4)
+    world, broker, ids = scene.world, scene.leader.broker, []
+    world.faults.sync_min = world.faults.sync_max = 0.02
+    before = broker.catalogue.topics["t"].partitions[0].replicas
+    drained = next(one for one in before if one not in (scene.leader.node_id, scene.follower.node_id))
+    scene.leader.api.drain_node(CALLER, pb.DrainNodeRequest(node_id=drained), [].append)
+    waiting = [scene.send("quota") for _ in range(150)]
+    world.run(0.8)
+    assert len(broker.context.changes._turns.waiting) <= len(waiting)
+    scene.follower.enter(lambda: scene.follower.api.init_producer(CALLER, pb.InitProducerRequest(), ids.append))
+    scene.succeeds(ids)
+    world.run_until(lambda: drained not in broker.catalogue.topics["t"].partitions[0].replicas, 10, "nothing moves")
+    assert sum(map(len, waiting)) < len(waiting) / 2
+    for responses in waiting:
+        scene.succeeds(responses)
+
+
+@pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_3, NEWEST])
+def test_a_waiting_change_is_refused_once_its_caller_has_lost_the_permission(level):
+    def alter(name, **request):
+        SecurityApi(scene.leader.api).alter(
+            replace(CALLER, principal=name), pb.AlterSecurityRequest(**request), (responses := []).append
+        )
+        scene.leader.pump()
+        return responses
+
+    scene, both = Scene(level), ("ann", "bob")
+    scene.leader.api.access.attach(scene.leader.broker)
+    scene.succeeds(alter(None, create_users=map(user, both), add_acls=map(administrator, both), enabled=True))
+    scene.world.faults.sync_min = scene.world.faults.sync_max = 0.05
+    revoked, late = alter("ann", remove_acls=[administrator("bob")]), alter("bob", create_users=[user("eve")])
+    scene.succeeds(revoked)
+    assert answer(scene.world, late).error.code == pb.NOT_AUTHORIZED
+    assert "eve" not in scene.leader.broker.catalogue.security.users
+
+
+def test_a_change_is_decided_again_after_a_command_that_needs_no_turn():
+    scene = Scene()
+    broker = scene.leader.broker
+    command = ClusterCommand(reserve_ids=ReserveIds(catalogue_version=broker.catalogue.catalogue_version + 1))
+    broker.cluster.submit(command, 5, [].append)
+    scene.succeeds(scene.send("drain"))
+
+
+def test_the_queue_is_bounded_and_outlives_a_bug_in_a_decision(monkeypatch):
+    scene, outcomes = Scene(), []
+    monkeypatch.setattr(changes, "WAITING_MAX", 2)
+    first = scene.send("mirror")
+    scene.leader.broker.context.changes.start(lambda: 1 / 0, outcomes.append)
+    third, fourth = scene.send("mirror"), scene.send("mirror")
+    assert answer(scene.world, fourth).error.code == pb.THROTTLED
+    assert answer(scene.world, outcomes).code == pb.UNKNOWN
+    scene.succeeds(first)
+    scene.succeeds(third)
