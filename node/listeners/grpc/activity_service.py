@@ -14,10 +14,9 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.listeners.grpc.service import CLOCK, ClientService
 from quorumlog.node.net.grpc_errors import Context
 from quorumlog.proto import activity_pb2 as ap
-from quorumlog.proto.activity_pb2_grpc import ActivityServicer
 
 
-class ActivityService(ClientService, ActivityServicer):
+class ActivityService(ClientService):
     """What this node is doing now."""
 
     def __init__(self, api: ClientApi) -> None:
@@ -31,10 +30,6 @@ class ActivityService(ClientService, ActivityServicer):
         if response.HasField("resources"):
             self._add_process(response.resources)
         return response
-
-    async def CloseConnection(self, request: ap.CloseConnectionRequest, context: Context) -> ap.CloseConnectionResponse:
-        """Close a client's connection."""
-        return await self.unary(request, context, self._activity.close_connection)
 
     def _add_process(self, resources: ap.Resources) -> None:
         resources.uptime_seconds, resources.pid = CLOCK.now() - self._started_at, os.getpid()

@@ -1,5 +1,7 @@
 """Produce, fetch, offsets and metadata on gRPC."""
 
+# ruff: noqa: N802 # the methods have the names of the contract
+
 from __future__ import annotations
 
 import asyncio
@@ -24,7 +26,6 @@ from quorumlog.node.listeners.grpc.service import (
 from quorumlog.node.listeners.grpc.throttling import FindLimiter, ProduceThrottle, wait_for_turn, wait_to_push
 from quorumlog.node.net.grpc_errors import Context, fail, unknown_fields, unknown_produce_fields
 from quorumlog.proto import client_pb2
-from quorumlog.proto.client_pb2_grpc import LogServicer
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.quotas import FETCH_BYTES, REQUESTS
 
@@ -32,26 +33,15 @@ PRODUCE_IN_FLIGHT_MAX: Final = 4096
 """Batches of one stream without their result yet; beyond it the stream is not read, and gRPC holds the client back."""
 
 
-class LogService(ClientService, LogServicer):
+class LogService(ClientService):
     """Produce, fetch, offsets, metadata."""
 
-    async def Hello(  # noqa: N802 # the name in the contract
-        self, request: client_pb2.HelloRequest, context: Context
-    ) -> client_pb2.HelloResponse:
+    async def Hello(self, request: client_pb2.HelloRequest, context: Context) -> client_pb2.HelloResponse:
         """Versions and cluster."""
         async with api_call(self.api, context, request) as caller:
             return self.api.hello(caller, request)
 
-    async def Metadata(  # noqa: N802 # the name in the contract
-        self, request: client_pb2.MetadataRequest, context: Context
-    ) -> client_pb2.MetadataResponse:
-        """Topics and leaders."""
-        return await self.unary(request, context, self.api.metadata)
-
-    # Streams are read and written through the context, for which the generated base class has no type.
-    async def Produce(  # type: ignore[override]  # noqa: N802 # the name in the contract
-        self, request_iterator: object, context: Context
-    ) -> None:
+    async def Produce(self, request_iterator: object, context: Context) -> None:
         """Requests in, results out, neither waiting for the other."""
         async with api_call(self.api, context) as caller:
             self.api.admit(caller, "produce")
@@ -83,9 +73,7 @@ class LogService(ClientService, LogServicer):
         finally:
             writer.cancel()
 
-    async def ProduceOnce(  # noqa: N802 # the name in the contract
-        self, request: client_pb2.ProduceRequest, context: Context
-    ) -> client_pb2.ProduceResponse:
+    async def ProduceOnce(self, request: client_pb2.ProduceRequest, context: Context) -> client_pb2.ProduceResponse:
         """The unary form."""
 
         def ask(
@@ -122,15 +110,7 @@ class LogService(ClientService, LogServicer):
         for position in range(len(request.batches)):
             reply(client_pb2.ProduceResult(correlation_id=request.correlation_id, batch=position, error=error))
 
-    async def Fetch(  # noqa: N802 # the name in the contract
-        self, request: client_pb2.FetchRequest, context: Context
-    ) -> client_pb2.FetchResponse:
-        """Long poll."""
-        return await self.unary(request, context, self.api.fetch)
-
-    async def Subscribe(  # type: ignore[override]  # noqa: N802 # as above
-        self, request_iterator: object, context: Context
-    ) -> None:
+    async def Subscribe(self, request_iterator: object, context: Context) -> None:
         """A stream of records under byte credit, or of fetches."""
         outgoing = Outgoing()
         async with api_call(self.api, context) as caller:
@@ -166,18 +146,6 @@ class LogService(ClientService, LogServicer):
                 if observer is not None:
                     observer.on_call("quorumlog.v1.Log/Fetch", "OK", began)
                 request = await context.read()
-
-    async def ListOffsets(  # noqa: N802 # the name in the contract
-        self, request: client_pb2.ListOffsetsRequest, context: Context
-    ) -> client_pb2.ListOffsetsResponse:
-        """Earliest, latest, by time."""
-        return await self.unary(request, context, self.api.list_offsets)
-
-    async def InitProducer(  # noqa: N802 # the name in the contract
-        self, request: client_pb2.InitProducerRequest, context: Context
-    ) -> client_pb2.InitProducerResponse:
-        """A producer id."""
-        return await self.unary(request, context, self.api.init_producer)
 
 
 async def _read_changes(

@@ -15,37 +15,16 @@ from quorumlog.node.listeners.grpc.service import (
 )
 from quorumlog.node.net.grpc_errors import Context, fail
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.client_pb2_grpc import SchedulingServicer
 
 
-class SchedulingService(ClientService, SchedulingServicer):
+class SchedulingService(ClientService):
     """Delayed, scheduled and half messages, and request/reply."""
 
     def __init__(self, api: ClientApi) -> None:
         super().__init__(api)
         self._scheduling = SchedulingApi(api)
 
-    async def Resolve(self, request: pb.ResolveRequest, context: Context) -> pb.ResolveResponse:
-        """Cancel, commit or delete."""
-        return await self.unary(request, context, self._scheduling.resolve)
-
-    async def ListSchedules(self, request: pb.ListSchedulesRequest, context: Context) -> pb.ListSchedulesResponse:
-        """The schedules of a partition."""
-        return await self.unary(request, context, self._scheduling.list_schedules)
-
-    async def ListDelayed(self, request: pb.ListDelayedRequest, context: Context) -> pb.ListDelayedResponse:
-        """The delayed messages of a partition."""
-        return await self.unary(request, context, self._scheduling.list_delayed)
-
-    async def Checks(self, request: pb.ChecksRequest, context: Context) -> pb.ChecksResponse:
-        """Half messages for a checker."""
-        return await self.unary(request, context, self._scheduling.checks)
-
-    async def Reply(self, request: pb.ReplyRequest, context: Context) -> pb.ReplyResponse:
-        """Answer a request."""
-        return await self.unary(request, context, self._scheduling.reply)
-
-    async def Inbox(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]
+    async def Inbox(self, request_iterator: object, context: Context) -> None:
         """The replies to one client."""
         request = await context.read()
         if not isinstance(request, pb.InboxRequest):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import grpc
 from grpc_health.v1 import health, health_pb2_grpc
@@ -18,17 +18,15 @@ from quorumlog.node.config.settings import NodeConfig, split_address
 from quorumlog.node.errors import PortTaken
 from quorumlog.node.listeners.grpc.activity_service import ActivityService
 from quorumlog.node.listeners.grpc.admin_service import AdminHost, AdminService
-from quorumlog.node.listeners.grpc.backup_service import BackupService
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.health import SERVICES, HealthService
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.listeners.grpc.login import PasswordLogin
-from quorumlog.node.listeners.grpc.mirror_service import MirrorService
 from quorumlog.node.listeners.grpc.observing import CallWatch
 from quorumlog.node.listeners.grpc.queues_service import QueuesService
 from quorumlog.node.listeners.grpc.scheduling_service import SchedulingService
-from quorumlog.node.listeners.grpc.security_service import SecurityService
-from quorumlog.node.listeners.grpc.transactions_service import TransactionsService
+from quorumlog.node.listeners.grpc.service import ClientService
+from quorumlog.node.listeners.grpc.unary_calls import unary_calls
 from quorumlog.node.net.access import Guard, Role
 from quorumlog.node.net.http2.server import PeerServer
 from quorumlog.node.net.memory_watch import MemoryWatch
@@ -106,16 +104,23 @@ class Servers:
 
     def _register_client_services(self, guard: Guard, server: grpc.aio.Server) -> None:
         api, register = self._api, partial(guard.register, server, Role.CLIENT)
-        register(add_LogServicer_to_server, LogService(api))
-        register(add_BackupServicer_to_server, BackupService(api))
-        register(add_ActivityServicer_to_server, ActivityService(api))
-        register(add_GroupsServicer_to_server, GroupsService(api))
-        register(add_MirrorServicer_to_server, MirrorService(api))
-        register(add_QueuesServicer_to_server, QueuesService(api))
-        register(add_SchedulingServicer_to_server, SchedulingService(api))
-        register(add_TransactionsServicer_to_server, TransactionsService(api))
-        register(add_SecurityServicer_to_server, SecurityService(api))
-        register(add_AdminServicer_to_server, AdminService(api, self._host))
+        services: dict[str, tuple[Callable[[Any, Any], None], ClientService]] = {
+            "Log": (add_LogServicer_to_server, LogService(api)),
+            "Backup": (add_BackupServicer_to_server, ClientService(api)),
+            "Activity": (add_ActivityServicer_to_server, ActivityService(api)),
+            "Groups": (add_GroupsServicer_to_server, GroupsService(api)),
+            "Mirror": (add_MirrorServicer_to_server, ClientService(api)),
+            "Queues": (add_QueuesServicer_to_server, QueuesService(api)),
+            "Scheduling": (add_SchedulingServicer_to_server, SchedulingService(api)),
+            "Transactions": (add_TransactionsServicer_to_server, ClientService(api)),
+            "Security": (add_SecurityServicer_to_server, ClientService(api)),
+            "Admin": (add_AdminServicer_to_server, AdminService(api, self._host)),
+        }
+        for service, calls in unary_calls(api).items():
+            add, servicer = services[service]
+            for name, method in calls.items():
+                servicer.add_unary(name, method)
+            register(add, servicer)  # raises AttributeError for a call that has neither a row nor a method
         register(health_pb2_grpc.add_HealthServicer_to_server, HealthService(api.host))
         listed = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
         register(reflection_pb2_grpc.add_ServerReflectionServicer_to_server, reflection.aio.ReflectionServicer(listed))

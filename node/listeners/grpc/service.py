@@ -42,19 +42,28 @@ _TO_CHANGE_LIMITS: Final = (
 
 RequestT = TypeVar("RequestT", bound=Message)
 ResponseT = TypeVar("ResponseT", bound=Message)
+ApiMethod = Callable[[RequestContext, RequestT, Callable[[ResponseT], None]], Cancel | None]
 
 
 class ClientService:
-    """Base of the gRPC services."""
+    """A gRPC servicer. Its streams are read and written through the context."""
 
     def __init__(self, api: ClientApi) -> None:
         self.api = api
+
+    def add_unary(self, name: str, method: ApiMethod[RequestT, ResponseT]) -> None:
+        """Serve the call `name` with an API method."""
+
+        async def serve(request: RequestT, context: Context) -> ResponseT:
+            return await self.unary(request, context, method)
+
+        setattr(self, name, serve)
 
     async def unary(
         self,
         request: RequestT,
         context: Context,
-        method: Callable[[RequestContext, RequestT, Callable[[ResponseT], None]], Cancel | None],
+        method: ApiMethod[RequestT, ResponseT],
         caller: RequestContext | None = None,
     ) -> ResponseT:
         """Call an API method and wait for its response; an error of the whole call becomes its status."""
