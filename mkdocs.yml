@@ -99,6 +99,7 @@ nav:
           - Replication: design/replication.md
           - Storage: design/storage.md
           - Transport: design/transport.md
+          - Metadata changes: design/metadata.md
           - Reassignment: design/reassignment.md
           - Repair and recovery: design/recovery.md
           - Overload: design/overload.md

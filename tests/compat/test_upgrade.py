@@ -10,6 +10,8 @@ import pytest
 
 import quorumlog
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel, loaded_level
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
 from tests.compat import sample_data
 from tests.compat.nodes import listen
 from tests.compat.release import RELEASES, Release, in_history
@@ -182,3 +184,30 @@ def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release,
     sample_data.run("write", "mixed", features, cluster.node(1).addresses)
     sample_data.run("check", "mixed", features, cluster.node(2).addresses)
     assert {loaded_level(node.status().feature_level) for node in cluster.processes} == {release.facts.level}
+
+
+def test_either_version_changes_metadata_through_a_leader_of_the_other(release, make_cluster):
+    cluster = make_cluster(nodes=3)
+    for node in cluster.processes:
+        install(node, release)
+    with quorumlog.connect(cluster.up().bootstrap) as client:
+        for step, version in enumerate((None, release), 1):
+            leader = until(lambda: cluster.node(1).status().cluster_leader.node_id, "__cluster has a leader")
+            restart(cluster, asked := cluster.node(leader % 3 + 1), version)
+            client.topics.create(name := f"step-{step}", partitions=1)
+            client.topics.delete(name)
+            if release.facts.level >= FeatureLevel.SECURITY:
+                check_forwarded_changes(asked, name, step)
+            for node in cluster.processes:
+                if version is None and node is not asked:
+                    restart(cluster, node)
+
+
+def check_forwarded_changes(asked, name, step):
+    queues, security = QueuesStub(asked.channel), SecurityStub(asked.channel)
+    acl = pb.Acl(principal=name, operation="read", resource_type="topic", name="*")
+    assert security.AlterSecurity(pb.AlterSecurityRequest(add_acls=[acl])).changed
+    assert queues.CreateQueue(pb.CreateQueueRequest(name=name)).queue.name == name
+    queues.ChangeVirtualHost(pb.ChangeVirtualHostRequest(name=name))
+    asked.admin.AlterQuotas(pb.AlterQuotasRequest(settings={"limits": {"bindings": step}}))
+    assert asked.admin.DescribeQuotas(pb.DescribeQuotasRequest()).settings.limits["bindings"] == step

@@ -91,6 +91,7 @@ def test_compaction_passes_a_following_queue():
     )
     churn(world)
     freed(world)
+    world.run(2)  # another round of compaction may follow
     left = [one.offset for one in by_key.rows_on(world, leader(world))]
     assert counts(world, "u") == (len(left), 0, 11 - len(left))
     assert [one.offset for one in peek(world, "u")] == left

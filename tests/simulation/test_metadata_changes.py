@@ -25,6 +25,8 @@ from quorumlog.proto.scram import hash_password
 from tests.simulation.scenes import answer, isolate, others, with_topic
 from tests.simulation.test_topic_admin import controller
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = 4
 CREDENTIALS = hash_password(b"a long password")
 
@@ -128,7 +130,7 @@ class Scene:
 
 
 @pytest.mark.parametrize(
-    "busy", [kind if kind == "amqp" else pytest.param(kind, marks=pytest.mark.slow) for kind in REPEATABLE]
+    "busy", [kind if kind != "amqp" else pytest.param(kind, marks=pytest.mark.main_path) for kind in REPEATABLE]
 )
 def test_no_kind_of_change_starves_another(busy):
     scene, counts = Scene(FeatureLevel.RELEASE_0_3), {}
@@ -145,7 +147,6 @@ def test_no_kind_of_change_starves_another(busy):
     assert scene.streamed >= len(KINDS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [FeatureLevel.BASE, FeatureLevel.RELEASE_0_3, NEWEST])
 def test_a_change_is_answered_once_the_live_nodes_have_it_or_after_a_second(level):
     scene = Scene(level)
@@ -181,7 +182,6 @@ def test_the_asked_node_waits_in_place_of_an_older_leader(kind, monkeypatch):
     scene.succeeds(responses)
 
 
-@pytest.mark.slow
 def test_healing_and_producer_ids_pass_a_long_queue_and_a_resent_change_takes_one_place():
     scene = Scene(nodes=4)
     world, broker, ids = scene.world, scene.leader.broker, []
