@@ -19,19 +19,19 @@ FUZZ_LOCK := requirements-fuzz.lock
 stamp = .venv/.locked-$(shell cat $(1) | sha256sum | cut -c1-16)
 TREE_HASH := $(shell { cat pyproject.toml $(LOCK); find chaos client node proto raft -name '*.py' -o -name '*.pyi' | LC_ALL=C sort; } \
 	| sha256sum | cut -c1-16)
-# The small lock serves if the demo is the only goal and the full one is not installed.
-NEEDED_LOCK := $(if $(filter-out demo setup-demo,$(MAKECMDGOALS))$(wildcard $(call stamp,$(LOCK))),$(LOCK),$(DEMO_LOCK))
+# The small lock serves if the demo or the shop is the only goal and the full one is not installed.
+NEEDED_LOCK := $(if $(filter-out demo shop setup-demo,$(MAKECMDGOALS))$(wildcard $(call stamp,$(LOCK))),$(LOCK),$(DEMO_LOCK))
 LOCKED := $(call stamp,$(NEEDED_LOCK))
 INSTALLED := .venv/.installed-$(TREE_HASH)
 
 # Tests of real processes wait much and have time limits: they run beside each other, not beside those that compute.
 PROCESSES := tests/amqp tests/compat tests/console tests/definitions tests/docs tests/integration tests/kafka \
-	tests/packaging tests/queues tests/security
+	tests/packaging tests/queues tests/security tests/sql tests/django
 # Tests under virtual time cannot tell how busy the machine is: they run on the CPU time that the others leave idle.
 SIMULATED := tests/outages $(patsubst %,tests/chaos/test_%.py,detection outrun search stories) tests/simulation tests/raft
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-demo demo test test-slow test-long test-oldest test-newest lint lint-ci sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench compare compare-docs growth lock
+.PHONY: help setup setup-demo demo shop test test-slow test-long test-oldest test-newest lint lint-ci sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long judge convict mutants deploy-check docs proto bench compare compare-docs growth lock
 
 # Of `make sim` and `make outages`; without FIRST the first seed is drawn, and printed.
 SEEDS ?= 200
@@ -89,6 +89,9 @@ $(INSTALLED): | $(LOCKED)
 demo: setup-demo ## three nodes, real data, a leader killed; under a minute
 	$(BIN)/python -m quorumlog.demo
 
+shop: setup-demo ## the example application, on SQLite and a temporary cluster; ARGS="--port N"
+	$(BIN)/python examples/shop $(ARGS)
+
 test: SELECT := --quick -m 'main_path or not slow'
 test-slow: SELECT := --quick -m 'slow and not main_path'
 test: ## the units and the main paths, about three minutes on two cores
@@ -131,7 +134,7 @@ ci-tools: $(NEWEST)/.installed $(ACTIONLINT)/.installed
 	micromamba create -q -y -p $(CURDIR)/$(@D) -c conda-forge $(subst -,=,$*)
 	touch $@
 
-test-newest: $(NEWEST)/.installed ## the demo and the client's tests on Python 3.14; needs micromamba
+test-newest: $(NEWEST)/.installed ## the demo, the client's tests and the Django backend on Python 3.14; needs micromamba
 	.ci/test-python $(CURDIR)/$(NEWEST)/bin/python
 
 lint-ci: $(ACTIONLINT)/.installed ## check the GitHub workflow; needs micromamba

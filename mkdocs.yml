@@ -41,6 +41,10 @@ nav:
           - Web servers and notebooks: python-deployment.md
           - Testing with pytest: pytest-plugin.md
           - Examples: examples.md
+      - Applications:
+          - Build a shop: shop.md
+          - Outbox and inbox: outbox.md
+          - Django tasks: django.md
       - Queues and topics:
           - Work queues: queues.md
           - Rate limits and keys: queue-limits.md
@@ -108,6 +112,7 @@ nav:
           - Queues: design/queues.md
           - Timers: design/timers.md
           - Transactions: design/transactions.md
+          - Outbox: design/outbox.md
           - AMQP: design/amqp.md
       - Development:
           - Contributing: repository/CONTRIBUTING.md

@@ -113,6 +113,8 @@ EXAMPLES = (
     "quorumlog config check --config node.toml",
     "quorumlog config explain rack",
     "quorumlog cert pki --node 1=node1 --node 2=node2 --node 3=node3 --client admin",
+    "quorumlog outbox relay shop --connect store:connect",
+    "quorumlog outbox status --connect store:connect",
     "quorumlog mirror run old --from kafka://old-1:9092 --source-config client.properties --topics 'orders.*'",
     "quorumlog mirror run east --from east-1:7070",
     "quorumlog mirror status old",

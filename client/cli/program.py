@@ -25,6 +25,7 @@ VERBS = {
     "group": "commands.group",
     "queue": "commands.queue",
     "work": "commands.work",
+    "outbox": "commands.outbox",
     "schedule": "commands.schedule",
     "transaction": "commands.transaction",
     "delayed": "commands.schedule",

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from opentelemetry import _logs, metrics, trace
 
+from quorumlog.aio.telemetry.otel_outbox import OutboxGauges
 from quorumlog.aio.telemetry.thinning import Thinning
 from quorumlog.proto.telemetry import (
     DURATION_BOUNDS_SECONDS,
@@ -49,6 +50,7 @@ class Counts:
             "messaging.client.sent.messages", [self._observe_sent], "{message}", "Records that were sent"
         )
         self.consumed = meter.create_counter("messaging.client.consumed.messages", "{message}", "Records handed out")
+        self.outbox = OutboxGauges(meter)
         self._duration = meter.create_histogram(
             "messaging.client.operation.duration",
             "s",

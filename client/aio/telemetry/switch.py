@@ -10,12 +10,14 @@ from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.consuming.subscription import ConsumerSettings
 from quorumlog.aio.producer import Producer
+from quorumlog.core.producer.batch import Headers
 from quorumlog.core.producer.core import ProducerSettings
 from quorumlog.core.queues.job import JobTracer
 from quorumlog.proto.telemetry import SIGNALS, is_disabled, is_exported
 
 if TYPE_CHECKING:
     from quorumlog.aio.telemetry.otel_instruments import Instruments
+    from quorumlog.aio.telemetry.otel_outbox import OutboxGauges
 
 _log = logging.getLogger("quorumlog")
 
@@ -60,3 +62,19 @@ def _instruments() -> "Instruments | None":
     except Exception as error:  # noqa: BLE001 # the exporters raise that very class for some values
         _log.warning("no telemetry is exported: %s; correct the OTEL_* variables", error)
     return None
+
+
+def outbox_gauges() -> "OutboxGauges | None":
+    """Return where a relay reports its backlog; None without telemetry."""
+    return None if (instruments := _instruments()) is None else instruments.counts.outbox
+
+
+def with_current_trace(headers: Headers) -> Headers:
+    """Add the context of the program's current span, if there is one."""
+    if "opentelemetry.trace" not in sys.modules or is_disabled(os.environ):
+        return headers
+    from opentelemetry import trace
+
+    from quorumlog.aio.telemetry.otel_context import with_context
+
+    return with_context(trace.get_current_span(), headers)

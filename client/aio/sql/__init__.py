@@ -1,0 +1,80 @@
+"""The outbox and inbox for asyncio. `quorumlog.sql` documents the arguments.
+
+`db` is a connection of aiosqlite, asyncpg or psycopg, or an async session or connection of SQLAlchemy. A blocking one
+works too, but blocks the event loop during each statement.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from quorumlog.aio.client import Client
+from quorumlog.aio.sql.backlog import OutboxStatus, RefusedRow, read_status
+from quorumlog.aio.sql.drivers import Database, database_of, resolved
+from quorumlog.aio.sql.inbox import add_to_inbox, prune_inbox
+from quorumlog.aio.sql.relaying import BATCH_SIZE, Relay, check_connect
+from quorumlog.aio.sql.rows import add_row
+from quorumlog.aio.sql.schema import create
+from quorumlog.codecs import CodecLike
+from quorumlog.core.producer.send_plan import HeadersLike
+from quorumlog.core.producer.serializer import Serializer
+from quorumlog.core.queues.job import Job
+from quorumlog.records import Record, SentK, SentV, Typed
+from quorumlog.util.durations import Duration, When
+
+__all__ = ["Outbox", "OutboxStatus", "RefusedRow", "create_tables", "first_time", "prune", "relay", "status"]
+
+
+async def create_tables(db: object) -> None:
+    """Create the tables of the outbox and inbox, unless they exist. The caller commits."""
+    await create(database_of(db))
+
+
+class Outbox(Typed[SentV, SentK]):
+    """Writes messages to the outbox table. The codecs are those of `Client.producer`."""
+
+    def __init__(
+        self, *, value_codec: CodecLike[SentV] | None = None, key_codec: CodecLike[SentK] | None = None
+    ) -> None:
+        self._serializer = Serializer(value_codec, key_codec)
+
+    async def send(
+        self,
+        db: object,
+        topic: str,
+        value: SentV | None,
+        *,
+        key: SentK | None = None,
+        headers: HeadersLike | None = None,
+        tag: str | None = None,
+        priority: int | None = None,
+        at: When | None = None,
+    ) -> str:
+        """Add a message to the current transaction of `db`, and return its id."""
+        return await add_row(database_of(db), topic, self._serializer.record(value, key), headers, tag, priority, at)
+
+
+async def relay(
+    client: Client, connect: Callable[[], object], *, name: str, batch_size: int = BATCH_SIZE, until_idle: bool = False
+) -> int:
+    """Send each committed row exactly once, until cancelled. `connect` returns a connection or an awaitable of one."""
+
+    async def open_database() -> Database:
+        return database_of(await resolved(connect()))
+
+    check_connect(connect)
+    return await Relay(client, open_database, resolved, name, batch_size, until_idle).run()
+
+
+async def first_time(db: object, message: "Job | Record[Any, Any]", *, name: str) -> bool:
+    """Note a job or record in the current transaction of `db`. False: the handler `name` has already processed it."""
+    return await add_to_inbox(database_of(db), message, name)
+
+
+async def prune(db: object, *, older_than: Duration) -> int:
+    """Delete old inbox entries, and return their number. The caller commits."""
+    return await prune_inbox(database_of(db), older_than)
+
+
+async def status(db: object) -> OutboxStatus:
+    """Return what waits in the outbox, and why."""
+    return await read_status(database_of(db))

@@ -1,0 +1,280 @@
+"""One interface to the connections of all supported database libraries.
+
+It is async so that the logic above it is written once. With a blocking connection no method ever suspends, and
+`quorumlog.sql` runs the same coroutines without an event loop.
+"""
+
+import inspect
+import re
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from contextlib import asynccontextmanager, closing, suppress
+from functools import cache
+from typing import Any, NamedTuple, TypeVar, cast
+
+from quorumlog.errors import InvalidRequest
+
+_T = TypeVar("_T")
+_PARAMETER = re.compile(r":(\w+)")
+_LIBRARIES = ("sqlite3", "psycopg", "asyncpg", "sqlalchemy", "django.db")
+_DIALECTS = {
+    "sqlite": {
+        "begin": "BEGIN IMMEDIATE",
+        "blob": "BLOB",
+        "serial": "INTEGER PRIMARY KEY AUTOINCREMENT",
+        "create_view": "CREATE VIEW IF NOT EXISTS",
+        "named": "sqlite_master WHERE name = :name",
+        "now": "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)",
+        "in_numbers": "IN (SELECT value FROM json_each(:numbers))",
+    },
+    "postgresql": {
+        "begin": "BEGIN",
+        "blob": "BYTEA",
+        "serial": "BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
+        "create_view": "CREATE OR REPLACE VIEW",
+        "named": "pg_class WHERE relname = :name AND pg_table_is_visible(oid)",
+        "now": "CAST(floor(extract(epoch FROM statement_timestamp()) * 1000) AS BIGINT)",
+        "in_numbers": "= ANY(CAST(translate(:numbers, '[]', '{}') AS BIGINT[]))",
+    },
+}
+
+
+class Result(NamedTuple):
+    """The rows of a query, or how many rows a statement has changed."""
+
+    rows: Sequence[Any]
+    changed: int
+
+
+class Database:
+    """A user's connection. Statements are constants, with `:name` for parameters and `{name}` for dialect fragments."""
+
+    dialect = "postgresql"
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+
+    async def execute(self, statement: str, **parameters: object) -> Result:
+        """Run a statement in the current transaction."""
+        return await self._execute(_in_dialect(statement, self.dialect), parameters)
+
+    async def query(self, statement: str, **parameters: object) -> Sequence[Any]:
+        """Return the rows of a SELECT, as tuples."""
+        return (await self.execute(statement, **parameters)).rows
+
+    async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
+        raise NotImplementedError
+
+    async def autocommits(self) -> bool:
+        """Whether the next statement would be committed on its own."""
+        raise NotImplementedError
+
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[None]:
+        """Commit the block, whatever the connection's autocommit mode."""
+        if explicit := await self.autocommits():
+            await self.execute("{begin}")
+        try:
+            yield
+        except BaseException:
+            with suppress(Exception):  # the connection may be broken
+                await (self.execute("ROLLBACK") if explicit else resolved(self._connection.rollback()))
+            raise
+        await (self.execute("COMMIT") if explicit else resolved(self._connection.commit()))
+
+    async def end_read(self) -> None:
+        """End the transaction that a query may have opened, because it would hold back vacuum or block writers."""
+        if not await self.autocommits():
+            await resolved(self._connection.commit())  # a rollback would undo a SET of the user's `connect`
+
+    async def close(self) -> None:
+        """Close the connection, even a broken one."""
+        with suppress(Exception):
+            await resolved(self._connection.close())
+
+
+class _Sqlite(Database):
+    dialect = "sqlite"
+
+    async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
+        cursor = self._connection.cursor()
+        cursor.row_factory = None
+        return _fetch(cursor, sql, parameters)
+
+    async def autocommits(self) -> bool:
+        connection = getattr(self._connection, "_conn", self._connection)  # aiosqlite wraps one
+        return not connection.in_transaction and (connection.isolation_level is None or await self._mode() is True)
+
+    async def _mode(self) -> object:
+        return getattr(self._connection, "autocommit", None)  # from Python 3.12
+
+
+class _Aiosqlite(_Sqlite):
+    async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
+        async with self._connection.execute(sql, parameters) as cursor:
+            cursor.row_factory = None
+            return Result(await cursor.fetchall(), cursor.rowcount)
+
+    async def _mode(self) -> object:
+        # aiosqlite does not expose it, and only its own thread may read it.
+        return await self._connection._execute(getattr, self._connection._conn, "autocommit", None)
+
+
+class _Psycopg(Database):
+    async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
+        from psycopg.rows import tuple_row
+
+        if self._connection.pgconn.pipeline_status:  # row counts would not be known yet
+            raise InvalidRequest("psycopg's pipeline mode is not supported", hint="call this outside pipeline()")
+        cursor = self._connection.cursor(row_factory=tuple_row)
+        try:
+            await resolved(cursor.execute(_pyformat(sql), parameters))
+            return Result(await resolved(cursor.fetchall()) if cursor.description else (), cursor.rowcount)
+        finally:
+            await resolved(cursor.close())
+
+    async def autocommits(self) -> bool:
+        return bool(self._connection.autocommit and not self._connection.info.transaction_status)
+
+
+class _Psycopg2(_Psycopg):
+    async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
+        from psycopg2.extensions import cursor
+
+        return _fetch(self._connection.cursor(cursor_factory=cursor), _pyformat(sql), parameters)
+
+    async def autocommits(self) -> bool:
+        if await super().autocommits():
+            await self.execute("SELECT 1")  # in `with connection:`, the first statement begins the transaction
+        return await super().autocommits()
+
+
+class _Asyncpg(Database):
+    async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
+        names = list(parameters)
+        sql = _PARAMETER.sub(lambda found: f"${names.index(found[1]) + 1}", sql)
+        if sql.startswith("SELECT"):
+            return Result(await self._connection.fetch(sql, *parameters.values()), 0)
+        count = (await self._connection.execute(sql, *parameters.values())).rpartition(" ")[2]
+        return Result((), int(count) if count.isdigit() else 0)
+
+    async def autocommits(self) -> bool:
+        return not self._connection.is_in_transaction()
+
+
+class _Django(Database):
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection)
+        self.dialect = connection.vendor
+
+    async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
+        return _fetch(self._connection.cursor(), _pyformat(sql), parameters or None)
+
+    async def autocommits(self) -> bool:
+        return bool(self._connection.get_autocommit())
+
+
+class _SqlAlchemy(Database):
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection)
+        self._is_session = hasattr(connection, "get_bind")
+        self.dialect = (connection.get_bind() if self._is_session else connection).dialect.name
+
+    async def _bound(self) -> Any:
+        return await resolved(self._connection.connection()) if self._is_session else self._connection
+
+    async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
+        from sqlalchemy import text
+
+        result = await resolved((await self._bound()).execute(text(sql), parameters))
+        return Result(result.fetchall(), 0) if result.returns_rows else Result((), result.rowcount)
+
+    async def autocommits(self) -> bool:
+        bound = await self._bound()
+        if not bound.in_transaction():
+            await resolved(bound.begin())  # as the next statement would; a listener may send BEGIN
+        pooled = getattr(bound, "sync_connection", bound).connection
+        driver = _driver_of(pooled.driver_connection.__class__)
+        if driver in (None, _Asyncpg) and not pooled.dbapi_connection.autocommit:
+            return False  # its transaction begins with the first statement
+        return driver is None or await driver(pooled.driver_connection).autocommits()
+
+
+_DRIVERS: dict[str, dict[str, type[Database]]] = {
+    "sqlite3": {"Connection": _Sqlite},
+    "aiosqlite": {"Connection": _Aiosqlite},
+    "psycopg": {"Connection": _Psycopg, "AsyncConnection": _Psycopg},
+    "psycopg2": {"connection": _Psycopg2},
+    "asyncpg": {"Connection": _Asyncpg, "PoolConnectionProxy": _Asyncpg},
+    "django": {"BaseDatabaseWrapper": _Django, "ConnectionProxy": _Django},
+    "sqlalchemy": dict.fromkeys(
+        ("Connection", "Session", "scoped_session", "AsyncConnection", "AsyncSession", "async_scoped_session"),
+        _SqlAlchemy,
+    ),
+}
+
+
+@cache
+def _driver_of(kind: type) -> type[Database] | None:
+    """Go by class names, so that no library is imported that the program does not use."""
+    found = (_DRIVERS.get(base.__module__.partition(".")[0], {}).get(base.__name__) for base in kind.__mro__)
+    return next(filter(None, found), None)
+
+
+@cache
+def _is_async(kind: type) -> bool:
+    return _driver_of(kind) is _Asyncpg or inspect.iscoroutinefunction(getattr(kind, "commit", None))
+
+
+def database_of(connection: object, *, blocking: bool = False) -> Database:
+    """Wrap a connection. Raises InvalidRequest if it is not supported, or is async although `blocking` is set."""
+    kind: type = connection.__class__  # unlike `type()`, this sees through the proxies of tracing libraries
+    if blocking and (_is_async(kind) or inspect.iscoroutine(connection)):
+        if inspect.iscoroutine(connection):
+            connection.close()
+        hint = "use quorumlog.aio.sql, or give --connect an `async def` function"
+        raise InvalidRequest("a blocking call was given an asyncio connection", hint=hint)
+    if (driver := _driver_of(kind)) is None:
+        raise InvalidRequest(
+            f"{kind.__module__}.{kind.__name__} is not a supported connection to SQLite or PostgreSQL",
+            hint="pass a connection of sqlite3, aiosqlite, psycopg, psycopg2, asyncpg, Django or SQLAlchemy, or a "
+            "SQLAlchemy session; not an engine, pool or cursor",
+        )
+    database = driver(connection)
+    if database.dialect not in _DIALECTS:
+        raise InvalidRequest(f"the outbox and inbox do not support {database.dialect}", hint="use SQLite or PostgreSQL")
+    return database
+
+
+def is_database_error(error: Exception) -> bool:
+    """Whether a database library or the network has raised it."""
+    return isinstance(error, OSError) or any(base.__module__.startswith(_LIBRARIES) for base in type(error).__mro__)
+
+
+async def resolved(value: Any) -> Any:
+    """Return the result of a call that is async in some libraries."""
+    return await value if hasattr(type(value), "__await__") else value
+
+
+def run_blocking(work: Coroutine[Any, Any, _T]) -> _T:
+    """Run a coroutine that uses only blocking connections."""
+    try:
+        work.send(None)
+    except StopIteration as done:
+        return cast("_T", done.value)
+    raise AssertionError("a coroutine on a blocking connection never suspends")
+
+
+def _fetch(cursor: Any, sql: str, parameters: dict[str, object] | None) -> Result:
+    with closing(cursor):
+        cursor.execute(sql, parameters)
+        return Result(cursor.fetchall() if cursor.description else (), cursor.rowcount)
+
+
+@cache
+def _in_dialect(statement: str, dialect: str) -> str:
+    return statement.format_map(_DIALECTS[dialect]).strip()
+
+
+@cache
+def _pyformat(sql: str) -> str:
+    return _PARAMETER.sub(r"%(\1)s", sql)

@@ -1,0 +1,225 @@
+"""The relay's loop, for both clients. docs/design/outbox.md explains why it sends each row once."""
+
+import asyncio
+import logging
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from contextvars import Context
+from typing import Any, TypeVar
+
+from quorumlog.aio.client import Client
+from quorumlog.aio.sql import schema
+from quorumlog.aio.sql.backlog import read_status
+from quorumlog.aio.sql.drivers import Database, is_database_error
+from quorumlog.aio.sql.publisher import Delivery, Publisher
+from quorumlog.aio.sql.retries import Retries
+from quorumlog.aio.sql.store import LEASE_SECONDS, Batch, Lease, LeaseTaken, Store
+from quorumlog.aio.telemetry.switch import outbox_gauges
+from quorumlog.core.producer.timing import valid_name
+from quorumlog.core.queues.settings import positive
+from quorumlog.errors import Fenced, InvalidRequest, QuorumlogError
+from quorumlog.proto.text import printable
+from quorumlog.util.backoff import full_jitter
+from quorumlog.util.clock import monotonic
+
+BATCH_SIZE = 5000
+BATCH_SIZE_MAX = 20_000
+"""So that a receipt fits into one record."""
+POLL_SECONDS = 0.1
+STANDBY_SECONDS = 0.5
+RETRY_SECONDS_MAX = 5.0
+METRICS_SECONDS = 2.0
+
+_T = TypeVar("_T")
+_log = logging.getLogger("quorumlog")
+
+
+class _Stopped(Exception):
+    pass
+
+
+class Relay:
+    """One call of `relay`.
+
+    With the blocking client, `run` has no event loop. So whatever needs one goes through `in_loop`, which runs a
+    coroutine in the client's loop.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        connect: Callable[[], Awaitable[Database]],
+        in_loop: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
+        name: str,
+        batch_size: int,
+        until_idle: bool,
+        stopped: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._client = client
+        self._connect = connect
+        self._in_loop = in_loop
+        self._name = valid_name("relay", name)
+        self._batch_size = positive("batch_size", batch_size, BATCH_SIZE_MAX)
+        self._until_idle = until_idle
+        self._stopped = stopped
+        self._owner = secrets.token_hex(16)
+        self._gauges = outbox_gauges()
+        self._measure_at = 0.0
+        self._failures = self._sent = 0
+        self._has_led = False
+
+    async def run(self) -> int:
+        """Relay until idle or stopped, and return the number of rows sent."""
+        try:
+            with suppress(_Stopped):
+                while not await self._try_connection():
+                    self._failures += 1
+                    rng = self._client._cluster.rng
+                    await self._sleep(full_jitter(self._failures, rng, base=POLL_SECONDS, cap=RETRY_SECONDS_MAX))
+        finally:
+            if self._gauges is not None:
+                self._gauges.forget(self._name)
+        return self._sent
+
+    async def _try_connection(self) -> bool:
+        """Relay over a new connection. False: start again."""
+        try:
+            database = await self._connect()
+            try:
+                await schema.check(database)
+                await self._take_turn(Store(database, self._name, self._owner))
+            finally:
+                await database.close()
+        except LeaseTaken:
+            _log.warning("outbox relay %s was too slow to renew its lease, and another has taken over", self._name)
+        except Exception as error:
+            if not self._may_pass(error):
+                raise
+            cause = printable(" ".join(str(error).split()))
+            _log.warning("outbox relay %s retries after %s: %s", self._name, type(error).__name__, cause)
+        else:
+            return True
+        return False
+
+    def _may_pass(self, error: Exception) -> bool:
+        """Errors of configuration end a relay that is starting. Later ones are retried until somebody fixes them."""
+        self._client._check_usable()
+        if isinstance(error, QuorumlogError):
+            return self._has_led or error.retriable or isinstance(error, Fenced)
+        mistake = any(base.__name__ in ("ProgrammingError", "SyntaxOrAccessError") for base in type(error).__mro__)
+        return is_database_error(error) and (self._has_led or not mistake)
+
+    async def _take_turn(self, store: Store) -> None:
+        began = monotonic()
+        while (lease := await store.acquire()) is None:
+            if self._until_idle and not await store.any_due():
+                owner_is_alive = monotonic() - began > LEASE_SECONDS + STANDBY_SECONDS
+                if owner_is_alive or not await store.held_topics():
+                    return
+            await self._measure(store)
+            await self._sleep(STANDBY_SECONDS)
+        try:
+            if lease.batch is not None and lease.name != self._name:
+                async with self._publisher(store, lease):
+                    lease = lease._replace(batch=None)
+            async with self._publisher(store, lease._replace(name=self._name)) as publisher:
+                _log.info("outbox relay %s is active", self._name)
+                self._has_led = True
+                await self._send_all(store, publisher)
+        finally:
+            with suppress(Exception):  # then it expires
+                await store.release()
+
+    @asynccontextmanager
+    async def _publisher(self, store: Store, lease: Lease) -> AsyncIterator[Publisher]:
+        """Fence the relays called `lease.name`, and end their unfinished batch."""
+        publisher = Publisher(self._client, lease.name, lease.database_id)
+        try:
+            await store.end_batch(await self._wait_for(store, publisher.recover(lease.batch)), {})
+            yield publisher
+        finally:
+            await self._in_loop(publisher.close())
+
+    async def _send_all(self, store: Store, publisher: Publisher) -> None:
+        retries = Retries(await store.held_topics(), monotonic())
+        while not self._stopped():
+            if (sweep := retries.due(monotonic())) is not None:
+                batch = await store.take_held(sweep.topic, sweep.after, self._batch_size)
+                done = await self._send(store, publisher, batch, retries)
+                retries.advance(sweep, batch.last, monotonic(), sent=bool(done.sent), closed=bool(done.closed_topics))
+            if await store.any_due():
+                await self._send(store, publisher, await store.take_ready(self._batch_size), retries)
+            elif self._until_idle and not retries.promising:
+                return
+            elif sweep is None:
+                await self._sleep(POLL_SECONDS)
+            await store.keep_lease()
+            await self._measure(store)
+            self._failures = 0
+
+    async def _send(self, store: Store, publisher: Publisher, batch: Batch, retries: Retries) -> Delivery:
+        for topic in set(batch.blocked.values()):
+            retries.add(topic, monotonic())
+        if not batch.rows:
+            return Delivery()
+        delivery = await self._wait_for(store, publisher.publish(batch.id, batch.rows))
+        self._sent += len(delivery.sent)
+        await store.end_batch(delivery.sent, delivery.unsent)
+        unsent = delivery.unsent
+        for row in batch.rows:
+            if row.number in unsent and retries.add(row.topic, monotonic()) and (error := unsent[row.number]):
+                _log.warning("outbox row %s was refused, and will be retried: %s", row.id, printable(str(error)))
+        return delivery
+
+    async def _wait_for(self, store: Store, work: Coroutine[Any, Any, _T]) -> _T:
+        """Wait for the cluster. Keep the lease meanwhile, or relays would interrupt each other while it is slow."""
+        task: asyncio.Task[_T] = await self._in_loop(_start(work))
+        try:
+            while not task.done():
+                await self._in_loop(asyncio.wait([task], timeout=1))
+                if not task.done():
+                    self._check_running()
+                    await store.keep_lease()
+                    await self._measure(store)
+        except BaseException:
+            await self._in_loop(_cancel(task))
+            raise
+        self._client._check_usable()
+        return task.result()
+
+    async def _measure(self, store: Store) -> None:
+        if self._gauges is not None and (began := monotonic()) >= self._measure_at:
+            status = await read_status(store.database)
+            await store.database.end_read()
+            rows = {state: getattr(status, state) for state in ("ready", "delayed", "refused", "held_back")}
+            self._gauges.report(self._name, rows, status.oldest_age)
+            # Counting a large table takes at most 1% of the time, up to one count a minute.
+            self._measure_at = monotonic() + min(60, max(METRICS_SECONDS, 100 * (monotonic() - began)))
+
+    async def _sleep(self, seconds: float) -> None:
+        while seconds > 0:
+            await self._in_loop(asyncio.sleep(min(seconds, STANDBY_SECONDS)))
+            seconds -= STANDBY_SECONDS
+            self._check_running()
+
+    def _check_running(self) -> None:
+        if self._stopped():
+            raise _Stopped
+        self._client._check_usable()
+
+
+async def _start(work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    return asyncio.create_task(work, context=Context())  # the caller's span must not replace the rows' own
+
+
+async def _cancel(task: asyncio.Task[Any]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+def check_connect(connect: object) -> None:
+    """Raise InvalidRequest unless it is a function. A sqlite3 connection is callable too."""
+    if not callable(connect) or hasattr(connect, "cursor"):
+        hint = "pass a function that opens a new connection, so that the relay can reconnect"
+        raise InvalidRequest(f"connect is a {type(connect).__name__}, not a function", hint=hint)

@@ -1,0 +1,80 @@
+"""A message as a row of the outbox table."""
+
+import json
+import secrets
+from hashlib import blake2b
+from typing import NamedTuple
+
+from quorumlog.aio.sql import schema
+from quorumlog.aio.sql.drivers import Database
+from quorumlog.aio.telemetry.switch import with_current_trace
+from quorumlog.core.producer.batch import Headers
+from quorumlog.core.producer.options import option_headers
+from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers_of
+from quorumlog.core.producer.timing import timing_of, valid_name
+from quorumlog.errors import InvalidRequest
+from quorumlog.util.durations import When
+
+ID_HEADER = "ql-id"
+
+_INSERT = """
+    INSERT INTO quorumlog_outbox (id, topic, key_hash, since_ms, due_ms, headers, key, value)
+    SELECT :id, :topic, :key_hash,
+        CASE WHEN :at > {now} THEN :at ELSE {now} END, CASE WHEN :at > {now} THEN :at ELSE 0 END, :headers, :key, :value
+    FROM quorumlog_format WHERE version = :version"""
+
+
+class Row(NamedTuple):
+    """The columns that a relay reads."""
+
+    number: int
+    id: str
+    topic: str
+    key_hash: int | None
+    headers: str | None
+    key: bytes | None
+    value: bytes | None
+
+    def record_headers(self) -> Headers:
+        """The headers to send. Raises InvalidRequest if the column is damaged."""
+        identity = ID_HEADER, self.id.encode()
+        if self.headers is None:
+            return (identity,)
+        try:
+            pairs = [(name, text and text.encode("latin-1")) for name, text in json.loads(self.headers)]
+        except (ValueError, TypeError, AttributeError) as error:
+            raise InvalidRequest(f"the row's headers are damaged: {error}", hint="correct or delete it") from None
+        return (*headers_of(pairs), identity)
+
+
+async def add_row(
+    database: Database,
+    topic: str,
+    encoded: tuple[object, object],
+    headers: HeadersLike | None,
+    tag: str | None,
+    priority: int | None,
+    at: When | None,
+) -> str:
+    """Insert a message with an `encoded` value and key, and return its id."""
+    topic, (value, key), message_id = valid_name("topic", topic), check_record(*encoded), secrets.token_hex(16)
+    pairs = with_current_trace(headers_of(headers or ()) + option_headers(priority, None, tag))
+    # Forwarded headers carry the id of another message.
+    texts = [(name, None if data is None else data.decode("latin-1")) for name, data in pairs if name != ID_HEADER]
+    await schema.insert(
+        database,
+        _INSERT,
+        id=message_id,
+        topic=topic,
+        key_hash=None if key is None else _key_hash(topic, key),
+        at=0 if at is None else timing_of(None, at, None)[1],
+        headers=json.dumps(texts) if texts else None,
+        key=key,
+        value=value,
+    )
+    return message_id
+
+
+def _key_hash(topic: str, key: bytes) -> int:
+    """Keys themselves can be too long for an index."""
+    return int.from_bytes(blake2b(b"%s %s" % (topic.encode(), key), digest_size=8).digest(), signed=True)

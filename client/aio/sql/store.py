@@ -1,0 +1,179 @@
+"""A relay's database transactions. Each one that writes renews the lease first, so a replaced relay changes nothing."""
+
+import json
+import secrets
+from collections import defaultdict
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+from quorumlog.aio.sql.drivers import Database
+from quorumlog.aio.sql.rows import Row
+from quorumlog.errors import QuorumlogError
+from quorumlog.proto.text import printable
+from quorumlog.util.clock import monotonic
+
+LEASE_SECONDS = 10.0
+BATCH_BYTES = 8 << 20
+
+# The table's size changes faster than its statistics, so the planner must be told to use the indexes. A frozen relay
+# must not keep its lock on the lease. A commit that a crash takes back would send its batch twice.
+_POSTGRESQL_SETTINGS = """
+    SELECT set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true),
+        set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true),
+        set_config('plan_cache_mode', 'force_custom_plan', true),
+        set_config('idle_in_transaction_session_timeout', '10s', true),
+        set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"""
+_TAKEN = "SELECT 1 FROM quorumlog_relay WHERE owner <> :owner AND expires_ms > {now}"
+_ACQUIRE = """
+    INSERT INTO quorumlog_relay VALUES (1, :owner, :owner, {now} + :lease, :name, NULL)
+    ON CONFLICT (one) DO UPDATE SET owner = excluded.owner, expires_ms = excluded.expires_ms
+    WHERE quorumlog_relay.owner = excluded.owner OR quorumlog_relay.expires_ms <= {now}"""
+_RENEW = "UPDATE quorumlog_relay SET expires_ms = {now} + :lease WHERE owner = :owner"
+_SET_BATCH = "UPDATE quorumlog_relay SET name = :name, batch = :batch WHERE one = 1"
+_ANY_DUE = "SELECT 1 FROM quorumlog_outbox WHERE due_ms <= {now} ORDER BY due_ms LIMIT 1"
+_NEWLY_DUE = """
+    SELECT number FROM quorumlog_outbox WHERE due_ms > 0 AND due_ms <= {now} ORDER BY due_ms, number LIMIT :count"""
+_SET_DUE = """
+    UPDATE quorumlog_outbox SET due_ms = :due, error = :error
+    WHERE number {in_numbers} AND (due_ms IS NOT NULL OR coalesce(error, '') <> coalesce(:error, ''))"""
+_CANDIDATES = """
+    SELECT number, topic, coalesce(length(value), 0) + coalesce(length(key), 0) + coalesce(length(headers), 0), EXISTS (
+        SELECT 1 FROM quorumlog_outbox held WHERE held.due_ms IS NULL AND held.key_hash = candidate.key_hash"""
+# No cursor over ready rows: transactions commit in another order than they got their numbers.
+_READY = f"""{_CANDIDATES} AND held.number < candidate.number)
+    FROM quorumlog_outbox candidate WHERE due_ms <= 0 ORDER BY due_ms, number LIMIT :count"""
+_HELD = f"""{_CANDIDATES} AND held.number < candidate.number AND held.number <= :after)
+    FROM quorumlog_outbox candidate WHERE due_ms IS NULL AND topic = :topic AND number > :after
+    ORDER BY number LIMIT :count"""
+_ROWS = f"SELECT {', '.join(Row._fields)} FROM quorumlog_outbox WHERE number {{in_numbers}} ORDER BY number"
+
+
+class LeaseTaken(Exception):
+    """Another relay has taken over."""
+
+
+class Lease(NamedTuple):
+    """What a relay finds when it takes over. `batch`, if any, may have been sent by a relay called `name`."""
+
+    database_id: str
+    name: str
+    batch: str | None
+
+
+class Batch(NamedTuple):
+    """Rows to send in one transaction."""
+
+    id: str
+    rows: list[Row]
+    last: int
+    """The number of the last row that was looked at, or 0 if there was none."""
+    blocked: dict[int, str]
+    """Number and topic of the rows that were left out, because a held row with their key comes first."""
+
+
+class Store:
+    """The tables as the relay `owner` uses them."""
+
+    def __init__(self, database: Database, name: str, owner: str) -> None:
+        self.database = database
+        self._name = name
+        self._owner = owner
+        self._renewed_at = 0.0
+
+    async def acquire(self) -> Lease | None:
+        """Take the lease, unless another relay has it."""
+        database, lease_ms = self.database, round(LEASE_SECONDS * 1000)
+        if await self._read(_TAKEN, owner=self._owner):
+            return None
+        async with self._transaction():
+            if not (await database.execute(_ACQUIRE, owner=self._owner, lease=lease_ms, name=self._name)).changed:
+                return None
+            self._renewed_at = monotonic()
+            [found] = await database.query("SELECT database_id, name, batch FROM quorumlog_relay")
+            return Lease(*found)
+
+    async def keep_lease(self) -> None:
+        """Renew the lease if a third of it has passed."""
+        if monotonic() - self._renewed_at > LEASE_SECONDS / 3:
+            async with self._as_owner():
+                pass
+
+    async def release(self) -> None:
+        """Let another relay take over at once."""
+        async with self._transaction():
+            await self.database.execute(_RENEW, owner=self._owner, lease=0)
+
+    async def any_due(self) -> bool:
+        """Whether `take_ready` would find a row. It only reads."""
+        return bool(await self._read(_ANY_DUE))
+
+    async def held_topics(self) -> list[str]:
+        """The topics with rows that are refused or held back."""
+        return [row[0] for row in await self._read("SELECT DISTINCT topic FROM quorumlog_outbox WHERE due_ms IS NULL")]
+
+    async def take_ready(self, count: int) -> Batch:
+        """Begin a batch of the oldest due rows."""
+        async with self._as_owner():
+            await self._set_due([number for (number,) in await self.database.query(_NEWLY_DUE, count=count)], 0)
+            batch = await self._begin_batch(await self.database.query(_READY, count=count))
+            await self._set_due(list(batch.blocked), None)
+            return batch
+
+    async def take_held(self, topic: str, after: int, count: int) -> Batch:
+        """Begin a batch of a topic's held rows whose numbers are above `after`."""
+        async with self._as_owner():
+            return await self._begin_batch(await self.database.query(_HELD, topic=topic, after=after, count=count))
+
+    async def end_batch(self, sent: Sequence[int], unsent: Mapping[int, QuorumlogError | None]) -> None:
+        """Delete the rows that were sent, and hold the others."""
+        by_error = defaultdict(list)
+        for number, error in unsent.items():
+            by_error[error].append(number)
+        async with self._as_owner():
+            delete = "DELETE FROM quorumlog_outbox WHERE number {in_numbers}"
+            await self.database.execute(delete, numbers=json.dumps(sent))
+            for error, numbers in by_error.items():
+                await self._set_due(numbers, None, None if error is None else printable(str(error)))
+            await self.database.execute(_SET_BATCH, name=self._name, batch=None)
+
+    async def _begin_batch(self, candidates: Sequence[Any]) -> Batch:
+        numbers, blocked, room, last = [], {}, BATCH_BYTES, 0
+        for last, topic, size, is_blocked in candidates:
+            if is_blocked:
+                blocked[last] = topic
+            else:
+                numbers.append(last)
+                if (room := room - size) <= 0:
+                    break
+        batch = Batch(secrets.token_hex(16), [], last, blocked)
+        if numbers:
+            batch.rows.extend(map(Row._make, await self.database.query(_ROWS, numbers=json.dumps(numbers))))
+            await self.database.execute(_SET_BATCH, name=self._name, batch=batch.id)
+        return batch
+
+    async def _set_due(self, numbers: list[int], due_ms: int | None, error: str | None = None) -> None:
+        if numbers:
+            await self.database.execute(_SET_DUE, due=due_ms, error=error, numbers=json.dumps(numbers))
+
+    async def _read(self, statement: str, **parameters: object) -> Sequence[Any]:
+        rows = await self.database.query(statement, **parameters)
+        await self.database.end_read()
+        return rows
+
+    @asynccontextmanager
+    async def _transaction(self) -> AsyncIterator[None]:
+        async with self.database.transaction():
+            if self.database.dialect == "postgresql":
+                # At SERIALIZABLE, the relay's reads could make the application's commits fail.
+                await self.database.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+                await self.database.execute(_POSTGRESQL_SETTINGS)
+            yield
+
+    @asynccontextmanager
+    async def _as_owner(self) -> AsyncIterator[None]:
+        async with self._transaction():
+            if not (await self.database.execute(_RENEW, owner=self._owner, lease=round(LEASE_SECONDS * 1000))).changed:
+                raise LeaseTaken
+            self._renewed_at = monotonic()
+            yield

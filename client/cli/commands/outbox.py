@@ -1,0 +1,106 @@
+"""`quorumlog outbox`."""
+
+import argparse
+import asyncio
+import inspect
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+
+from quorumlog import aio, sql
+from quorumlog.aio import sql as async_sql
+from quorumlog.aio.sql.backlog import read_status
+from quorumlog.aio.sql.drivers import database_of, is_database_error, resolved, run_blocking
+from quorumlog.aio.sql.relaying import BATCH_SIZE
+from quorumlog.cli.arguments import CLIENT_ID, add_bootstrap, add_output, positive
+from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.loading import load_function
+from quorumlog.cli.output import note, print_json, print_table, shortened
+from quorumlog.cli.working.options import set_up_logging
+from quorumlog.errors import QuorumlogError
+from quorumlog.sync import connect
+
+Open = Callable[[], object]
+
+
+def outbox(parser: argparse.ArgumentParser) -> None:
+    """Relay a database's outbox to the cluster, or show what waits in it."""
+    verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+
+    relay = verbs.add_parser("relay", help="send each committed row exactly once; of several relays, one is active")
+    relay.add_argument("name", help="one name for each database; the relay uses the topic NAME.outbox")
+    relay.add_argument(
+        "--batch-size", type=positive, default=BATCH_SIZE, metavar="N", help=f"rows at once (default {BATCH_SIZE})"
+    )
+    relay.add_argument("--until-idle", action="store_true", help="exit when no row can be sent")
+    add_bootstrap(relay)
+    relay.set_defaults(run=partial(_run, _relay))
+
+    status = verbs.add_parser("status", help="count unsent rows, and list refused ones; needs no cluster")
+    status.add_argument("name", nargs="?", help="warn unless a relay of this name is active")
+    add_output(status)
+    status.set_defaults(run=partial(_run, _status))
+
+    for verb in (relay, status):
+        about = "a function, plain or async, that opens a database connection"
+        verb.add_argument("--connect", required=True, metavar="MODULE:FUNCTION", help=about)
+
+
+def _run(command: Callable[[Open, argparse.Namespace], None], arguments: argparse.Namespace) -> int:
+    hint = "for the function connect in ./database.py, write --connect database:connect"
+    try:
+        command(load_function("--connect", arguments.connect, hint), arguments)
+    except Exception as error:
+        if isinstance(error, QuorumlogError | BrokenPipeError) or not is_database_error(error):
+            raise
+        raise CommandFailed(f"database error: {' '.join(str(error).split())}", f"check {arguments.connect}") from error
+    return 0
+
+
+def _relay(open_database: Open, arguments: argparse.Namespace) -> None:
+    cluster = {"bootstrap": arguments.bootstrap, "tls": arguments.tls, "client_id": CLIENT_ID, "lazy": True}
+    options = {"name": arguments.name, "batch_size": arguments.batch_size, "until_idle": arguments.until_idle}
+
+    async def relay_async() -> None:
+        async with aio.connect(**cluster) as client:
+            task = asyncio.ensure_future(async_sql.relay(client, open_database, **options))
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+            with suppress(asyncio.CancelledError):
+                await task
+
+    set_up_logging()
+    if inspect.iscoroutinefunction(open_database):
+        asyncio.run(relay_async())
+    else:
+        with connect(**cluster) as client:
+            sql.relay(client, open_database, **options)
+
+
+def _status(open_database: Open, arguments: argparse.Namespace) -> None:
+    is_async = inspect.iscoroutinefunction(open_database)
+
+    async def read() -> sql.OutboxStatus:
+        database = database_of(await resolved(open_database()) if is_async else open_database(), blocking=not is_async)
+        try:
+            return await read_status(database)
+        finally:
+            await database.close()
+
+    found = asyncio.run(read()) if is_async else run_blocking(read())
+    if arguments.name not in (None, found.relay):
+        note(f"warning: no relay called {arguments.name} is active")
+    if arguments.output == "json":
+        errors = [
+            asdict(row) | {"key": None if row.key is None else row.key.decode(errors="backslashreplace")}
+            for row in found.errors
+        ]
+        print_json(asdict(found) | {"errors": errors})
+        return
+    counts = found.ready, found.delayed, found.refused, found.held_back, f"{found.oldest_age:.1f} s", found.relay
+    print_table(("ready", "delayed", "refused", "held back", "oldest", "active relay"), [counts])
+    if found.errors:
+        print()
+        rows = [(row.id, row.topic, shortened(row.key), row.error) for row in found.errors]
+        print_table(("refused id", "topic", "key", "error"), rows)

@@ -1,0 +1,5 @@
+"""Results store exceptions by their import path, so this module must keep its name."""
+
+
+class TaskAborted(Exception):
+    """In a result's `errors`: the worker died, the time limit passed, or the queue gave the task up."""

@@ -1,0 +1,127 @@
+"""A transactional outbox and inbox on SQLite and PostgreSQL; see docs/outbox.md.
+
+`db` is a connection of sqlite3, psycopg, psycopg2, Django or SQLAlchemy, or a SQLAlchemy session. Only `relay` commits
+or contacts the cluster. `quorumlog.aio.sql` has the same names for asyncio.
+"""
+
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from quorumlog.aio.sql.backlog import OutboxStatus, RefusedRow, read_status
+from quorumlog.aio.sql.drivers import Database, database_of, run_blocking
+from quorumlog.aio.sql.inbox import add_to_inbox, prune_inbox
+from quorumlog.aio.sql.relaying import BATCH_SIZE, Relay, check_connect
+from quorumlog.aio.sql.rows import add_row
+from quorumlog.aio.sql.schema import create
+from quorumlog.codecs import CodecLike
+from quorumlog.core.producer.send_plan import HeadersLike
+from quorumlog.core.producer.serializer import Serializer
+from quorumlog.core.queues.job import Job
+from quorumlog.records import Record, SentK, SentV, Typed
+from quorumlog.sync import Client
+from quorumlog.util.durations import Duration, When
+from quorumlog.util.signals import stopping_on_signal
+
+__all__ = ["Outbox", "OutboxStatus", "RefusedRow", "create_tables", "first_time", "prune", "relay", "status"]
+
+_T = TypeVar("_T")
+
+
+def create_tables(db: object) -> None:
+    """Create the tables of the outbox and inbox, unless they exist. The caller commits.
+
+    Raises:
+        InvalidRequest: the database is neither SQLite nor PostgreSQL, or the tables have a newer format.
+    """
+    run_blocking(create(database_of(db, blocking=True)))
+
+
+class Outbox(Typed[SentV, SentK]):
+    """Writes messages to the outbox table. Threads can share it. The codecs are those of `Client.producer`."""
+
+    def __init__(
+        self, *, value_codec: CodecLike[SentV] | None = None, key_codec: CodecLike[SentK] | None = None
+    ) -> None:
+        self._serializer = Serializer(value_codec, key_codec)
+
+    def send(
+        self,
+        db: object,
+        topic: str,
+        value: SentV | None,
+        *,
+        key: SentK | None = None,
+        headers: HeadersLike | None = None,
+        tag: str | None = None,
+        priority: int | None = None,
+        at: When | None = None,
+    ) -> str:
+        """Add a message to the current transaction of `db`, and return its id, which becomes the header `ql-id`.
+
+        The other arguments are those of `Producer.send`. With `at`, the row waits in the table.
+        """
+        encoded = self._serializer.record(value, key)
+        return run_blocking(add_row(database_of(db, blocking=True), topic, encoded, headers, tag, priority, at))
+
+
+def relay(
+    client: Client,
+    connect: Callable[[], object],
+    *,
+    name: str,
+    batch_size: int = BATCH_SIZE,
+    until_idle: bool = False,
+    stop: threading.Event | None = None,
+) -> int:
+    """Send each committed row of the outbox exactly once, and return how many were sent.
+
+    It waits through outages of the database and the cluster. Of several relays on one database, one is active.
+
+    Args:
+        client: the connection to the cluster.
+        connect: opens a database connection, which the relay closes. It is called again after errors.
+        name: one for each database. The relay uses the topic and the transactional id `NAME.outbox`.
+        batch_size: the most rows in one transaction. A batch also ends at 8 MiB.
+        until_idle: return once all rows are sent, except those that are refused, held back or not due.
+        stop: return when this is set. In the main thread, SIGTERM and Ctrl-C set it.
+
+    Raises:
+        InvalidRequest: the database is not supported, or has no tables.
+        NotAuthorized: the user may not use `NAME.outbox`.
+        Closed: the client was closed.
+    """
+
+    async def open_database() -> Database:
+        return database_of(connect(), blocking=True)
+
+    async def in_loop(work: Coroutine[Any, Any, _T]) -> _T:
+        return client._session.call(work)
+
+    check_connect(connect)
+    stop = stop or threading.Event()
+    with stopping_on_signal(stop.set):
+        return run_blocking(
+            Relay(client._client, open_database, in_loop, name, batch_size, until_idle, stop.is_set).run()
+        )
+
+
+def first_time(db: object, message: "Job | Record[Any, Any]", *, name: str) -> bool:
+    """Note a job or record in the current transaction of `db`. False: the handler `name` has already processed it.
+
+    Do the work in the same transaction, and commit before the job is acked.
+
+    Raises:
+        InvalidRequest: `db` is in autocommit mode and has no open transaction.
+    """
+    return run_blocking(add_to_inbox(database_of(db, blocking=True), message, name))
+
+
+def prune(db: object, *, older_than: Duration) -> int:
+    """Delete old inbox entries, and return their number. Their messages count as new again. The caller commits."""
+    return run_blocking(prune_inbox(database_of(db, blocking=True), older_than))
+
+
+def status(db: object) -> OutboxStatus:
+    """Return what waits in the outbox, and why."""
+    return run_blocking(read_status(database_of(db, blocking=True)))

@@ -1,0 +1,47 @@
+import os
+import signal
+import sys
+import time
+from functools import cache
+from pathlib import Path
+
+from django.dispatch import receiver
+from django.tasks import task
+from django.tasks.signals import task_enqueued, task_finished, task_started
+
+from quorumlog import Reject, connect
+
+
+@receiver([task_enqueued, task_started, task_finished])
+def log_signal(task_result, **_):
+    with Path(os.environ["TEST_SIGNALS"], task_result.id).open("a") as file:
+        print(task_result.status, file=file)
+
+
+@cache
+def producer():
+    return connect().producer()
+
+
+@task
+async def echo(*args, **kwargs):
+    return args, kwargs
+
+
+@task(takes_context=True)
+def act(context, *steps):
+    """Takes one step in each attempt."""
+    match step := steps[context.attempt - 1]:
+        case "raise":
+            raise OSError("busy \0")
+        case "reject":
+            raise Reject("never")
+        case "send":
+            producer().send("small", bytes(5000))
+        case "exit":
+            sys.exit(1)
+        case "crash":
+            signal.raise_signal(signal.SIGKILL)
+        case "hang":
+            time.sleep(600)
+    return step

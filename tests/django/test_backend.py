@@ -1,0 +1,212 @@
+"""The tasks backend with real workers. It has one backend on SQLite and one on PostgreSQL."""
+
+import json
+import subprocess
+import sys
+from contextlib import contextmanager
+from datetime import timedelta
+from importlib import import_module
+
+import django
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connections, transaction
+from django.tasks import task_backends
+from django.tasks.exceptions import InvalidTaskBackend, TaskResultDoesNotExist
+from django.utils import timezone
+
+from quorumlog import DeliveryFailed, InvalidRequest, Record, Reject, sql
+from quorumlog.django import Backend, TaskAborted
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
+from tests.sql.postgres import Postgres
+
+pytestmark = pytest.mark.slow
+ALIASES = ("default", "postgres")
+
+
+@pytest.fixture(scope="module")
+def postgres():
+    with Postgres() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("site")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def client(postgres, folder):
+    server = {"HOST": "127.0.0.1", "PORT": postgres.port, "USER": "test", "PASSWORD": postgres.password}
+    databases = {
+        "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{folder}/site.db", "OPTIONS": {"timeout": 30}},
+        "postgres": {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "CONN_MAX_AGE": None, **server},
+    }
+    backends = {
+        alias: {
+            "BACKEND": "quorumlog.django.Backend",
+            "QUEUES": ["default", "other"],
+            "OPTIONS": {"name": alias, "database": alias, "max_attempts": 2, "backoff": 0},
+        }
+        for alias in ALIASES
+    }
+    with Cluster(1, bare=True) as cluster, cluster.connect() as connected, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TEST_SITE", json.dumps([databases, backends]))
+        patch.setenv("TEST_SIGNALS", str(folder))
+        patch.setenv("DJANGO_SETTINGS_MODULE", "tests.django.settings")
+        patch.setenv("QUORUMLOG_BOOTSTRAP", cluster.bootstrap)
+        django.setup()
+        with pytest.raises(CommandError, match="migrate"):
+            call_command("quorumlog_work")
+        for alias in ALIASES:
+            call_command("migrate", database=alias, verbosity=0)
+        yield connected
+        connections.close_all()
+
+
+@pytest.fixture
+def tasks():
+    return import_module("tests.django.tasks")
+
+
+@contextmanager
+def working(flags="", code=0):
+    with subprocess.Popen([sys.executable, "-m", "django", "quorumlog_work", *flags.split()]) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+    assert process.returncode == code
+
+
+def outcome(result):
+    until(lambda: result.refresh() or result.is_finished, pause=0.1, seconds=90)
+    return result.status, result.attempts, [error.exception_class for error in result.errors]
+
+
+@pytest.mark.parametrize("alias", ALIASES)
+def test_tasks_follow_their_transaction_priority_and_time(alias, tasks, client):
+    echo, awkward = tasks.echo.using(backend=alias), {"z": "\0\ud800%s'", "a": float("inf")}
+    with transaction.atomic(using=alias):
+        ranked = [echo.using(priority=priority).enqueue(1, **awkward) for priority in (-100, 0, 100)]
+        with transaction.atomic(using=alias):
+            dropped = echo.enqueue()
+            transaction.set_rollback(True, using=alias)
+        with pytest.raises(TypeError):
+            echo.enqueue(object())
+    assert sql.status(connections[alias]).ready == 3
+    with working(f"--backend {alias} --until-idle 10m"):
+        assert [outcome(one) for one in ranked] == [("SUCCESSFUL", 1, [])] * 3
+        later = echo.using(run_after=timezone.now() + timedelta(seconds=0.5), queue_name="other").enqueue()
+        outcome(later)
+    assert ranked[2].started_at < ranked[1].started_at < ranked[0].started_at
+    assert later.started_at >= later.task.run_after
+    assert echo.get_result(later.id).task == later.task
+    assert repr(ranked[0].return_value) == repr([[1], awkward])
+    for unknown in (dropped.id, "\0", 5):
+        with pytest.raises(TaskResultDoesNotExist):
+            echo.get_result(unknown)
+
+
+def test_failures_are_retried_recorded_and_redriven(tasks, client, folder):
+    results = task_backends["default"].results
+    client.topics.create("small", configs={"max.message.bytes": 2000})
+    retried, failed = tasks.act.enqueue("exit", "done"), tasks.act.enqueue("raise", "send", "redriven")
+    rejected, foreign = tasks.act.using(queue_name="other").enqueue("reject"), tasks.echo.enqueue(f"{folder}/made")
+    results.filter(id=foreign.id).update(task_path="os.mkdir")
+    with working("-j 2"):
+        assert outcome(retried) == ("SUCCESSFUL", 2, [SystemExit])
+        assert outcome(failed) == ("FAILED", 2, [OSError, DeliveryFailed])
+        assert outcome(rejected) == ("FAILED", 1, [Reject])
+        until(lambda: client.queues.describe("default.default.dead.results").totals.get("acked") == 2, pause=0.1)
+        assert (results.get(id=foreign.id).status, len(results.get(id=foreign.id).errors)) == ("FAILED", 2)
+        with client.producer() as producer:  # as after a lost ack
+            producer.send("default.default", json.dumps({"id": retried.id, "backend": "default"}), priority=200)
+        assert client.queues.redrive("default.default") == 2
+        until(lambda: failed.refresh() or failed.status == "SUCCESSFUL", pause=0.1)
+    assert (folder / retried.id).read_text().split() == ["READY", "RUNNING", "RUNNING", "SUCCESSFUL"]
+    assert not (folder / "made").exists()
+
+
+def test_a_crash_or_time_limit_costs_one_attempt(tasks):
+    result = tasks.act.enqueue("crash", "hang")
+    with working("--backend default --processes 1 --time-limit 4s"):
+        assert outcome(result) == ("FAILED", 2, [TaskAborted, TaskAborted])
+
+
+def test_a_task_fails_when_its_last_attempt_kills_the_whole_worker(tasks):
+    result = tasks.act.enqueue("crash", "crash")
+    for _ in range(2):
+        with working("--backend default", code=-9) as worker:
+            worker.wait()
+    with working("--backend default --until-idle 1s") as worker:
+        assert outcome(result) == ("FAILED", 2, [TaskAborted, TaskAborted])
+        worker.wait()
+
+
+def test_a_database_restart_costs_no_attempt(tasks, postgres, client):
+    echo, queue = tasks.echo.using(backend="postgres"), "postgres.default"
+    with working("--backend postgres"):
+        outcome(echo.enqueue())
+        client.queues.alter(queue, max_running=0)
+        waiting = echo.enqueue()
+        until(lambda: not sql.status(connections["postgres"]).ready)
+        connections.close_all()
+        postgres.kill()
+        client.queues.alter(queue, max_running=None)
+        until(lambda: client.queues.describe(queue).delayed)
+        postgres.start()
+        assert outcome(waiting) == outcome(echo.enqueue()) == ("SUCCESSFUL", 1, [])
+
+
+def test_a_worker_prunes_only_old_finished_results(tasks, folder):
+    results, long_ago = task_backends["postgres"].results, timezone.now() - timedelta(days=15)
+    echo = tasks.echo.using(backend="postgres", run_after=timezone.now() + timedelta(days=1))
+    old, recent, waiting = ids = [echo.enqueue().id for _ in range(3)]
+    results.update(enqueued_at=long_ago)
+    results.filter(id=old).update(status="FAILED", finished_at=long_ago)
+    results.filter(id=recent).update(status="FAILED", finished_at=timezone.now())
+    with working("--backend postgres --until-idle 1s") as worker:
+        worker.wait()
+    assert set(results.in_bulk(ids)) == {recent, waiting}
+
+
+def test_changed_options_reach_the_queue_but_do_not_resume_it(client):
+    for attempts in (3, 4):
+        options = {"name": "limited", "max_attempts": attempts, "rate": "5/s", "max_running": 2}
+        Backend("limited", {"OPTIONS": options}).create_queue(client, "default")
+        queue = client.queues.describe("limited.default")
+        assert (queue.max_attempts, queue.rate, queue.max_running) == (attempts, "5/s", 2 if attempts == 3 else 0)
+        client.queues.alter(queue.name, max_running=0)
+
+
+def test_mistakes_in_the_settings_are_named(monkeypatch):
+    for options, named in [({}, "name"), ({"retries": 1}, "retries"), ({"name": "a", "lease": "soon"}, "lease")]:
+        with pytest.raises(InvalidTaskBackend, match=named):
+            Backend("default", {"OPTIONS": options})
+    with pytest.raises(CommandError, match="typo"):
+        call_command("quorumlog_work", "--queue=typo")
+    monkeypatch.setattr(connections["default"], "vendor", "mysql")
+    with pytest.raises(CommandError, match="mysql"):
+        call_command("check")
+
+
+def test_the_model_matches_its_migration_and_survives_a_dump(tasks, folder):
+    call_command("makemigrations", check=True)
+    tasks.echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue("5", a=None)
+    rows = task_backends["default"].results.order_by("id").values("args", "kwargs", "errors", "return_value")
+    before = list(rows.all())
+    call_command("dumpdata", output=f"{folder}/dump.json")
+    call_command("loaddata", f"{folder}/dump.json")
+    assert list(rows) == before
+
+
+@pytest.mark.parametrize("alias", ALIASES)
+def test_the_inbox_needs_an_atomic_block(alias):
+    db = django.db.connection if alias == "default" else connections[alias]
+    record = Record("orders", 0, 0, 0.0, None, b"", (), 1)
+    with pytest.raises(InvalidRequest, match="atomic"):
+        sql.first_time(db, record, name="billing")
+    with transaction.atomic(using=alias):
+        assert [sql.first_time(db, record, name="billing") for _ in range(2)] == [True, False]

@@ -1,0 +1,58 @@
+import uuid
+from contextlib import closing
+from functools import partial
+
+import pytest
+
+from quorumlog.sql import create_tables
+from tests.harness.cluster import Cluster
+from tests.sql.helpers import open_url
+from tests.sql.postgres import Postgres
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, bare=True) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with cluster.connect() as connected:
+        yield connected
+
+
+@pytest.fixture(scope="module")
+def postgres():
+    with Postgres() as server:
+        yield server
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+def url(request, tmp_path):
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/test.db"
+    return request.getfixturevalue("postgres").new_database()
+
+
+@pytest.fixture
+def connect(url):
+    return partial(open_url, url)
+
+
+@pytest.fixture
+def db(connect):
+    with closing(connect()) as connection:
+        create_tables(connection)
+        connection.commit()
+        yield connection
+
+
+@pytest.fixture
+def name():
+    return f"t{uuid.uuid4().hex[:12]}"
+
+
+@pytest.fixture
+def topic(client, name):
+    return client.topics.create(name, partitions=1).name
