@@ -219,6 +219,22 @@ def test_a_waiting_change_is_refused_once_its_caller_has_lost_the_permission(lev
     assert "eve" not in scene.leader.broker.catalogue.security.users
 
 
+@pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_3, NEWEST])
+def test_waiting_changes_outlive_their_leader(level):
+    scene = Scene(level)
+    scene.world.faults.sync_min = scene.world.faults.sync_max = 0.02
+    forwarded = [scene.send(kind) for kind in [*ON_ANY_NODE] * 2]
+    scene.world.run(0.1)
+    direct = [scene.send(kind) for kind in ON_THE_LEADER]
+    isolate(scene.world, scene.leader)
+    assert sum(map(len, forwarded)) < len(forwarded) / 2
+    for responses in forwarded:
+        error = answer(scene.world, responses, 15).error
+        assert not error.code, error
+    assert all(answer(scene.world, responses).error.retriable for responses in direct)
+    assert not scene.leader.broker.context.changes._turns._taken
+
+
 def test_a_change_is_decided_again_after_a_command_that_needs_no_turn():
     scene = Scene()
     broker = scene.leader.broker
@@ -227,11 +243,20 @@ def test_a_change_is_decided_again_after_a_command_that_needs_no_turn():
     scene.succeeds(scene.send("drain"))
 
 
-def test_the_queue_is_bounded_and_outlives_a_bug_in_a_decision(monkeypatch):
+def test_a_bug_in_a_decision_fails_the_simulation():
+    scene = Scene()
+    scene.leader.broker.context.changes.start(lambda: 1 / 0, [].append)
+    with pytest.raises(Exception, match="division by zero"):
+        scene.world.run(1)
+
+
+@pytest.mark.parametrize("deletes", [tuple, lambda: 1 / 0], ids=["decide", "deletes"])
+def test_the_queue_is_bounded_and_outlives_a_bug_in_a_decision(monkeypatch, deletes):
     scene, outcomes = Scene(), []
+    scene.leader.broker.context.changes.fatal_errors = AssertionError  # as on a real node
     monkeypatch.setattr(changes, "WAITING_MAX", 2)
     first = scene.send("mirror")
-    scene.leader.broker.context.changes.start(lambda: 1 / 0, outcomes.append)
+    scene.leader.broker.context.changes.start(lambda: 1 / 0, outcomes.append, deletes=deletes)
     third, fourth = scene.send("mirror"), scene.send("mirror")
     assert answer(scene.world, fourth).error.code == pb.THROTTLED
     assert answer(scene.world, outcomes).code == pb.UNKNOWN

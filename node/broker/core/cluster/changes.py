@@ -50,6 +50,7 @@ class AdminResponse(Protocol):
     def SerializeToString(self) -> bytes: ...  # noqa: N802
 
 
+T = TypeVar("T")
 ResponseT = TypeVar("ResponseT", bound=AdminResponse)
 
 
@@ -83,6 +84,8 @@ class MetadataChanges:
         registry: Registry,
         tasks: TaskRunner,
     ) -> None:
+        self.fatal_errors: type[Exception] = AssertionError
+        """What stops the node if a decision raises it."""
         self._catalogue = catalogue
         self._cluster = cluster
         self._propagation = propagation
@@ -104,9 +107,11 @@ class MetadataChanges:
         if len(self._turns.waiting) >= WAITING_MAX:
             return make_error(pb.THROTTLED, f"{WAITING_MAX} changes of the cluster metadata are waiting")
         await self._turns.take(place := next(self._places))
-        if self._cluster.decides and (queues := deletes()):
+        if self._cluster.decides and (queues := self._guarded(deletes)):
             # A drained queue soon resumes its work, so this is done last. Others pass meanwhile.
             self._turns.release()
+            if isinstance(queues, pb.Error):
+                return queues
             if refusal := await Callback[pb.Error | None](partial(self._registry.before_queue_deletion, queues)):
                 return refusal
             await self._turns.take(place)
@@ -126,7 +131,7 @@ class MetadataChanges:
     async def _use_turn(self, decide: Decide, *, validate_only: bool = False) -> tuple[Outcome, bool]:
         """Decide, commit and pass the turn on. Returns the outcome, and whether a proposal gave it."""
         for _ in range(ATTEMPTS_MAX):
-            decision = _decided(decide) if self._cluster.takes_requests else self._cluster.not_leader()
+            decision = self._guarded(decide) if self._cluster.takes_requests else self._cluster.not_leader()
             if validate_only or not isinstance(decision, ClusterCommand):
                 self._turns.release()
                 return decision if isinstance(decision, pb.Error) else CatalogueChange(), False
@@ -207,11 +212,16 @@ class MetadataChanges:
         """A leader of an earlier release answers at the commit, and leaves the wait to the node that asked."""
         return self._catalogue.feature_level >= FeatureLevel.RELEASE_0_4
 
-
-def _decided(decide: Decide) -> Decision:
-    """A request that meets a bug fails alone. Otherwise it would be sent again, and stop each leader in turn."""
-    try:
-        return decide()
-    except Exception:
-        log.exception("internal error while deciding a metadata change")
+    def _guarded(self, step: Callable[[], T]) -> T | pb.Error:
+        """A request that meets a bug fails alone. Otherwise it would be sent again, and stop each leader in turn."""
+        try:
+            return step()
+        except self.fatal_errors as error:
+            self._tasks.later(0, partial(_raise, error))  # raised here, a listener might catch it
+        except Exception:
+            log.exception("internal error while deciding a metadata change")
         return make_error(pb.UNKNOWN, "internal error on the leader of __cluster: nothing was changed")
+
+
+def _raise(error: Exception) -> None:
+    raise error
