@@ -92,13 +92,15 @@ demo: setup-demo ## three nodes, real data, a leader killed; under a minute
 shop: setup-demo ## the example application, on SQLite and a temporary cluster; ARGS="--port N"
 	$(BIN)/python examples/shop $(ARGS)
 
+# CI starts the simulated part earlier, and names the others here.
+PARTS := --jobs 2 --output-sync test-simulated test-in-real-time
 test: SELECT := --quick -m 'main_path or not slow'
 test-slow: SELECT := --quick -m 'slow and not main_path'
 test: ## the units and the main paths, about three minutes on two cores
 test-slow: ## the other tests, which CI runs too
 test-long: ## both, with all seeds of the randomized tests
 test test-slow test-long: setup
-	$(MAKE) --assume-old=setup --jobs 2 --output-sync test-simulated test-in-real-time SELECT="$(SELECT)"
+	$(MAKE) --assume-old=setup $(PARTS) SELECT="$(SELECT)"
 
 # The parts of a suite. By default, files with few tests would start last, and some of those take longest.
 .PHONY: test-simulated test-in-real-time test-units test-processes
