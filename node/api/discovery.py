@@ -9,6 +9,7 @@ from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.config.settings import split_address
 from quorumlog.node.groups.freshness import once_certain
+from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.proto import client_pb2 as pb
 
 
@@ -35,6 +36,19 @@ def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float
         if address and (is_self or heard):
             found[node_id] = Endpoint(*split_address(address, context.listener), node.rack or None)
     return found
+
+
+def confirmed_epoch(api: ClientApi, topic_id: bytes, partition: int, term: int) -> int:
+    """The Kafka epoch of a leader's term, or -1 if only a coordination hint names that term.
+
+    Clients ignore metadata with a lower epoch than they have seen, so one that is too high would stop them.
+    """
+    broker = api.host.broker
+    assert broker is not None, "the request was admitted"
+    topic = broker.catalogue.topic_by_id(topic_id)
+    if topic is None or not 0 <= partition < len(topic.partitions):
+        return -1
+    return kafka_epoch(term) if term <= broker.router.known_term(topic.partitions[partition].group_id) else -1
 
 
 def topic_names(

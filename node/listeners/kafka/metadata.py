@@ -8,12 +8,11 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Final
 
-from quorumlog.node.api.discovery import topic_names
+from quorumlog.node.api.discovery import confirmed_epoch, topic_names
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
 from quorumlog.node.listeners.kafka.layout import NO_UUID
-from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.names import is_internal
@@ -132,7 +131,7 @@ class _Lookup:
             "name": topic.name,
             "topic_id": topic.topic_id,
             "is_internal": is_internal(topic.name),
-            "partitions": [_describe_partition(partition, brokers) for partition in topic.partitions],
+            "partitions": [_describe_partition(self._call, topic.topic_id, one, brokers) for one in topic.partitions],
             **operations_if_asked(self._call, "topic", topic.name),
         }
 
@@ -192,12 +191,15 @@ def _lacks_leader(topic: Message) -> bool:
     return any(one.get("error_code") == Code.LEADER_NOT_AVAILABLE for one in (topic, *topic.get("partitions", ())))
 
 
-def _describe_partition(partition: pb.PartitionMetadata, brokers: Container[int]) -> Message:
+def _describe_partition(
+    call: Call, topic_id: bytes, partition: pb.PartitionMetadata, brokers: Container[int]
+) -> Message:
     leader, replicas = partition.leader, list(partition.replicas)
     if leader.node_id not in brokers:
         described: Message = {"error_code": Code.LEADER_NOT_AVAILABLE}
     else:
-        described = {"leader_id": leader.node_id, "leader_epoch": kafka_epoch(leader.leader_epoch)}
+        epoch = confirmed_epoch(call.api, topic_id, partition.partition, leader.leader_epoch)
+        described = {"leader_id": leader.node_id, "leader_epoch": epoch}
         if leader.node_id not in replicas:  # the partition is being moved away from it
             replicas.append(leader.node_id)
     return described | {

@@ -160,6 +160,11 @@ class Router:
             return None
         return self._leader(hint.node_id, hint.term)
 
+    def known_term(self, group_id: int) -> int:
+        """The latest term that a replica has reported. A hint's term may be one that the group never reaches."""
+        replica = self._multi.replicas.get(group_id)
+        return self._lookup.leader(group_id)[0] if replica is None else replica.raft.term
+
     def is_alive(self, node_id: int) -> bool:
         """Whether it is this node, or was heard lately."""
         return node_id == self.node_id or self._liveness.is_alive(node_id)

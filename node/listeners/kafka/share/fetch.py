@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.api.context import AccessDenied
+from quorumlog.node.api.discovery import confirmed_epoch
 from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.groups.topics import TopicPartition
@@ -20,7 +21,6 @@ from quorumlog.node.listeners.kafka.share.records import describe_acquired, pars
 from quorumlog.node.metadata.queues import GROUP_CHARACTERS_MAX
 from quorumlog.node.metadata.share_groups import RENEWALS, require_share_groups
 from quorumlog.node.queues.calls import WAIT_MS_MAX
-from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.quotas import FETCH_BYTES
 
@@ -177,9 +177,10 @@ class _Exchange:
         code = Code.UNKNOWN_TOPIC_ID if error.code == pb.UNKNOWN_TOPIC else code_of(error)
         self._fail(key, prefix, code, text_of(error))
         if (leader := error.leader).node_id and leader.leader_epoch and leader.node_id in self._call.brokers():
-            self._leaders.add(leader.node_id)
-            current = {"leader_id": leader.node_id, "leader_epoch": kafka_epoch(leader.leader_epoch)}
-            self._rows[key]["current_leader"] = current
+            epoch = confirmed_epoch(self._call.api, key.topic_id, key.partition, leader.leader_epoch)
+            if epoch >= 0:
+                self._leaders.add(leader.node_id)
+                self._rows[key]["current_leader"] = {"leader_id": leader.node_id, "leader_epoch": epoch}
 
     def _fail(self, key: TopicPartition, prefix: str, code: Code, message: str) -> None:
         self._rows[key] |= {f"{prefix}error_code": code, f"{prefix}error_message": message}
