@@ -126,6 +126,15 @@ def test_the_doctor_names_a_missing_worker_a_full_table_and_the_message_that_pin
     assert findings(world) == ""
 
 
+def test_the_doctor_names_a_pause_once_messages_have_waited_long():
+    send(world := with_queue(founded(), max_running=0), b"x")
+    assert findings(world) == ""
+    set_clocks(world, 3600)
+    assert "no worker" not in findings(world)
+    work(world, Worker(world, 1, 9))
+    assert "paused" in findings(world)
+
+
 def test_the_doctor_reports_lost_state():
     send(world := attached(), b"a")
     replica_of(others(world, leader(world))[0]).partition.queues = state.PartitionQueues()

@@ -42,7 +42,11 @@ def queue_findings(catalogue: Catalogue, replica: Replica, stats: pb.QueueStats)
             f"see it with: quorumlog queue peek {name}; then ack or reject it, or restart the worker that holds it",
         )
     unattended = stats.ready and not (stats.workers or stats.leased)
-    if unattended and name not in catalogue.dead_letter_sources:
+    if stats.ready and stats.limited_by == "paused":
+        message = f"it is paused; ready messages: {stats.ready}, the oldest has waited {age}"
+        fix = f"to resume, change the AMQP policy that paused it, or run: quorumlog queue alter {name} --max-running N"
+        yield finding(pb.WARNING, message, fix)
+    elif unattended and name not in catalogue.dead_letter_sources:
         message = f"no worker is connected; ready messages: {stats.ready}, the oldest has waited {age}"
         yield finding(pb.WARNING, message, f"start a worker, or if the queue is unused: quorumlog queue delete {name}")
 
