@@ -47,6 +47,8 @@ OPEN_RESERVED: Final = 1000
 FULL_RETRY_SECONDS: Final = 1.0
 BLOCKED_MAX: Final = 10_000
 """Messages that wait for their key, below the feature level that packs them."""
+BLOCKED_PACKED_MAX: Final = 3_000_000
+"""From that level on, whatever the memory: a backup reads a partition's state in one response."""
 STEP_MAX: Final = 2048
 """Messages that one step handles before the event loop gets its turn."""
 WINDOW_MIN: Final = 32
@@ -455,7 +457,8 @@ class Dispatcher:
     @property
     def _blocked_room(self) -> int:
         blocked = self.table.counts[Status.BLOCKED]
-        return UNLIMITED if blocked and self.log.feature_level >= FeatureLevel.RELEASE_0_4 else BLOCKED_MAX - blocked
+        packs = blocked and self.log.feature_level >= FeatureLevel.RELEASE_0_4
+        return (BLOCKED_PACKED_MAX if packs else BLOCKED_MAX) - blocked
 
     @property
     def _allowance(self) -> int:

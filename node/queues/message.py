@@ -119,6 +119,10 @@ class Message:
         return row[0]
 
     @staticmethod
+    def key_hash_of(row: bytes) -> int:
+        return int(_ROW.unpack_from(row)[4])
+
+    @staticmethod
     def packed_of(row: bytes) -> bytes:
         return row[_ROW.size :] if row[_ROW.size - 1] & _PACKED else b""
 

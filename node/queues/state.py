@@ -45,9 +45,10 @@ class QueueState:
         return min((self.scanned, *cursors, self.scanned if first_open is None else first_open))
 
     def is_packed(self, offset: int) -> bool:
-        """Whether a message waits for its key in the row of another. This searches all rows, the latest first."""
-        rows = reversed(self.open.items())
-        return any(first < offset and offset in offsets_of(first, Message.packed_of(row)) for first, row in rows)
+        """Whether a message waits for its key in the row of another. It unpacks one row of each key."""
+        carriers = sorted(first for first, row in self.open.items() if first < offset and Message.packed_of(row))
+        nearest = {Message.key_hash_of(self.open[first]): first for first in carriers}
+        return any(offset in offsets_of(first, Message.packed_of(self.open[first])) for first in nearest.values())
 
     def cursors(self) -> dict[int, int]:
         """Where each backlog begins that is not empty, by priority."""

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from quorumlog.node.config.settings import MESSAGE_SIZE_BYTES_MAX
 from quorumlog.node.queues import calls, dispatcher, packing, table
 from quorumlog.node.queues.state import PartitionQueues
 from quorumlog.node.queues.unsettled import Unsettled, is_pending
@@ -102,6 +103,9 @@ class History:
         waiting = self.unsettled.keys() - self.running.keys()
         assert (stats.ready, stats.leased) == (len(waiting), len(self.running))
         assert self.queue.dispatcher.table.size_bytes == sum(len(str(offset)) for offset in waiting)
+        state = self.log.state
+        packed = {one for one in waiting - state.open.keys() if one < state.cursors().get(0, state.scanned)}
+        assert set(filter(state.is_packed, range(self.log.end))) == packed
         if table.REWRITTEN_MAX > 1:  # a new leader counts a dead letter again if its row was postponed
             assert sum(stats.totals.values()) - stats.totals["retried"] == self.log.end - len(self.unsettled)
         assert len(waiting) <= (self.policy.max_length or self.log.end)
@@ -141,6 +145,19 @@ def test_a_long_backlog_takes_few_bytes_rows_and_commits(monkeypatch):
     )
     queue.run(11)
     assert (len(queue.dead), len(updates) < 50) == (11_999, True)
+
+
+def test_the_state_stays_small_enough_for_a_backup(monkeypatch):
+    share = dispatcher.BLOCKED_PACKED_MAX / 3000
+    monkeypatch.setattr(dispatcher, "BLOCKED_PACKED_MAX", 3000)
+    queue = Attached(ordered_by_key=True)
+    queue.send(b"first", *[b"x" * 200] * 7000, key=b"busy")
+    assert queue.receive() + queue.receive() == [b"first"]
+    queue.run(2)
+    assert share * queue.log.state.stored().ByteSize() < MESSAGE_SIZE_BYTES_MAX
+    assert queue.dispatcher.stats().problem
+    queue.settle(b"first", "ACK")
+    assert len(queue.receive()) == 1
 
 
 def test_nothing_is_packed_or_postponed_while_older_nodes_may_lead(monkeypatch):
