@@ -2,13 +2,13 @@
 
 import pytest
 
+from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues import packing
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation import test_amqp as amqp
 from tests.simulation import test_share_groups as shares
 from tests.simulation.scenes import founded, leader, restart
-from tests.simulation.share_client import ACCEPT
 from tests.simulation.test_amqp_extensions import change, set_policy
 from tests.simulation.test_held_messages import ack, churn, copies, freed, peek, put, queue, receive, record  # noqa: F401
 from tests.simulation.test_queues import Worker, call, small, stats, work  # noqa: F401
