@@ -211,7 +211,14 @@ class Amqp:
         vhost: str = "/",
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
-        """Bind a "queue" or an "exchange" to the exchange `source`. Return whether the binding is new."""
+        """Bind a "queue" or an "exchange" to the exchange `source`. Return whether the binding is new.
+
+        Args:
+            destination: the name of the queue or exchange that gets the messages.
+            routing_key: the key to match; a pattern for a topic exchange.
+            destination_type: "queue" or "exchange".
+            arguments: for a headers exchange, `x-match` and the headers to match.
+        """
         binding = _binding_request(source, destination, routing_key, destination_type, arguments)
         return not (await self._apply(_Change(vhost=vhost, bind=binding), timeout)).existed
 
@@ -226,7 +233,7 @@ class Amqp:
         vhost: str = "/",
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
-        """Remove a binding. Return whether it existed."""
+        """Remove the binding that `bind` made with the same arguments. Return whether it existed."""
         binding = _binding_request(source, destination, routing_key, destination_type, arguments)
         return (await self._apply(_Change(vhost=vhost, unbind=binding), timeout)).existed
 

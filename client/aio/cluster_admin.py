@@ -227,6 +227,7 @@ class ClusterAdmin:
         Either all moves are accepted or none. Use `moving` to follow the progress.
 
         Args:
+            placements: node ids by topic and partition.
             validate_only: check the request, and change nothing.
 
         Raises:

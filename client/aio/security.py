@@ -60,7 +60,7 @@ class Users(_Calls):
         await self._alter(pb.AlterSecurityRequest(update_users=[await _user(name, password)]), timeout)
 
     async def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
-        """Delete a user and its ACLs, and end its logins."""
+        """Delete a user and its ACLs, and end its logins. With `if_exists`, a missing user is no error."""
         if name in await self.list(timeout=timeout):
             await self._alter(pb.AlterSecurityRequest(delete_users=[name]), timeout)
         elif not if_exists:

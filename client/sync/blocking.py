@@ -1,5 +1,6 @@
 """Makes blocking methods from those of the asyncio client, so that each call is declared and documented once."""
 
+import inspect
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, ClassVar, Concatenate, ParamSpec, Protocol, TypeVar
@@ -35,6 +36,10 @@ def blocking(
         timeout: Any = kwargs.get("timeout", default) if timed else None
         return self._portal.call(method(self._wrapped, *args, **kwargs), timeout)
 
+    # Since Python 3.12, `Mock(spec=Producer)` follows `__wrapped__`, and would make its `flush` an AsyncMock.
+    del call.__wrapped__
+    vars(call).update(__signature__=inspect.signature(method), asyncio_method=method)
+    call.__annotations__ = inspect.get_annotations(method, eval_str=True)
     return call
 
 

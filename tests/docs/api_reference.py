@@ -85,7 +85,7 @@ def is_ours(thing):
 @cache
 def source_of(thing):
     # Annotations are shown as written; at run time aliases are expanded and differ between Pythons.
-    return ast.parse(textwrap.dedent(inspect.getsource(thing))).body[0]
+    return ast.parse(textwrap.dedent(inspect.getsource(getattr(thing, "asyncio_method", thing)))).body[0]
 
 
 def members(cls):

@@ -59,6 +59,7 @@ class Activity:
     ) -> bool:
         """Close a connection, which returns its jobs to their queues. False if there is no such connection.
 
+        `connection_id` is as `connections` lists it, and the node logs `reason`.
         Only an administrator may close another user's. A gRPC connection closes within a second.
         """
         request = ap.CloseConnectionRequest(connection_id=connection_id, reason=reason)
